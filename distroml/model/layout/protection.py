@@ -150,9 +150,18 @@ def _of_script(
         return _with_node_loss(found, restart, spec, generation)
     if risk := risk or _why_it_restarts(spec, generation, scripts):
         return _because(risk, restart)
-    interval = _copied_every(max(one.copy_every_n_steps for one in scripts))
+    interval = _copied_by_script(spec, max(one.copy_every_n_steps for one in scripts))
     found = _from_survivors("a new process would get the state from a survivor", restart, interval)
     return _with_node_loss(found, restart, spec, generation)
+
+
+def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
+    if steps == 1 or spec.compression.has_error_feedback:
+        return _copied_every(steps)
+    return Risk(
+        f"its state is copied only every {steps} steps, which a failure during an update would repeat, or any with error feedback",
+        "give distroml.elastic copy_every=1, or with error feedback lower compression.copy_every_n_steps",
+    )
 
 
 def _from_memory(interval: int, restart: Protection) -> Protection:

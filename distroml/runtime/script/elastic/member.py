@@ -2,7 +2,8 @@
 
 A step is committed by an exchange at its end, in which each rank hands the others what only it has: its generators, buffers and
 values. So whoever has committed a step can replace any rank. A rank whose exchange broke goes back to its snapshot, or takes that
-of one that got through. With ``zero`` or error feedback no rank has everything; see ``recovery.sharded``.
+of one that got through; ``recovery.protection`` says when a snapshot is a copy. With ``zero`` or error feedback no rank has
+everything; see ``recovery.sharded``.
 
 The body of a ``for`` loop cannot be left from outside. After a failure it runs to its end without the others, and what it did is
 undone.
@@ -17,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NoReturn
 
 import msgspec
@@ -41,6 +43,7 @@ from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
+from distroml.runtime.script.elastic.recovery.protection import StepProtection
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
 from distroml.runtime.script.elastic.recovery.state import State
@@ -64,7 +67,7 @@ COMPARE_EVERY = 100
 """Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
 LEAST_PART_BYTES = 2**20
 _STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
-_DATA_WAIT = "#data_wait"
+_DATA_WAIT, _COPY = "#data_wait", "#copy"
 
 
 class Member:
@@ -74,6 +77,7 @@ class Member:
         address: of the worker's relay; empty: not running in a job.
         is_pinned: whether the script may have its rank in a variable.
         options: the strategy and compression that the script asks for.
+        copy_every: its own interval between copies of the state.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class Member:
         saver: Saver | None,
         is_pinned: Callable[[], bool],
         options: JobSpec,
+        copy_every: int | None,
     ) -> None:
         self._state, self._total_steps = state, total_steps
         self._saver, self._is_pinned = saver, is_pinned
@@ -99,6 +104,8 @@ class Member:
         self._gradients = self._alone = self._new_mean(has_old_ranks=False)
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
+        self._copy_every, self._has_old_ranks = copy_every, False
+        self._protection = self._new_protection()
         self._marks = Marks()
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
@@ -125,6 +132,9 @@ class Member:
                     self._meet()
                     yield from self._train()
                     break
+                if self._launcher.recovers:
+                    self._protection.rescue()
+                    self._restart_if_ahead_of(self._keeping.newest_step)
                 self._await_generation()
         except StateLost as lost:
             self.step = 0
@@ -140,7 +150,7 @@ class Member:
             loop_ended()
             self._watch.close()
             self._gradients.close()
-            self._keeping.close()
+            self._protection.close()
             if self._has_threads():
                 self._launcher.leave()
         if self.step < self._total_steps:
@@ -168,11 +178,17 @@ class Member:
             rows[:] = gather(self.group, occasion, data)
         return rows
 
+    def before_update(self, *_: object) -> None:
+        """Torch's hook before the step of any optimizer."""
+        self._protection.before_update(self.group)
+
     def waited_for_data(self, seconds: float) -> None:
         self._data_wait_s = (self._data_wait_s or 0.0) + seconds
 
     def _save_on_leaving(self) -> None:
         if self._has_threads():
+            if self._can_exchange:  # else the device may still wait for a sum
+                self._protection.rescue()
             # An error within backward, such as a lack of memory, leaves the others waiting for its gradients.
             can_exchange = self._can_exchange and not self._gradients.is_awaited
             self._keeping.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
@@ -206,7 +222,20 @@ class Member:
             )
         elif spec.compression.has_error_feedback:
             self._keeping = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
+        self._protection = self._new_protection()
         tell_worker(spec)
+
+    def _new_protection(self) -> StepProtection:
+        every = self._copy_every
+        has_feedback = self._spec.compression.has_error_feedback
+        if has_feedback and every is not None:
+            raise DistroMLError(
+                "With error feedback, compression.copy_every_n_steps says how often the state is copied. Leave copy_every "
+                "out of distroml.elastic."
+            )
+        if has_feedback or self._saver is None:
+            every = 1  # ``commit`` then knows by itself whether to copy
+        return StepProtection(self._state, self._keeping, every, partial(tell_worker, self._spec))
 
     def _meet(self) -> None:
         group, launcher = self.group, self._launcher
@@ -221,8 +250,10 @@ class Member:
         meeting = Meeting(
             self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
         )
-        self.step, source, has_old_ranks = self._keeping.resume(group, meeting)
-        self._gradients = self._new_mean(has_old_ranks=has_old_ranks)
+        step, source, self._has_old_ranks = self._keeping.resume(group, meeting)
+        self._restart_if_ahead_of(step)
+        self.step, self._protection.skipped_copy = step, False
+        self._gradients = self._new_mean(has_old_ranks=self._has_old_ranks)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
@@ -247,10 +278,21 @@ class Member:
         most_bytes = max(LEAST_PART_BYTES, sum(one.nbytes for one in state.parameters) // 4)
         return Delivery(state.device, count, is_on_host=True, most_bytes=most_bytes)
 
-    def _hand_over(self, why: str) -> NoReturn:
+    def _restart_if_ahead_of(self, step: int) -> None:
+        """Leave completed steps that must be repeated to a new process, since they may have changed what is not registered."""
+        if self._protection.skipped_copy and step < self.step:
+            self.group.abort("completed steps are repeated by new processes")
+            self._hand_over(
+                f"a failure came after step {self.step + 1} had changed the state, and this was its last copy (copy_every)",
+                writes=self._keeping.is_needed_on_disk(self.group.rank, self._launcher.nodes),
+            )
+
+    def _hand_over(self, why: str, *, writes: bool = True) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
-        say(f"distroml: the script restarts with the state of step {self.step}: {why}")
-        if self._launcher.handover_path is not None:
+        say(
+            f"distroml: the script restarts with the state of step {self._keeping.newest_step}: {why}"
+        )
+        if writes and self._launcher.handover_path is not None:
             try:
                 self._keeping.hand_over(self._launcher.handover_path)
             except DistroMLError as error:
@@ -272,7 +314,7 @@ class Member:
                 self.in_step = False
             self._average()  # gradients left by no_sync would be lost with their rank
             self._gradients.end_step()
-            stop = self._commit()
+            stop = self._commit(time.monotonic() - began_s)
             meter.step()
             clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
             self._timing = meter.added_to(clock.timing())
@@ -299,6 +341,7 @@ class Member:
                 self._feedback.loss_scale = self._state.loss_scale()
             with self.exchanging(), torch.no_grad():
                 self._gradients.average(touched)
+            self._protection.after_sum(self.group)
 
     def _after_update(self, sharded: ShardedOptimizers, changed: list[nn.Parameter]) -> None:
         if not self.in_step or self._watch.has_touched(changed):
@@ -309,7 +352,7 @@ class Member:
         with self.exchanging():
             sharded.gather_weights()
 
-    def _commit(self) -> bool:
+    def _commit(self, step_s: float) -> bool:
         """Commit the step, save it if that is due, and return whether any rank was asked to stop."""
         state, group, done = self._state, self.group, self.step + 1
         group.check()
@@ -317,6 +360,8 @@ class Member:
         mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
         mine[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
         mine[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
+        if not self._has_old_ranks:
+            mine[_COPY] = b"!" * self._protection.wants_copy(step_s)
         if group.world_size > 1:
             mine[_BUFFERS] = state.buffers()
             if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
@@ -334,7 +379,8 @@ class Member:
             log({DATA_WAIT: max(waits_s)}, step=done)
         stop = any(own.pop(_STOP))
         saves = any(own.pop(_SAVE)) or stop or done == self._total_steps
-        self._keeping.commit(group, done, own, saves=saves)
+        copies = self._has_old_ranks or any(own.pop(_COPY))
+        self._protection.commit(group, done, own, copies=copies, saves=saves)
         self.step = done
         if saves:
             self._keeping.save(group)

@@ -59,14 +59,14 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
     )
 
 
-def tell_worker(spec: JobSpec) -> None:
-    """Report that the loop begins, and how it keeps its state.
+def tell_worker(spec: JobSpec, copy_every: int = 1) -> None:
+    """Report that the loop runs, and how it keeps its state.
 
     This has a line of its own, since the process may have got its ``Rank`` before a newer version was installed.
     """
     if directory := os.environ.get(DIRECTORY):
         has_feedback = spec.compression.has_error_feedback
-        interval = spec.compression.copy_every_n_steps if has_feedback else 1
+        interval = spec.compression.copy_every_n_steps if has_feedback else copy_every
         Line(directory).tell(
             "ElasticLoop", has_feedback or spec.distributed.kind == "zero", interval
         )

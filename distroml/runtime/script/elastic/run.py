@@ -59,6 +59,7 @@ def elastic(
     strategy: object = None,
     compression: object = None,
     reduction: object = None,
+    copy_every: int | None = None,
     **named: object,
 ) -> Run:
     """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
@@ -74,6 +75,8 @@ def elastic(
         strategy: ``"zero"`` shards the state of the optimizers over the ranks.
         compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
         reduction: ``"fast"`` leaves the order of the sums to the backend, so that a failure may change the last bits.
+        copy_every: steps between two copies of the state in host memory, to which a failure during an update goes back. By
+            default a small state is copied after every step, and a large one so that copies take 2% of the time.
 
     Raises:
         DistroMLError: something cannot be kept through a failure; says what to do instead.
@@ -92,9 +95,11 @@ def elastic(
     if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
         logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
+    if copy_every is not None:
+        copy_every = _whole(copy_every, "copy_every", least=1)
     given = {"strategy": strategy, "compression": compression, "reduction": reduction}
     options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
-    run = Run(registry, every, None if save_to is None else Path(save_to), options)
+    run = Run(registry, every, None if save_to is None else Path(save_to), options, copy_every)
     run.register(*others, **named, **given)
     return run
 
@@ -108,8 +113,9 @@ class Run:
         save_every: int | None,
         save_to: Path | None,
         options: JobSpec | None = None,
+        copy_every: int | None = None,
     ) -> None:
-        self._options = options or as_spec()
+        self._options, self._copy_every = options or as_spec(), copy_every
         self._registry, self._save_every, self._save_to = registry, save_every, save_to
         self._values: dict[str, Any] = {}
         registry.add(self._values, "run.values")
@@ -286,9 +292,14 @@ class Run:
         if address or self._save_to or self._save_every:
             usual = STATE_FILE if self._save_every else own_file(STATE_FILE)
             saver = Saver(Path(self._save_to or usual).absolute(), self._save_every)
-        self._member = member = Member(state, total, address, saver, self._is_pinned, self._options)
+        self._member = member = Member(
+            state, total, address, saver, self._is_pinned, self._options, self._copy_every
+        )
         count_steps(lambda: member.step + member.in_step)
-        with register_optimizer_step_pre_hook(self._registry.check_optimizer):
+        with (
+            register_optimizer_step_pre_hook(self._registry.check_optimizer),
+            register_optimizer_step_pre_hook(member.before_update),
+        ):
             yield from member.steps()
 
     def _begun(self, call: str) -> Member:

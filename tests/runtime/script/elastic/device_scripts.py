@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 import distroml
+from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.training.communication.backends import nccl, shared_memory
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.gradients import buckets
@@ -141,6 +142,51 @@ def _within_backward(step: int) -> None:
 
 def _halve(gradient: Tensor) -> None:
     (gradient.data if gradient.is_cpu else gradient).mul_(0.5)
+
+
+def large(options: str = "{}", manner: str = "") -> Any:
+    """Train a model that counts as large. Returns the result, and what protection and recovery have cost this process."""
+    device, module = _prepare(), "distroml.runtime.script.elastic"
+    patch(f"{module}.snapshots.copying.SMALL_STATE_BYTES", 0).start()
+    patch(f"{module}.snapshots.copying.TIME_SHARE", 1e-9).start()
+    patch("distroml.runtime.training.recovery.state_transfer.STRIPED_STATE_BYTES", 0).start()
+    if manner == "no room":
+        patch(f"{module}.recovery.protection.has_room", return_value=False).start()
+    copy = patch.object(State, "copy", autospec=True, side_effect=State.copy).start()
+    model = nn.Sequential(*_layers(3), nn.BatchNorm1d(WIDTH), nn.Dropout(0.5)).to(device)
+    average = torch.optim.swa_utils.AveragedModel(model[0])
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+    seen: list[float] = []
+    run = distroml.elastic(model, optimizer, average, seen, save_every=100, **json.loads(options))
+    weight, copied, sent_bytes = model[0].weight, [], {}
+    for step in run.steps(STEPS):
+        copied += [step] * copy.called
+        copy.reset_mock()
+        sent_bytes.setdefault(run.generation, run._member.group.bytes_sent)
+        if step == 4 and manner == "early break":
+            break
+        if step >= 3:
+            model[-1].p = 0.1  # no snapshot has this
+        if weight.grad is not None:
+            seen.append(weight.grad.sum().item())
+        if manner == "hidden write":
+            weight.data.mul_(0.99)
+        optimizer.zero_grad(set_to_none=manner != "zeroing")
+        loss = model(_inputs(step + run.rank).to(device)).square().mean()
+        passing(f"forward {step}")
+        loss.backward()
+        optimizer.step()
+        average.module.weight.data.lerp_(weight.data, 0.5)
+        seen += [loss.item(), run.mean(loss)]
+        passing(f"end {step}")
+        if step == 4 and manner == "late break":
+            break
+    tensors = [*model.state_dict().values(), *average.state_dict().values()]
+    return {
+        "result": [_digest(tensors), seen],
+        "copied": copied,
+        "sent": sent_bytes[run.generation],
+    }
 
 
 def measured(options: str = "{}") -> Any:

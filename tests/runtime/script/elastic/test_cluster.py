@@ -69,3 +69,43 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
         assert "rank 0 resumes after step 20, from rank " in said
         kept = [one["path"] for one in (await client.files(job_id))["files"]]
         assert "checkpoint-19/model.pt" in kept, "a survivor wrote it, and will not write it again"
+
+
+RARELY_COPIED = """\
+import os, torch, distroml
+
+torch.manual_seed(0)
+model = torch.nn.Linear(200, 200)
+optimizer = torch.optim.Adam(model.parameters())
+run = distroml.elastic(model, optimizer, copy_every=5, save_every=100)
+for step in run.steps(12):
+    model(torch.randn(4, 200) + run.rank).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    run.mean(0)
+    if (step, run.rank, run.generation) == (int(os.environ["FATAL_STEP"]), 0, 1):
+        os.kill(os.getpid(), 9)
+print("weights", model.weight.double().sum().item())
+"""
+
+
+@pytest.mark.timeout(3 * TIMEOUT_S)
+async def test_going_back_to_the_last_copy_counts_as_one_restart(tmp_path):
+    (folder := tmp_path / "code").mkdir()
+    (folder / "train.py").write_text(RARELY_COPIED)
+    cluster = LocalCluster(tmp_path / "cluster", **warm(nodes=1, slots=3, arguments=SLOW_NODES))
+    async with cluster, cluster.client() as client:
+        spec = {"script": "python train.py", "resources": {"workers": 3}, "standby": False}
+        spec |= {"code": await client.upload_code(folder), "max_restarts": 1}
+
+        async def log_of(fatal_step):
+            job_id = (await client.submit(spec | {"env": {"FATAL_STEP": fatal_step}}))["job_id"]
+            await until_status(cluster, client, job_id, "COMPLETED", timeout_s=TIMEOUT_S)
+            log = await cluster.until(
+                lambda: client.logs(job_id), lambda log: "weights" in str(log), "the last line"
+            )
+            return [entry["line"] for entry in log["lines"]]
+
+        calm, killed = await log_of("-1"), await log_of("8")
+        assert any("resumes after step 5," in line for line in killed)
+        assert len({line for line in calm + killed if line.startswith("weights")}) == 1

@@ -138,6 +138,11 @@ def in_the_loop(act: Callable[[Any, Any], object]) -> Callable[[Any, Any], None]
         (lambda m, o: elastic(m, o, a=[]).register(a=[]), "two objects are registered as 'a'"),
         (lambda m, o: elastic(m, o, save_every=0), "save_every must be an integer of at least 1"),
         (lambda m, o: elastic(m, o, reduction="quick"), "'deterministic' or 'fast', not 'quick'"),
+        (lambda m, o: elastic(m, o, copy_every=0), "copy_every must be an integer of at least 1"),
+        (
+            lambda m, o: list(elastic(m, o, copy_every=2, compression="topk").steps(1)),
+            "Leave copy_every out",
+        ),
         (lambda m, o: list(elastic(m, o, save_to=f"{__file__}/x").steps(1)), "cannot save"),
         (lambda m, o: elastic(m, o).steps(-1), "at least 0, not -1"),
         (lambda m, o: elastic(m, o).mean(1), "belongs in the loop"),

@@ -1,18 +1,24 @@
 """What the sum of a large model's gradients would ask of NCCL, counted on the meta device beside DDP's buckets."""
 
 from contextlib import nullcontext
+from functools import cache
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
+from distroml.runtime.script.elastic.gradients import GradientMean, SumOptions
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.gradients.buckets import make_buckets
-from distroml.runtime.training.gradients.reduction import FastSum, OrderedSum
+from distroml.runtime.training.gradients import layout
+from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
+from distroml.runtime.training.gradients.sync import GradientSync
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.spec import Compression
 
 GPUS_PER_HOST = 8
 LAYERS = 2
@@ -24,9 +30,10 @@ MODELS = {"7B": (4096, 4096, 11008), "70B": (8192, 1024, 28672)}
 class CountingGroup(Group):
     def __init__(self, world_size, rank):
         self.world_size, self.rank = world_size, rank
-        self.launches, self.messages = 0, []
+        self.launches, self.messages, self.host_bytes = 0, [], 0
 
-    check, waiting = staticmethod(lambda: None), staticmethod(nullcontext)
+    check = confirm = staticmethod(lambda: None)
+    waiting = staticmethod(nullcontext)
 
     def on(self, device):
         return self
@@ -36,26 +43,46 @@ class CountingGroup(Group):
         return SimpleNamespace(all_gather=lambda own: hosts)
 
     def post(self, sends, receives, route):
+        assert route.in_turn, "any other message would go through the host"
         self.launches += bool(sends or receives)
         self.messages += [values for values, _ in (*sends, *receives)]
         return SimpleNamespace(wait=lambda: None)
 
     def all_reduce(self, values):
-        self.post([(values, 0)], [], None)
+        self.post([(values, 0)], [], SimpleNamespace(in_turn=True))
+
+    def all_gather(self, values):
+        self.host_bytes += values.nbytes
+        return values.repeat(self.world_size, 1)
 
 
-def parameters(model, dtype):
+def parameters(model, dtype, layers=LAYERS):
     hidden, keys, wide = MODELS[model]
     attention = [(hidden, hidden), (keys, hidden), (keys, hidden), (hidden, hidden)]
     layer = [*attention, (wide, hidden), (wide, hidden), (hidden, wide), (hidden,), (hidden,)]
-    return [nn.Parameter(torch.empty(one, dtype=dtype, device="meta")) for one in layer * LAYERS]
+    return [nn.Parameter(torch.empty(one, dtype=dtype, device="meta")) for one in layer * layers]
 
 
-def summed(kind, model, ranks, dtype=torch.float32, rank=3):
+def data_parallel(group, weights, reduction):
+    shards = LogicalShards(group.world_size, group.rank, group.world_size)
+    trained = TrainedParameters({"": nn.ParameterList(weights)})
+    with patch.object(layout, "Stream"):  # the meta device has none
+        placed = GradientSync(trained, group, shards, reduction)._layout
+    for bucket in placed.buckets:
+        placed.sum.reduce(bucket)
+
+
+def elastic(group, weights, reduction, has_old_ranks=False):
+    for weight in weights:
+        weight.grad = torch.empty_like(weight)
+    options = SumOptions(Compression(), ErrorFeedback(), reduction == "fast", has_old_ranks)
+    GradientMean(group, weights, options).average(set(range(len(weights))))
+
+
+@cache
+def summed(kind, model, ranks, dtype, reduction="deterministic", rank=3):
     group = CountingGroup(ranks, rank)
-    total = kind(group, LogicalShards(ranks, rank, ranks))
-    for bucket in make_buckets(parameters(model, dtype), 1, ranks):
-        total.reduce(bucket)
+    kind(group, parameters(model, dtype), reduction)
     return group
 
 
@@ -64,29 +91,60 @@ def launches_of_ddp(model, dtype):
     return len(dist._compute_bucket_assignment_by_size(tensors, [2**20, 25 * 2**20])[0])
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+kinds = pytest.mark.parametrize("kind", [data_parallel, elastic])
+models = pytest.mark.parametrize(
+    ("model", "dtype"), [("7B", torch.float32), ("70B", torch.bfloat16)]
+)
+
+
+@kinds
+@models
 @pytest.mark.parametrize("ranks", [6, 16])
-@pytest.mark.parametrize("model", MODELS)
-def test_each_message_between_gpus_is_aligned(model, ranks, dtype):
-    messages = summed(OrderedSum, model, ranks, dtype).messages
-    assert messages
-    assert all(one.storage_offset() * one.itemsize % 16 == 0 and one.is_meta for one in messages)
+def test_each_message_is_aligned_and_stays_on_the_gpus(kind, model, dtype, ranks):
+    group = summed(kind, model, ranks, dtype)
+    assert group.messages
+    assert all(part.storage_offset() * part.itemsize % 16 == 0 for part in group.messages)
+    assert all(part.is_meta for part in group.messages)
+    assert group.host_bytes <= 32 * 1024
 
 
+@kinds
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("model", MODELS)
-def test_the_fast_sum_takes_at_most_twice_the_launches_of_ddp(model, dtype):
-    assert 0 < summed(FastSum, model, 16, dtype).launches <= 2 * launches_of_ddp(model, dtype)
+def test_the_fast_sum_takes_at_most_twice_the_launches_of_ddp(kind, model, dtype):
+    group = summed(kind, model, 16, dtype, "fast")
+    assert 0 < group.launches <= 2 * launches_of_ddp(model, dtype)
+    assert all(part.is_meta and part.storage_offset() == 0 for part in group.messages)
 
 
-@pytest.mark.parametrize("rank", [3, 11])
-def test_the_ordered_sum_between_two_hosts_takes_a_few_launches_per_bucket(rank):
-    launches = summed(OrderedSum, "7B", 16, rank=rank).launches
-    assert launches <= 7 * launches_of_ddp("7B", torch.float32)
+@kinds
+@pytest.mark.parametrize("model", MODELS)
+def test_the_ordered_sum_on_one_host_takes_at_most_twice_the_launches_of_ddp(kind, model):
+    launches = summed(kind, model, 6, torch.float32).launches
+    assert launches <= 2 * launches_of_ddp(model, torch.float32)
 
 
-def test_a_job_of_an_earlier_release_keeps_its_cuts(monkeypatch):
-    """Its ranks on nodes that are not upgraded yet expect these."""
+@kinds
+@pytest.mark.parametrize(("model", "rank", "factor"), [("7B", 3, 6), ("7B", 11, 6), ("70B", 3, 12)])
+def test_the_ordered_sum_between_two_hosts_takes_a_few_launches_per_bucket(
+    kind, model, rank, factor
+):
+    launches = summed(kind, model, 16, torch.float32, rank=rank).launches
+    assert launches <= factor * launches_of_ddp(model, torch.float32)
+
+
+def test_ranks_of_an_earlier_release_get_their_cuts(monkeypatch):
+    of_script, of_adapter = CountingGroup(8, 3), CountingGroup(8, 3)
+    elastic(of_script, parameters("7B", torch.float32), "deterministic", has_old_ranks=True)
     monkeypatch.setattr(arithmetic, "_version", 3)
-    sizes = {len(one) for one in summed(OrderedSum, "7B", 8).messages}
-    assert 4 * (4096 * 4096 // 8 + 1) in sizes
+    data_parallel(of_adapter, parameters("7B", torch.float32), "deterministic")
+    for group in (of_script, of_adapter):
+        assert 4 * (4096 * 4096 // 8 + 1) in set(map(len, group.messages))
+        assert group.launches == 30
+
+
+@pytest.mark.parametrize(("width", "counts"), [(2048, [2, 2, 2]), (2047, [1, 2, 2, 1])])
+def test_a_bias_joins_its_weight_unless_that_changes_an_alignment(width, counts):
+    model = nn.Sequential(*(nn.Linear(width, width, device="meta") for _ in range(3)))
+    buckets = layout.make_buckets(model.parameters(), 1, 4, by_layer=True)
+    assert [len(bucket.parameters) for bucket in buckets] == counts

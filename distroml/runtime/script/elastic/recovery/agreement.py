@@ -20,7 +20,8 @@ from distroml.runtime.training.recovery.rank_status import (
     choose_source,
     gather_standings,
 )
-from distroml.runtime.training.recovery.state_transfer import Transfer, pack
+from distroml.runtime.training.recovery.state_transfer import Transfer, pack, worth_striping
+from distroml.runtime.training.recovery.striped_transfer import choose_senders
 from distroml.spec import JobSpec
 
 SCRATCH, SAVED = "scratch", "its saved state"
@@ -83,7 +84,9 @@ def settle(
         origin = SAVED
         if group.rank == source:
             snapshot = read_fitting(saved[max(saved)], state)
-    snapshot = share(group, snapshot, source, ranks_behind(standings, source), meeting.delivery)
+    behind = ranks_behind(standings, source)
+    senders = [] if has_old_ranks(standings) else senders_to(behind, meeting.nodes)
+    snapshot = share(group, snapshot, source, behind, meeting.delivery, senders=senders)
     return snapshot, Resumed(snapshot.step, origin, has_old_ranks(standings))
 
 
@@ -122,6 +125,12 @@ def ranks_behind(standings: Sequence[RankStatus], source: int) -> list[int]:
     ]
 
 
+def senders_to(behind: Sequence[int], nodes: Sequence[str]) -> list[int]:
+    """Choose among the other ranks those that each send a share of the snapshot."""
+    holders = [rank for rank in range(len(nodes)) if rank not in behind]
+    return choose_senders(holders, behind[0], nodes) if behind else []
+
+
 def _check_agreement(standings: Sequence[RankStatus]) -> None:
     first = standings[0]
     for rank, one in enumerate(standings):
@@ -153,16 +162,27 @@ def read_fitting(path: Path, state: State) -> Snapshot:
 
 
 def share(
-    group: RankGroup, mine: Snapshot | None, source: int, behind: list[int], delivery: Delivery
+    group: RankGroup,
+    mine: Snapshot | None,
+    source: int,
+    behind: list[int],
+    delivery: Delivery,
+    *,
+    senders: Sequence[int] = (),
 ) -> Snapshot:
-    """Send the snapshot of ``source`` to the ranks ``behind``."""
-    transfer = Transfer(group, source, behind, delivery)
+    """Send the snapshot of ``source`` to the ranks ``behind``. Its large tensors come from all ``senders``, if there are any."""
+    transfer = Transfer(group, source, behind, delivery, senders=senders)
     if group.rank in behind:
         arrived = transfer.receive()
         return Snapshot.of_blob(arrived.blob, arrived.step)
     assert mine is not None
     if behind and group.rank == source:
-        transfer.send(pack(mine.as_blob(), mine.step, device=delivery.device, is_on_host=True))
+        striped = worth_striping(mine.shared, delivery.target, ("",)) if senders else []
+        transfer.send(
+            pack(
+                mine.as_blob(), mine.step, device=delivery.device, is_on_host=True, striped=striped
+            )
+        )
     elif behind:
-        transfer.attend()
+        transfer.attend(mine.as_blob)
     return mine

@@ -52,6 +52,11 @@ class Buffers:
         kept = (one for one in found if one.is_persistent or one.first.nbytes <= MAX_CACHE_BYTES)
         self._all = sorted(kept, key=lambda one: -one.first.element_size())
 
+    def persistent(self) -> list[Tensor]:
+        """Return the modules' present tensors of those that are saved."""
+        tensors = (buffer.present for buffer in self._all if buffer.is_persistent)
+        return [tensor for tensor in tensors if tensor is not None]
+
     def packed(self) -> bytes:
         """Return this rank's values, for ``average``."""
         tensors = [one.first if one.present is None else one.present for one in self._all]

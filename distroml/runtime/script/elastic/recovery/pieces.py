@@ -34,6 +34,8 @@ from distroml.spec import JobSpec
 class PieceState(ABC):
     """There are ``resources.workers`` pieces, on any number of ranks."""
 
+    copied = "the state (copy_every)"
+    """What messages call that which is not copied after every step, and the setting for it."""
     layout: Layout
     _group: RankGroup
 
@@ -56,6 +58,10 @@ class PieceState(ABC):
     @abstractmethod
     def update_buddies(self) -> None:
         """Exchange what ``copy`` needs of other ranks."""
+
+    @abstractmethod
+    def live(self) -> tuple[StateBlob, ByPiece]:
+        """Return the common part and the pieces, with tensors that later steps may change."""
 
     @abstractmethod
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
@@ -125,13 +131,17 @@ class ShardedOptimizers(PieceState):
     def update_buddies(self) -> None:
         self._pieces.share_plain_slots(self._group)
 
-    def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
+    def live(self) -> tuple[StateBlob, ByPiece]:
         slots = {
             piece: {name: one for name, one in blob.tensors.items() if self._is_slot(name)}
             for piece, blob in self._pieces.give().items()
         }
         with self._pieces.set_aside():
-            return self._state.copy(reuse, slots)
+            common = self._state.live()
+        return common, {piece: StateBlob(tensors, {}) for piece, tensors in slots.items()}
+
+    def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
+        return self._state.copy(*self.live(), reuse)
 
     def split(self, whole: Snapshot) -> Snapshot:
         common = dict(whole.shared.tensors)
@@ -163,6 +173,8 @@ class ShardedOptimizers(PieceState):
 class FeedbackPieces(PieceState):
     """Piece i is the error feedback of rank i. Those beyond the last rank have no errors, and all ranks hold them."""
 
+    copied = "the error feedback (compression.copy_every_n_steps)"
+
     def __init__(self, state: State, spec: JobSpec, feedback: ErrorFeedback) -> None:
         super().__init__(state, spec)
         self._feedback = feedback
@@ -187,8 +199,12 @@ class FeedbackPieces(PieceState):
         with group.traffic.instead_of(0):
             self._of_others = send_pieces(group, moves, self._own())
 
+    def live(self) -> tuple[StateBlob, ByPiece]:
+        return self._state.live(), self._of_others | self._own()
+
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
-        return self._state.shared(reuse), self._of_others | self._own()
+        common, pieces = self.live()  # these pieces are copies already
+        return self._state.copy(common, {}, reuse)[0], pieces
 
     def split(self, whole: Snapshot) -> Snapshot:
         saved, found = ErrorFeedback(), whole.shared.tensors.items()

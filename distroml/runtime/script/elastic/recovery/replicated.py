@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.elastic.recovery.agreement import Holdings, Meeting, Resumed, settle
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot, write
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+
+WRITERS_PER_NODE = 2
+"""When all ranks restart, these write the state for the others. One of them may be the rank that was lost."""
 
 
 class ReplicatedState:
@@ -22,6 +28,17 @@ class ReplicatedState:
         self._state, self._saver = state, saver
         self._snapshot: Snapshot | None = None
         self._settled_in = 0
+
+    @property
+    def newest_step(self) -> int:
+        """The last step of which this rank has a copy."""
+        return self._snapshot.step if self._snapshot else 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of a copy."""
+        parts = self._snapshot.parts.values() if self._snapshot else ()
+        return sum(tensor.nbytes for part in parts for tensor in part.tensors.values())
 
     def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
         """Restore the state that all ranks resume from."""
@@ -38,9 +55,17 @@ class ReplicatedState:
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
         """All ranks have ended ``step``; it counts once this returns. ``saves``: a call of ``save`` follows."""
         if self._saver is not None:
-            # While it is overwritten there is none, so nobody can save or send half of one.
-            before, self._snapshot = self._snapshot, None
-            self._snapshot = Snapshot(step, self._state.shared(before), own, group.world_size)
+            self.keep_copy_of(self.live(group, step, own))
+
+    def live(self, group: RankGroup, step: int, own: ByRank) -> Snapshot:
+        """Return the snapshot of a step that all ranks have just ended, with the script's own tensors."""
+        return Snapshot(step, self._state.live(), own, group.world_size)
+
+    def keep_copy_of(self, live: Snapshot) -> None:
+        """Copy what ``live`` has returned. This needs no other rank."""
+        # While it is overwritten there is none, so nobody can save or send half of one.
+        before, self._snapshot = self._snapshot, None
+        self._snapshot = replace(live, shared=self._state.copy(live.shared, {}, before)[0])
 
     def save(self, group: RankGroup) -> None:
         """Have rank 0 write the file from which the run resumes if no rank survives."""
@@ -51,6 +76,17 @@ class ReplicatedState:
         """A ``break`` or an error ends this rank's loop after ``step`` complete steps. The others may not come."""
         if not group.broken:
             self.save(group)
+            self._tell_of_unsaved_steps(group, step, "the state (copy_every)")
+
+    def _tell_of_unsaved_steps(self, group: RankGroup, step: int, copied: str) -> None:
+        if group.rank == 0 and self._saver and self._snapshot and self._snapshot.step < step:
+            say(
+                f"distroml: {self._saver.path.name} has step {self._snapshot.step}, not {step}: that was the last copy of {copied}"
+            )
+
+    def is_needed_on_disk(self, rank: int, nodes: Sequence[str]) -> bool:
+        """Whether a rank must ``hand_over`` if all restart. ``nodes`` has the node of each rank, or is empty."""
+        return not nodes or nodes[:rank].count(nodes[rank]) < WRITERS_PER_NODE
 
     def hand_over(self, path: Path) -> None:
         """Leave what this rank has to the next process of its worker.

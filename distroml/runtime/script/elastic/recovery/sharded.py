@@ -7,6 +7,7 @@ The saved file has whole tensors, so any strategy on any number of ranks resumes
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from distroml.runtime.script.elastic.recovery.agreement import (
     first_snapshot,
     has_old_ranks,
     read_fitting,
+    senders_to,
     share,
 )
 from distroml.runtime.script.elastic.recovery.pieces import PieceState
@@ -34,7 +36,6 @@ from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus, choose_source
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.recovery.vote import all_will_update
@@ -49,9 +50,13 @@ class ShardedState(ReplicatedState):
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
         super().__init__(state, saver)
-        self._pieces = pieces
+        self._pieces, self._has_old_ranks = pieces, False
         self._spare: Snapshot | None = None
         """A version of which this rank does not know whether the others have advanced to it."""
+
+    @property
+    def newest_step(self) -> int:
+        return max(self._versions(), default=0)
 
     # --- between generations -----------------------------------------------------------------------------------
 
@@ -65,15 +70,16 @@ class ShardedState(ReplicatedState):
         saver = self._saver
         saved_step = files.step_in(saver.path) if saver and saver.path.exists() else NO_STATE
         standings = agreed_standings(group, self._state, meeting, saved_step, self._settled_in)
+        self._has_old_ranks = has_old_ranks(standings)
         self._pieces.join(group, meeting.nodes)
         version, mine, origin = self._find(group, standings)
-        snapshot = self._spread(group, version, mine, meeting.delivery)
+        snapshot = self._spread(group, version, mine, meeting)
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
         self._spare, self._settled_in = None, group.generation
         for path in handed:
             path.unlink(missing_ok=True)
-        return Resumed(snapshot.step, origin, has_old_ranks(standings))
+        return Resumed(snapshot.step, origin, self._has_old_ranks)
 
     def _versions(self) -> dict[int, Snapshot]:
         return {one.step: one for one in (self._snapshot, self._spare) if one is not None}
@@ -107,12 +113,16 @@ class ShardedState(ReplicatedState):
         return Version(saved_step, held), mine, origin
 
     def _spread(
-        self, group: RankGroup, version: Version, mine: Snapshot | None, delivery: Delivery
+        self, group: RankGroup, version: Version, mine: Snapshot | None, meeting: Meeting
     ) -> Snapshot:
         """Send the common part to all ranks, and each piece to its holders."""
         behind = [rank for rank, held in enumerate(version.held) if not held]
         source = next(rank for rank, held in enumerate(version.held) if held)
-        common = share(group, mine and replace(mine, pieces={}), source, behind, delivery)
+        senders = [] if self._has_old_ranks else senders_to(behind, meeting.nodes)
+        delivery = meeting.delivery
+        common = share(
+            group, mine and replace(mine, pieces={}), source, behind, delivery, senders=senders
+        )
         own = mine.pieces if mine else {}
         arrived = send_pieces(group, moves_to(self._pieces.layout, version.held), own, delivery)
         # Ranks that pass the barrier let go of what they have sent, also if this one is cut off in it.
@@ -121,6 +131,9 @@ class ShardedState(ReplicatedState):
         self._spare = next(iter(others), None)
         group.barrier()
         return self._snapshot
+
+    def is_needed_on_disk(self, rank: int, nodes: Sequence[str]) -> bool:
+        return True
 
     def hand_over(self, path: Path) -> None:
         for version, file in zip((self._snapshot, self._spare), _handover_paths(path), strict=True):
@@ -151,6 +164,17 @@ class ShardedState(ReplicatedState):
             self._spare = after
             group.check()
 
+    def live(self, group: RankGroup, step: int, own: ByRank) -> Snapshot:
+        assert self._snapshot is not None  # the ranks have resumed
+        self._pieces.update_buddies()
+        shared, pieces = self._pieces.live()
+        return Snapshot(step, shared, own, group.world_size, pieces, self._snapshot.began)
+
+    def keep_copy_of(self, live: Snapshot) -> None:
+        """Keep it beside the last copy, since the holders of other pieces may have only that."""
+        shared, pieces = self._state.copy(live.shared, live.pieces, None)
+        self._spare = replace(live, shared=shared, pieces=pieces)
+
     def save(self, group: RankGroup) -> None:
         if self._saver is None or self._snapshot is None:
             return
@@ -165,21 +189,20 @@ class ShardedState(ReplicatedState):
     def save_on_leaving(self, group: RankGroup, step: int, *, can_exchange: bool) -> None:
         if self._saver is None or self._snapshot is None:
             return
-        file, kept_step = self._saver.path.name, self._snapshot.step
+        file = self._saver.path.name
         if not (can_exchange and self._save_if_all_leave(group)):
             say(
                 f"distroml: step {step} is not saved to {file}: each rank has only a part of the state, and they did not "
                 "leave the loop together"
             )
-        elif kept_step < step and group.rank == 0:
-            say(
-                f"distroml: {file} has step {kept_step}, not {step}: that was the last copy of the error feedback "
-                "(compression.copy_every_n_steps)"
-            )
+        else:
+            self._tell_of_unsaved_steps(group, step, self._pieces.copied)
 
     def _save_if_all_leave(self, group: RankGroup) -> bool:
         with suppress(CollectiveBroken):
             if all_leave(group):
+                if not self._has_old_ranks and all(gather_values(group, bool(self._spare), bool)):
+                    self._snapshot, self._spare = self._spare, None
                 try:
                     self.save(group)
                 finally:

@@ -1,9 +1,8 @@
-"""The registered objects while the loop runs: copied into a snapshot after each step, and restored from one."""
+"""The registered objects while the loop runs: copied into a snapshot, and restored from one."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +26,6 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.state import serialization
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 
-Parts = Mapping[int, dict[str, Tensor]]
-"""Tensors by name, for the common part of a snapshot and for each of its pieces."""
 _RANDOM, _LAYOUT = "#random", "layout"
 
 
@@ -91,16 +88,15 @@ class State:
     def average_buffers(self, by_rank: list[bytes]) -> None:
         self._buffers.average(by_rank)
 
+    def saved_buffers(self) -> list[Tensor]:
+        return self._buffers.persistent()
+
     def shared(self, reuse: Snapshot | None) -> StateBlob:
         """A copy of what is equal on all ranks, in host memory; see ``copy``."""
-        return self.copy(reuse, {})[0]
+        return self.copy(self.live(), {}, reuse)[0]
 
-    def copy(self, reuse: Snapshot | None, pieces: Parts) -> tuple[StateBlob, ByPiece]:
-        """The same, with copies of ``pieces``.
-
-        Args:
-            reuse: the only snapshot that this rank has. It is used up, even if this raises.
-        """
+    def live(self) -> StateBlob:
+        """Return what is equal on all ranks, with the script's own tensors."""
         gradients = [
             None if one.grad is None else (one.grad.to_dense(), one.grad.is_sparse)
             for one in self.parameters
@@ -108,7 +104,17 @@ class State:
         self.train_state.values = {"gradients": gradients}
         blob = serialization.dump(self.train_state)
         self.train_state.values = {}
-        live = {COMMON: blob.tensors, **pieces}
+        return StateBlob(blob.tensors, blob.values | {_LAYOUT: self.layout.hex()})
+
+    def copy(
+        self, common: StateBlob, pieces: ByPiece, reuse: Snapshot | None
+    ) -> tuple[StateBlob, ByPiece]:
+        """Copy the parts of a live state to host memory.
+
+        Args:
+            reuse: the only snapshot that this rank has. It is used up, even if this raises.
+        """
+        live = {part: blob.tensors for part, blob in {COMMON: common, **pieces}.items()}
         if reuse is None:
             copies = {part: host_copies(tensors) for part, tensors in live.items()}
         else:
@@ -116,7 +122,7 @@ class State:
                 former.tensors.clear()  # what came from a file or another rank goes first
             flat = iter(self._memory.copy([one for each in live.values() for one in each.values()]))
             copies = {part: {name: next(flat) for name in each} for part, each in live.items()}
-        shared = StateBlob(copies[COMMON], blob.values | {_LAYOUT: self.layout.hex()})
+        shared = StateBlob(copies[COMMON], common.values)
         return shared, {one: StateBlob(copies[one], {}) for one in pieces}
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from distroml.common.files import make_directory, replace_durably
 from distroml.errors import DistroMLError
+from distroml.model.layout.pieces import COMMON
 from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
@@ -31,7 +32,7 @@ ByPiece = dict[int, StateBlob]
 
 @dataclass(frozen=True)
 class Snapshot:
-    """Shares no memory with the objects of the script."""
+    """The state after a step. It shares no memory with the objects of the script, unless it is called live."""
 
     step: int
     """Steps completed."""
@@ -43,6 +44,11 @@ class Snapshot:
     """The tensors that this rank holds and others do not."""
     began: tuple[int, int] = (0, 0)
     """With pieces: the generation that last agreed on it, and the step from which that resumed."""
+
+    @property
+    def parts(self) -> ByPiece:
+        """The common part and the pieces."""
+        return {COMMON: self.shared, **self.pieces}
 
     def as_blob(self) -> StateBlob:
         own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))

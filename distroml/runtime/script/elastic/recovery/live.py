@@ -1,0 +1,112 @@
+"""A snapshot that refers to the script's own large tensors instead of copying them.
+
+Weights and optimizer state usually stay as they are until a step's gradients are summed. A rank that learns of a failure by then
+can still copy them. Whether they really have stayed is verified by checksums, since a script may write to them in ways that torch
+does not count. Replicas are equal, so each rank computes the checksums of only its share.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping
+
+import msgspec
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from distroml.model.layout.pieces import COMMON
+from distroml.runtime.script.elastic.peers import gather
+from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.staging import on_host
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+from distroml.runtime.training.torch_compat import version_of
+
+LARGE_BYTES = 64 * 1024
+"""Smaller tensors are cloned on their device, so a step may change them at any time."""
+ROW_WORDS = 1021
+"""A checksum covers the sums of rows of so many 64-bit words. It is a prime, so that rows line up with no usual shape."""
+CHECKSUM_BYTES = 16
+
+Key = tuple[int, str]
+"""A tensor's piece or ``COMMON``, and its name."""
+
+
+class LiveSnapshot:
+    """Holds the state between two steps for as long as the script leaves its large tensors alone.
+
+    Args:
+        snapshot: has the script's own tensors; the small ones are replaced by clones.
+        buffers: are cloned whatever their size, since a forward pass changes them.
+    """
+
+    def __init__(self, snapshot: Snapshot, buffers: Iterable[Tensor]) -> None:
+        self.snapshot = snapshot
+        self._large: dict[Key, Tensor] = {}
+        addresses = {buffer.data_ptr() for buffer in buffers}
+        for piece, blob in snapshot.parts.items():
+            for name, tensor in blob.tensors.items():
+                is_large = tensor.nbytes >= LARGE_BYTES and not tensor.is_inference()
+                if is_large and tensor.data_ptr() not in addresses:
+                    blob.tensors[name] = self._large[piece, name] = tensor.detach()
+                else:
+                    blob.tensors[name] = tensor.detach().clone()
+        self._versions = list(map(version_of, self._large.values()))
+        self._checksums: dict[Key, bytes] = {}
+
+    def record_checksums(self, group: RankGroup) -> None:
+        """Get the checksums of all large tensors, before the script goes on. All ranks call this together.
+
+        Raises:
+            CollectiveBroken: a rank is gone. The snapshot can be used all the same.
+        """
+        sizes = {key: tensor.nbytes for key, tensor in self._large.items() if key[0] == COMMON}
+        share = _shares(sizes, group.world_size)[group.rank]
+        self._checksums = self._compute([*share, *self._large.keys() - sizes.keys()])
+        told = msgspec.msgpack.encode({key: self._checksums[key] for key in share})
+        try:
+            rows = gather(group, "the checksums of the state", told)
+        except CollectiveBroken:
+            self._checksums = self._compute(list(self._large))
+            raise
+        for row in rows:
+            self._checksums |= msgspec.msgpack.decode(row, type=dict[Key, bytes])
+
+    def was_written(self) -> bool:
+        """Whether torch has counted a write. This is cheap, but misses fused optimizers and writes through ``.data``."""
+        return list(map(version_of, self._large.values())) != self._versions
+
+    def is_intact(self) -> bool:
+        """Read all large tensors, and return whether they are as they were."""
+        try:
+            return not self.was_written() and self._compute(list(self._large)) == self._checksums
+        except RuntimeError:  # the device may have failed or be full, which the script reports
+            return False
+
+    def _compute(self, keys: list[Key]) -> dict[Key, bytes]:
+        summaries = on_host([_row_sums(self._large[key]) for key in keys])
+        checksums = (blake3(tensor_view(sums)).digest(CHECKSUM_BYTES) for sums in summaries)
+        return dict(zip(keys, checksums, strict=True))
+
+
+def _shares(sizes: Mapping[Key, int], ranks: int) -> list[list[Key]]:
+    """Deal tensors out to the ranks, so that each gets about as many bytes."""
+    shares: list[list[Key]] = [[] for _ in range(ranks)]
+    loads = [(0, rank) for rank in range(ranks)]
+    for key in sorted(sizes, key=lambda key: (-sizes[key], key)):
+        load, rank = loads[0]
+        shares[rank].append(key)
+        heapq.heapreplace(loads, (load + sizes[key], rank))
+    return shares
+
+
+def _row_sums(tensor: Tensor) -> Tensor:
+    """Reduce a tensor to a thousandth of its bytes, on its device and in a single pass."""
+    data = flat_bytes(tensor)
+    if data.storage_offset() % 8:
+        data = data.clone()
+    whole = len(data) - len(data) % (8 * ROW_WORDS)
+    sums = data[:whole].view(torch.int64).view(-1, ROW_WORDS).sum(dim=1)
+    return torch.cat([sums.view(torch.uint8), data[whole:]])
