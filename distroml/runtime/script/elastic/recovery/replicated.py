@@ -95,7 +95,7 @@ class ReplicatedState:
             DistroMLError: it cannot be written.
         """
         if self._snapshot is not None:
-            write(self._snapshot, path)
+            write(self._snapshot, path, durable=False)
 
     def close(self) -> None:
         """Free the memory."""

@@ -140,7 +140,7 @@ class ShardedState(ReplicatedState):
             if version is None:
                 file.unlink(missing_ok=True)
             else:
-                files.write(version, file)
+                files.write(version, file, durable=False)
 
     def close(self) -> None:
         super().close()

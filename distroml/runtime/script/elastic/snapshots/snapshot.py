@@ -72,8 +72,11 @@ class Snapshot:
         return cls(step, StateBlob(tensors, values), own, world_size, pieces, began)
 
 
-def write(snapshot: Snapshot, path: Path) -> None:
+def write(snapshot: Snapshot, path: Path, *, durable: bool = True) -> None:
     """Replace the file atomically.
+
+    Args:
+        durable: whether to wait for the disk. A file for the next process of the same worker need not outlive the host.
 
     Raises:
         DistroMLError: it cannot be written.
@@ -93,7 +96,10 @@ def write(snapshot: Snapshot, path: Path) -> None:
     try:
         make_directory(path.parent)
         save_file(tensors, draft, metadata | {"blake3": _digest(tensors, metadata)})
-        replace_durably(draft, path)
+        if durable:
+            replace_durably(draft, path)
+        else:
+            draft.replace(path)
     except (OSError, SafetensorError) as error:
         raise DistroMLError(
             f"distroml.elastic cannot save its state as {path}: {error}. Free disk space there, or name another file (save_to)."
