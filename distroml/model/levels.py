@@ -59,6 +59,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "pools that replace and adopt hosts, the confirmation of a restore, "
     "records of loose files, hosts that are set aside for one job or user, health checks that have failed, a restart after failed attempts at a "
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
+    "fast sums and param_dtype for sharded models, "
     "nodes without torch, jobs that wait for their store, the fourth arithmetic of adapters, and strict jobs",
 }
 
@@ -153,6 +154,8 @@ class Feature:
     """Every leader gives scripts to a node that lacks torch, and keeps adapters away from it."""
     EXCLUSIONS: Final = 17
     """What a job finds closes a host or a GPU to nobody else, and ends by itself."""
+    FAST_SHARDED_SUMS: Final = 17
+    """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
     JOINT_CHECKPOINTS: Final = 17
     """After a restart, only the node of rank 0 gets all shards of a script's distributed checkpoints."""
 
@@ -400,6 +403,7 @@ VALUES: Final[dict[str, dict[object, int]]] = {
     },
     "distributed.backend": {"gloo": 1, "nccl": 1},
     "distributed.reduction": {"deterministic": 1, "fast": 1},
+    "param_dtype": {"bf16": 17, "fp16": 17},
     "distributed.schedule": {"1f1b": 6, "gpipe": 6, "interleaved": 6, "zero_bubble": 6},
     "compression.enabled": {False: 1, True: 6},
     "compression.method": {"bf16": 6, "fp16": 6, "powersgd": 6, "topk": 6, "onebit": 6},
@@ -565,6 +569,8 @@ def _needs(spec: JobSpec) -> list[_Need]:
         needs.append(_Need("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
     if spec.script is None and spec.environment is not None:
         needs.append(_Need("environment", Feature.ADAPTER_ENVIRONMENTS))
+    if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):
+        needs.append(_Need("distributed.reduction", Feature.FAST_SHARDED_SUMS, is_value=True))
     if spec.distributed.kind in DECOUPLED:
         given = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
         needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in given)

@@ -638,6 +638,17 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Since(17),
         Scope.BOTH,
     ] = None
+    param_dtype: Annotated[
+        Annotated[
+            str,
+            Meta(
+                description="fsdp and hsdp: the type in which weight matrices are gathered, bf16 or fp16 as in precision; "
+                "null: their own"
+            ),
+        ]
+        | None,
+        Since(17),
+    ] = None
 
     @property
     def backend(self) -> str:

@@ -34,6 +34,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "compression.method": (tuple(METHODS), ()),
     "distributed.backend": (("gloo", "nccl"), ()),
     "distributed.reduction": (("deterministic", "fast"), ()),
+    "param_dtype": (("bf16", "fp16"), ()),
     "hyperparameters.optimizer": (("adam", "adamw", "sgd"), ()),
     "checkpointing.best_is": (("min", "max"), ()),
     "early_stopping.best_is": (("min", "max"), ()),

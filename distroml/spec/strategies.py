@@ -23,9 +23,9 @@ MAX_ROUND_STEPS: Final = 2000
 
 STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": ("reduction",),
-    "zero": ("copies", "zero_stage", "gather_after_update"),
-    "fsdp": ("copies", "mesh"),
-    "hsdp": ("copies", "mesh"),
+    "zero": ("copies", "zero_stage", "gather_after_update", "reduction"),
+    "fsdp": ("copies", "mesh", "reduction"),
+    "hsdp": ("copies", "mesh", "reduction"),
     "pipeline": ("copies", "mesh", "schedule", "reduction"),
     "tensor": ("copies", "mesh"),
     "hybrid": ("copies", "mesh", "schedule"),
@@ -88,8 +88,8 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         str,
         Meta(
             description="deterministic (gradients summed in the order of logical shards: bitwise identical "
-            "whatever fails and however many workers there are) or fast (each worker adds its own shards first: less to "
-            "send where it has several, and not bitwise identical)"
+            "whatever fails and however many workers there are) or fast (summed in any order, by NCCL's own collectives, "
+            "and under sharding after each micro-batch: fewer launches and less memory, but not bitwise identical)"
         ),
     ] = "deterministic"
     mesh: Annotated[MeshShape | None, Since(6)] = None
@@ -278,6 +278,8 @@ def check_strategy(spec: JobSpec) -> None:
             "have overflowed. Use bf16.",
             field="precision",
         )
+    if spec.param_dtype is not None:
+        _check_param_dtype(spec)
     if distributed.servers > workers:
         raise InvalidSpec(
             f"distributed.servers ({distributed.servers}) must not exceed resources.workers ({workers}): the servers are "
@@ -305,6 +307,20 @@ def _check_read(
                 f"{parent}.{name} has no effect with '{chosen}'; leave it out, or use: {', '.join(readers)}.",
                 field=f"{parent}.{name}",
             )
+
+
+def _check_param_dtype(spec: JobSpec) -> None:
+    if (kind := spec.distributed.kind) not in ("fsdp", "hsdp"):
+        raise InvalidSpec(
+            f"param_dtype has no effect with '{kind}'; leave it out, or use: fsdp, hsdp.",
+            field="param_dtype",
+        )
+    if spec.param_dtype != spec.precision:
+        raise InvalidSpec(
+            f"param_dtype '{spec.param_dtype}' differs from precision '{spec.precision}', in which the model computes. "
+            "Give both the same value, or leave out param_dtype.",
+            field="param_dtype",
+        )
 
 
 def _check_compression(spec: JobSpec) -> None:

@@ -48,7 +48,7 @@ class Part(Enum):
     TRAINING = "adapters"
     SHARDING = "sharded strategies"
     FSDP = "the strategy fsdp"
-    MESH = "tensor and pipeline parallelism"
+    MESH = "fsdp, tensor and pipeline parallelism"
     PIPELINE = "pipeline schedules"
     CALLBACKS = "distroml.elastic and fsdp"
     GPUS = "exchanges between GPUs"
@@ -340,6 +340,9 @@ DisableTorchFunctionSubclass: Callable[[], AbstractContextManager[None]] = _obje
     Part.SHARDING, "torch._C:DisableTorchFunctionSubclass"
 )
 TorchDispatchMode = _object(Part.MESH, "torch.utils._python_dispatch:TorchDispatchMode")
+DisableTorchDispatch: Callable[[], AbstractContextManager[object]] = _object(
+    Part.FSDP, "torch._C:_DisableTorchDispatch"
+)
 tree_leaves: Callable[[Any], list[Any]] = _object(Part.SHARDING, "torch.utils._pytree:tree_leaves")
 tree_map_only: Callable[..., Any] = _object(Part.SHARDING, "torch.utils._pytree:tree_map_only")
 

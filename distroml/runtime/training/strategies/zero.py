@@ -17,6 +17,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.recovery.vote import copy_of
 from distroml.runtime.training.state import arithmetic_flags
@@ -27,9 +28,12 @@ from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.compressed import Compressed
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.training.strategies.sharding.cutting import Cut
-from distroml.runtime.training.strategies.sharding.reduce_scatter import ReduceScatter
+from distroml.runtime.training.strategies.sharding.packed.weights import PackedWeights
+from distroml.runtime.training.strategies.sharding.reduce_scatter import BUCKET_BYTES, ReduceScatter
 from distroml.runtime.training.strategies.zero_cut import cut_of, sparse_parameters
 
+GPU_BUCKETS = 48
+"""On GPUs a large model travels in at most so many buckets. Each costs launches, and a few are in memory at a time."""
 REUSED_BLOCK_BYTES = 30 * 1024 * 1024
 """Just below the largest size from which glibc's allocator learns."""
 
@@ -38,6 +42,7 @@ class Zero(ShardedStrategy):
     """One piece for each logical shard."""
 
     keeps_whole_model = True
+    offers_fast_sums = True
     for_whole_gradients = "For full gradients set distributed.zero_stage: 1."
     for_whole_weights = "Set distributed.gather_after_update: true."
 
@@ -64,6 +69,20 @@ class Zero(ShardedStrategy):
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         return cut_of(state, self.spec.resources.workers, whole)
 
+    def _gpu_bucket_bytes(self) -> int:
+        return sum(form.nbytes for form in self.pieces.forms.values()) // GPU_BUCKETS
+
+    def gpu_round_bytes(self) -> int:
+        return self._gpu_bucket_bytes() * 5 // 4  # a bucket's last parameter overfills it
+
+    def join(self, seat: RankContext) -> None:
+        super().join(seat)
+        if seat.line is not None and self.exchanges_layers:
+            bucket_bytes = max(BUCKET_BYTES, self._gpu_bucket_bytes())
+            self._weights = PackedWeights(
+                self.pieces, self.transport, seat.layout, seat.line, bucket_bytes
+            )
+
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange | None:
@@ -73,7 +92,13 @@ class Zero(ShardedStrategy):
             return super().exchange(trained, group, shards, line)
         _reuse_freed_memory()
         return ReduceScatter(
-            trained, shards, self.sums, self.gradients_summed, self.for_whole_gradients, self.probe
+            trained,
+            shards,
+            self.sums,
+            self.gradients_summed,
+            self.for_whole_gradients,
+            self.probe,
+            bucket_bytes=self._gpu_bucket_bytes() if self.exchanges_layers else 0,
         )
 
     # --- gather_after_update: a step needs other ranks after pieces have changed, so a copy replaces the vote --

@@ -41,12 +41,16 @@ class Plain(FrameworkAdapter):
         return self.build_dataset(spec)
 
 
+def _share_no_memory() -> None:
+    for module in (same_host, transport):
+        patch.object(module, "share", return_value=None).start()
+
+
 class Apart(Plain):
-    """Its ranks share no memory. A step has 13 exchanges: two for each unit in each pass, four for the sums, and the vote."""
+    """Its ranks share no memory. A step has up to 13 exchanges: two for each unit in each pass, four for the sums, and the vote."""
 
     def init_distributed(self, plan: Any) -> None:
-        for module in (same_host, transport):
-            patch.object(module, "share", return_value=None).start()
+        _share_no_memory()
 
     def build_holdout(self, spec: JobSpec) -> None:
         return None
@@ -106,6 +110,14 @@ class Tangled(Plain):
                 found["sample"] = float(state.model.eval()(sample).sum())
                 found["weights"] = sum(float(w.sum()) for w in state.model.state_dict().values())
         return found
+
+
+class TangledApart(Tangled):
+    """Its ranks share no memory, so a thread prefetches for them, often the wrong unit."""
+
+    def init_distributed(self, plan: Any) -> None:
+        super().init_distributed(plan)
+        _share_no_memory()
 
 
 class Leaky(nn.Linear):

@@ -32,6 +32,12 @@ class Wide(fsdp_adapters.OnMeta):
         return {}
 
 
+class Even(fsdp_adapters.OnMeta):
+    """Its middle layers split evenly among up to four pieces, so NCCL's own collectives carry them."""
+
+    hidden = 288
+
+
 class Wary(fsdp_adapters.Apart):
     """Refuses the NaN that an aborted exchange leaves. Each of its exchanges between hosts can be aimed at."""
 
@@ -100,8 +106,8 @@ class _Trace:
             later = {} if ticket is None else self._in_flight
             self._in_flight = {at: one for at, one in later.items() if at > ticket}
 
-        def fetching(gathering: Gathering, unit: int, into: Any) -> Any:
-            arrival = fetch(gathering, unit, into)
+        def fetching(gathering: Gathering, unit: int, targets: Any) -> Any:
+            arrival = fetch(gathering, unit, targets)
             self._in_flight[max(self._in_flight)] = f"gather {unit}"
             return arrival
 

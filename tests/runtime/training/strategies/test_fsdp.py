@@ -67,6 +67,20 @@ def test_a_new_worker_finds_its_strategy_imported(agent: AgentStub, strategy: st
     assert play(agent, spec).outcome.metrics["imported"] == 0
 
 
+def test_a_kill_while_a_thread_exchanges_costs_no_step_and_no_bit(agent: AgentStub) -> None:
+    """The thread takes over from the second step of each generation."""
+    fields = own("TangledApart", workers=3, steps=13)
+    kills = [Kill(n % 3, step=2 + 3 * n, exchange=at) for n, at in enumerate((2, 9, 24, 35))]
+    played = play(agent, job("fsdp", **fields), *kills)
+    assert played.digest == undisturbed(agent, job(**fields)).digest
+    assert not any(played.steps_lost)
+
+
+def test_param_dtype_keeps_its_bits_after_a_failure(agent: AgentStub) -> None:
+    spec = job("fsdp", 2, precision="bf16", param_dtype="bf16", **GPT)
+    assert play(agent, spec, Kill(1, step=4, replace=False)).digest == play(agent, spec).digest
+
+
 def test_sums_pass_through_three_replicas_in_order(agent: AgentStub) -> None:
     spec = job("hsdp", 6, distributed={"mesh": {"replica": 3, "shard": 2}})
     assert play(agent, spec, nodes="aabbc").digest == play(agent, job(workers=6), nodes="a").digest
@@ -87,6 +101,7 @@ def test_compressed_sums_between_replicas_survive_a_lost_node(agent: AgentStub) 
     [
         pytest.param(GPT, id="gpt"),
         pytest.param(own("Tangled"), id="tangled"),
+        pytest.param(own("TangledApart"), id="tangled-apart"),
         pytest.param({"precision": "bf16", "hyperparameters": {"accumulate": 3}}, id="bf16"),
         pytest.param({"precision": "fp16"}, id="fp16"),
         pytest.param({"compression": {"enabled": True, "method": "bf16"}}, id="compressed"),

@@ -140,6 +140,41 @@ def test_what_is_relayed_between_nodes_keeps_its_bits(
     assert played.digest == undisturbed(agent, job(**fields)).digest
 
 
+@pytest.mark.parametrize("strategy", ["fsdp", "zero"])
+def test_an_aborted_all_gather_spoils_no_piece(
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str
+) -> None:
+    kills = [Kill(n % 3, step=1 + 3 * n, exchange=at) for n, at in enumerate((3, 5, 8, 10))]
+    fields = own("Even", steps=14)
+    played = play(gpu_agent, on_gpus(strategy, 3, **fields), *kills, owners=(1, 2, 0))
+    assert played.digest == undisturbed(agent, job(workers=3, **fields)).digest
+    assert not any(played.steps_lost)
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "hsdp", "zero"])
+def test_fast_sums_survive_a_lost_rank(
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str
+) -> None:
+    knobs = {"optimizer": "sgd", "lr": 0.5, "accumulate": 2, "clip_norm": 0.3}
+    fields = own("Even", steps=5, hyperparameters=knobs)
+    spec = on_gpus(strategy, 4, distributed={"reduction": "fast"}, **fields)
+    played = play(gpu_agent, spec, Kill(2, step=3, exchange=4, replace=False), nodes="aabb")
+    exact = undisturbed(agent, job(**fields)).outcome.metrics["eval_loss"]
+    assert played.outcome.metrics["eval_loss"] == pytest.approx(exact, rel=1e-5)
+    assert played.steps_lost == [0]
+
+
+@pytest.mark.parametrize("param_dtype", [None, "bf16"])
+def test_half_precision_weights_come_and_go_with_their_unit(
+    gpu_agent: AgentStub, param_dtype: str | None
+) -> None:
+    fields = own("Wide", precision="bf16", hyperparameters={"optimizer": "sgd"}, **UNSAVED)
+    spec = on_gpus("fsdp", param_dtype=param_dtype, distributed={"copies": 1}, **fields)
+    counts = counted(gpu_agent, spec)
+    assert counts.peak_bytes / (4 * gpu_adapters.Wide.hidden**2) < gpu_adapters.Wide.layers + 8
+    assert counts.digest == undisturbed(gpu_agent, on_gpus("data_parallel", **fields)).digest
+
+
 def test_a_step_sends_no_more_between_nodes_than_rings_would(gpu_agent: AgentStub) -> None:
     nodes, fields = "aabb", own("Wide", distributed={"copies": 1}, **UNSAVED | {"steps": 4})
     sent_to = counted(gpu_agent, on_gpus("fsdp", 4, **fields), nodes=nodes).sent_to
@@ -149,9 +184,12 @@ def test_a_step_sends_no_more_between_nodes_than_rings_would(gpu_agent: AgentStu
         for other, size_bytes in zip(nodes, row, strict=True)
         if other != node
     )
-    model_bytes = 4 * gpu_adapters.Wide.layers * gpu_adapters.Wide.hidden**2
+    wide = gpu_adapters.Wide()
+    model_bytes = sum(weight.nbytes for weight in wide.build_model(job()).parameters())
+    # A bias is not split, so in an all-gather the rows of three pieces have padding in its place.
+    gathered_bytes = model_bytes + 3 * 4 * wide.layers * wide.hidden
     # Two gathers and a sum, for each of which three quarters of the model leave each of the two nodes.
-    assert crossing_bytes <= 3 * 2 * 0.75 * model_bytes
+    assert crossing_bytes <= 2 * 0.75 * (2 * gathered_bytes + model_bytes)
 
 
 @pytest.mark.parametrize("name", ["Tangled", "Adversarial"])

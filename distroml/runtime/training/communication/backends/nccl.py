@@ -1,8 +1,8 @@
 """Connects the GPUs of one generation: NCCL, for tensors that are on them.
 
 Everything else (who stands where, notes of steps, states for ranks behind) goes through the
-``RankGroup`` and so through host memory; this group is opened and aborted with it. The three collectives
-of gradients are put on the current stream and return at once; all others return when they are done.
+``RankGroup`` and so through host memory; this group is opened and aborted with it. The collectives
+of gradients and weights are put on the current stream and return at once; all others return when they are done.
 
 A collective whose partner died, or whose link failed, never ends by itself. ``ncclCommAbort`` makes it end, with garbage in
 its output: ``wait_for`` and ``confirm`` come before anything that cannot be undone. The host can block behind such a
@@ -315,6 +315,21 @@ class DeviceGroup(Group):
         """Sum ``values`` in place, in NCCL's own order."""
         self._group.count_ring(values)
         self._put("all_reduce", lambda: self._line.allreduce([values]))
+
+    def all_gather_rows(self, rows: Tensor) -> None:
+        """Fill row i of ``rows`` with what rank i has in that row, by NCCL's own all-gather."""
+        self._count_ring_pass(rows)
+        own = rows[self.rank]
+        self._put("all_gather", lambda: renamed.all_gather_single(self._line, rows.view(-1), own))
+
+    def reduce_scatter_rows(self, rows: Tensor, total: Tensor) -> None:
+        """Write the sum of all ranks' row i to ``total`` on rank i, in NCCL's own order."""
+        self._count_ring_pass(rows)
+        flat = rows.view(-1)
+        self._put("reduce_scatter", lambda: renamed.reduce_scatter_single(self._line, total, flat))
+
+    def _count_ring_pass(self, rows: Tensor) -> None:
+        self._group.count_sent((self.rank + 1) % self.world_size, rows[1:].nbytes)
 
     @property
     def _line(self) -> c10d.ProcessGroup:

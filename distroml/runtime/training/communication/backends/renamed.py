@@ -24,6 +24,11 @@ def all_gather_single(group: c10d.ProcessGroup, output: Tensor, own: Tensor) -> 
     return getattr(group, name)(output, own)
 
 
+def reduce_scatter_single(group: c10d.ProcessGroup, output: Tensor, values: Tensor) -> c10d.Work:
+    name = _if_present("reduce_scatter_single") or torch_compat.FORMER_REDUCE_SCATTER
+    return getattr(group, name)(output, values)
+
+
 def empty_cache(device: torch.device) -> None:
     """Return the unused memory of a GPU's allocator to the driver. In torch 2.8 only the vendor's module can do that."""
     for module in (torch.accelerator, torch.get_device_module(device)):

@@ -20,6 +20,15 @@ def computing_in(precision: str, device_type: str) -> AbstractContextManager[obj
     return torch.autocast(device_type, dtype=_DTYPES[precision])
 
 
+def gathered_dtype(parameter: torch.Tensor, param_dtype: str | None) -> torch.dtype:
+    """Return the type that a parameter has while a model computes with ``param_dtype``.
+
+    Vectors keep theirs: they are small, and those of norms must match their running statistics.
+    """
+    is_rounded = parameter.dtype == torch.float32 and parameter.dim() > 1
+    return _DTYPES[param_dtype] if param_dtype and is_rounded else parameter.dtype
+
+
 def at_full_precision(device_type: str) -> AbstractContextManager[object]:
     """A region for what must not be computed in lower precision, such as a backward pass."""
     if not torch.is_autocast_enabled(device_type):

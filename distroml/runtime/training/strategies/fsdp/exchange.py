@@ -7,7 +7,7 @@ only sums travel between replicas. With compression each replica rounds the sum 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -38,6 +38,7 @@ class UnitExchange(ReduceScatter):
 
     Args:
         units: gradients of the first may come at the very end, as those of a tied embedding do. No others wait for them.
+        by_unit: buckets end only where units do.
     """
 
     def __init__(
@@ -51,13 +52,18 @@ class UnitExchange(ReduceScatter):
         *,
         gathering: Gathering,
         units: Sequence[Unit],
+        by_unit: bool,
     ) -> None:
         super().__init__(trained, shards, sums, summed, advice, probe)
         self._gathering, self._units = gathering, units
         # A unit's gradients come all at once, and are sent while the next one computes.
         forms = sums.pieces.forms
         sizes_bytes = [sum(forms[name].nbytes for name in one.parameters) for one in units[1:]]
-        self._room_bytes = max([self._room_bytes, *sizes_bytes])
+        if not by_unit:
+            self._room_bytes = max([self._room_bytes, *sizes_bytes])
+        self._unit_of = (
+            {name: unit for unit in units[1:] for name in unit.parameters} if by_unit else {}
+        )
         self._shipments: dict[tuple[str, ...], list[Shipment]] = {}
 
     def follow_the_model(self) -> None:
@@ -71,6 +77,11 @@ class UnitExchange(ReduceScatter):
         if loss is not None:
             hook_graph(loss, (call for unit in self._units for call in unit.calls))
         return super().backward(loss, place, **how)
+
+    def _ends_before(self, bucket: Bucket, name: str) -> bool:
+        unit = self._unit_of.get(name)
+        is_full = super()._ends_before(bucket, name)
+        return is_full and (unit is None or bucket.names[-1] not in unit.parameters)
 
     def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
         late = set(self._units[0].parameters.values())
@@ -87,12 +98,12 @@ class UnitExchange(ReduceScatter):
         self._gathering.queue.drain()
         self.waited_s += self._gathering.queue.take_waited_s()
 
-    def _launch(self, bucket: Bucket, read: Read) -> Join:
+    def _launch(self, ship: Callable[[], Ticket]) -> Join:
         launch = super()._launch
 
         def exchange() -> Join:
             self._gathering.serve_until_done()
-            return launch(bucket, read)
+            return launch(ship)
 
         return self._gathering.queue.start(exchange)
 
@@ -110,6 +121,9 @@ class UnitExchange(ReduceScatter):
         names = tuple(bucket.names)
         if names not in self._shipments:
             self._shipments[names] = self._plan_shipments(names)
+        for name in names:  # memory belongs to the stream that allocates it
+            for part in sums.pieces.parts[name]:
+                sums.target((part.piece, name))
         ticket = NO_WORK
         with sums.counted(names):
             for shipment in self._shipments[names]:

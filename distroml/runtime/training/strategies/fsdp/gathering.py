@@ -15,9 +15,12 @@ import torch
 from torch import Tensor
 
 from distroml.common.lru import trim
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.fsdp.exchange_queue import ExchangeQueue, Join
+from distroml.runtime.training.strategies.fsdp.unit import Targets
+from distroml.runtime.training.strategies.sharding.packed.gather import PackedGather, PackedGathers
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
@@ -30,10 +33,17 @@ class Gathering:
     """For one generation. All methods raise ``CollectiveBroken`` when a rank is gone.
 
     Args:
-        units: the names of each unit's parameters.
+        units: the parameters of each unit on the meta device, in the types in which they are gathered.
+        line: connects the GPUs, if they may gather a unit in one launch.
     """
 
-    def __init__(self, units: Sequence[Sequence[str]], sums: Sums, shards: LogicalShards) -> None:
+    def __init__(
+        self,
+        units: Sequence[Mapping[str, Tensor]],
+        sums: Sums,
+        shards: LogicalShards,
+        line: DeviceGroup | None,
+    ) -> None:
         self._units, self._shards = units, shards
         self._pieces, self._transport, self._layout = sums.pieces, sums.transport, sums.layout
         self._shipments: dict[tuple[int, ...], Shipment] = {}
@@ -41,6 +51,10 @@ class Gathering:
         group = self._transport.group
         self._channel = group.sub(group.ranks, "units")
         """For announcements of the thread, which must not mix with collectives of the adapter's own."""
+        self._gathers = line and PackedGathers(
+            self._pieces, self._transport, self._layout, line, self._nearest_holder
+        )
+        self._packed: dict[int, PackedGather | None] = {}
         self.queue = ExchangeQueue()
         self.runs_ahead = False
         """Whether the host goes on before a unit has arrived; only where all that it does meanwhile can be undone."""
@@ -50,13 +64,34 @@ class Gathering:
         """Whether a thread should run the exchanges of a step. In shared memory they are work for the cores that compute."""
         return self._transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
 
-    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> Join:
-        """Begin to write the unit's whole parameters ``into`` tensors of their names; see ``unit.Fetch``."""
-        return self.queue.start(partial(self._fetch, unit, into))
+    def fetch(self, unit: int, targets: Targets) -> Join:
+        """Begin to gather the unit's whole parameters; see ``unit.Fetch``."""
+        if self.queue.is_in_background:
+            targets()  # only this thread may take memory from the units' pool
+        return self.queue.start(partial(self._fetch, unit, targets))
 
-    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> Join:
-        ticket = self._send(self._announce(unit), into)
-        return partial(self._transport.side.join, ticket)
+    def _fetch(self, unit: int, targets: Targets) -> Join:
+        wishes = self._announce(unit)
+        packed = self._packed_gather(unit) if len(set(wishes)) == 1 else None
+        if packed is None:
+            return partial(self._transport.side.join, self._send(wishes, targets()))
+        unpack = packed.start()
+        if not self.runs_ahead:
+            self._transport.finish()
+
+        def join() -> None:
+            wholes = targets()
+            unpack(wholes)
+            for name, whole in wholes.items():
+                for part in self._pieces.parts[name]:
+                    whole[part.region.index].copy_(part.values.detach())
+
+        return join
+
+    def _packed_gather(self, unit: int) -> PackedGather | None:
+        if self._gathers is not None and unit not in self._packed:
+            self._packed[unit] = self._gathers.plan(self._units[unit])
+        return self._packed.get(unit)
 
     def serve_until_done(self) -> None:
         """Return when all ranks have called this."""
@@ -109,7 +144,7 @@ class Gathering:
             for rank in (rank for rank, wish in enumerate(wishes) if wish == unit):
                 routes[piece, self._nearest_holder(piece, rank)].append(rank)
         for name in self._units[unit]:
-            regions, dtype = self._pieces.cut[name], self._pieces.forms[name].dtype
+            regions, dtype = self._pieces.cut[name], self._units[unit][name].dtype
             for (piece, source), targets in routes.items():
                 if piece in regions:
                     sizes = regions[piece].sizes

@@ -22,6 +22,7 @@ from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.modules.precision import gathered_dtype
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.rules import GradientExchange
@@ -30,24 +31,28 @@ from distroml.runtime.training.strategies.fsdp.exchange import UnitExchange
 from distroml.runtime.training.strategies.fsdp.flat_memory import Pool
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.fsdp.prefetch import Prefetcher
-from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Unit
+from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Targets, Unit
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units, parameters_by_unit
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import sensitive_to_splitting
 from distroml.runtime.training.torch_compat import Part
 
+GPU_ROUNDS_PER_UNIT = 3
+"""Into how many rounds the largest unit's ordered sum is cut. Fewer would save launches, and need more scratch memory."""
+
 
 class Fsdp(ShardedStrategy):
     """One piece for each position along the mesh's axis ``shard``."""
 
-    torch_parts = (*ShardedStrategy.torch_parts, Part.FSDP, Part.CALLBACKS)
+    torch_parts = (*ShardedStrategy.torch_parts, Part.FSDP, Part.CALLBACKS, Part.MESH)
+    offers_fast_sums = True
     _gathering: Gathering
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)
-        self._names: dict[nn.Module, list[str]] = {}
-        """The parameters of each unit. The first is the model itself, with those that are left over."""
+        self._forms: dict[nn.Module, dict[str, Tensor]] = {}
+        """The parameters of each unit, as they are gathered. The first is the model itself, with those that are left over."""
         self._units: list[Unit] = []
         self._computation = ExitStack()
         self._changes, self._prefetcher = ChangeCheck(), Prefetcher()
@@ -57,11 +62,20 @@ class Fsdp(ShardedStrategy):
         chosen = self.adapter.fsdp_units(state.model)
         units = default_units(state.model) if chosen is None else chosen
         by_unit = parameters_by_unit(state.model, units)
-        self._names = {
-            unit: [self.pieces.names[one] for one in parameters]
-            for unit, parameters in by_unit.items()
+        self._forms = {
+            unit: dict(map(self._gathered_form, parameters)) for unit, parameters in by_unit.items()
         }
         return state
+
+    def _gathered_form(self, parameter: nn.Parameter) -> tuple[str, Tensor]:
+        name = self.pieces.names[parameter]
+        dtype = gathered_dtype(parameter, self.spec.param_dtype)
+        return name, self.pieces.forms[name].to(dtype)
+
+    def gpu_round_bytes(self) -> int:
+        forms, (_, *units) = self.pieces.forms, self._forms.values()
+        sizes_bytes = (sum(forms[name].nbytes for name in unit) for unit in units)
+        return max(sizes_bytes, default=0) // GPU_ROUNDS_PER_UNIT
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         named = parameters_by_name(state.model)
@@ -71,7 +85,8 @@ class Fsdp(ShardedStrategy):
     def join(self, seat: RankContext) -> None:
         super().join(seat)
         HostLine.of(seat.group).open_early()
-        self._gathering = Gathering(list(self._names.values()), self.sums, seat.shards)
+        line = seat.line if self.exchanges_layers else None
+        self._gathering = Gathering(list(self._forms.values()), self.sums, seat.shards, line)
         self._generation.callback(self._gathering.queue.close)
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
@@ -79,17 +94,17 @@ class Fsdp(ShardedStrategy):
         self._units = self._units or list(self._make_units())
 
     def _make_units(self) -> Iterator[Unit]:
-        (_, rest), *others = self._names.items()
+        (_, rest), *others = self._forms.items()
         yield Unit(rest, self.pieces, partial(self._fetch, 0), self._changes)
         pool = Pool(self.adapter.device)
-        for number, (module, names) in enumerate(others, 1):
+        for number, (module, forms) in enumerate(others, 1):
             fetch = partial(self._fetch, number)
             yield ModuleUnit(
-                names, self.pieces, fetch, self._changes, module, pool, self._prefetcher
+                forms, self.pieces, fetch, self._changes, module, pool, self._prefetcher
             )
 
-    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
-        return self._gathering.fetch(unit, into)
+    def _fetch(self, unit: int, targets: Targets) -> Callable[[], None]:
+        return self._gathering.fetch(unit, targets)
 
     # --- computing ---------------------------------------------------------------------------------------------
 
@@ -106,10 +121,13 @@ class Fsdp(ShardedStrategy):
             self.probe,
             gathering=self._gathering,
             units=self._units,
+            by_unit=self.exchanges_layers,
         )
 
     @contextmanager
     def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
+        if self.transport.on_gpu:  # whose allocator can give that memory to activations meanwhile
+            self.pieces.gradient_memory.clear()
         with super().stepping(state, dist), self._computing(dist, is_step=True):
             yield
 

@@ -5,7 +5,7 @@ They stay the objects that ``build_model`` made, with their hooks and flags. Onl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, ClassVar, NoReturn
 
@@ -17,6 +17,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.guards import uses_values
 from distroml.runtime.training.state.modules.meta_parameters import hollow
 from distroml.runtime.training.state.modules.replaced_forward import forwarding
+from distroml.runtime.training.strategies.fsdp.casts import Casts
 from distroml.runtime.training.strategies.fsdp.changes import ChangeCheck
 from distroml.runtime.training.strategies.fsdp.flat_memory import FlatMemory, Pool
 from distroml.runtime.training.strategies.fsdp.prefetch import Prefetcher
@@ -26,6 +27,7 @@ from distroml.runtime.training.strategies.sharding.calls import (
 )
 from distroml.runtime.training.strategies.sharding.pieces import Pieces
 from distroml.runtime.training.torch_compat import (
+    DisableTorchDispatch,
     DisableTorchFunctionSubclass,
     after_backward,
     next_node_number,
@@ -33,18 +35,25 @@ from distroml.runtime.training.torch_compat import (
     tree_map_only,
 )
 
-Fetch = Callable[[Mapping[str, Tensor]], Callable[[], None]]
-"""Begins to write a unit's whole parameters into tensors of their names. Returns what to call before they are used or freed."""
+Targets = Callable[[], Mapping[str, Tensor]]
+"""Returns the tensors that a gather fills, by name. The first call may allocate them, so it comes as late as possible."""
+Fetch = Callable[[Targets], Callable[[], None]]
+"""Begins to gather a unit's whole parameters. Returns what to call before they are used or freed."""
 
 
 class Unit:
-    """Parameters that are whole for all of a step or an evaluation. Making it frees their memory."""
+    """Parameters that are whole for all of a step or an evaluation. Making it frees their memory.
+
+    Args:
+        forms: the parameters on the meta device, in the types that they have while the model computes.
+    """
 
     def __init__(
-        self, names: Sequence[str], pieces: Pieces, fetch: Fetch, changes: ChangeCheck
+        self, forms: Mapping[str, Tensor], pieces: Pieces, fetch: Fetch, changes: ChangeCheck
     ) -> None:
         self._pieces, self._fetch, self._changes = pieces, fetch, changes
-        self.parameters = {name: pieces.parameters[name] for name in names}
+        self._forms = forms
+        self.parameters = {name: pieces.parameters[name] for name in forms}
         self._classes = {name: type(one) for name, one in self.parameters.items()}
         for parameter in self.parameters.values():
             hollow(parameter, pieces.device)
@@ -73,11 +82,11 @@ class Unit:
 
     def _pin(self) -> None:
         """Gather the parameters, and keep them until the end of ``computing``."""
-        forms, device = self._pieces.forms, self._pieces.device
+        forms, device = self._forms, self._pieces.device
         with torch.inference_mode(False):
             whole = {name: torch.empty_like(forms[name], device=device) for name in self.parameters}
         if whole:
-            join = self._fetch(whole)
+            join = self._fetch(lambda: whole)
             join()
         self._point_at(whole)
         self._is_pinned = True
@@ -90,7 +99,8 @@ class Unit:
     def _check_unchanged(self) -> None:
         for name, parameter in self.parameters.items():
             for part in self._pieces.parts[name]:
-                self._changes.compare(name, parameter.data[part.region.index], part.values)
+                held = part.values.detach().to(parameter.dtype)
+                self._changes.compare(name, parameter.data[part.region.index], held)
 
 
 class ModuleUnit(Unit):
@@ -98,7 +108,7 @@ class ModuleUnit(Unit):
 
     def __init__(
         self,
-        names: Sequence[str],
+        forms: Mapping[str, Tensor],
         pieces: Pieces,
         fetch: Fetch,
         changes: ChangeCheck,
@@ -106,7 +116,7 @@ class ModuleUnit(Unit):
         pool: Pool,
         prefetcher: Prefetcher,
     ) -> None:
-        super().__init__(names, pieces, fetch, changes)
+        super().__init__(forms, pieces, fetch, changes)
         self._prefetcher = prefetcher
         self._module, self._inner = module, module.forward
         self._replaced = ExitStack()
@@ -115,7 +125,11 @@ class ModuleUnit(Unit):
             for kind in set(self._classes.values())
         }
         self._has_warned = False
-        forms = {name: pieces.forms[name] for name in names}
+        self._placeholders = {
+            name: _hollow_as(values, forms[name].dtype) for name, values in self._hollow.items()
+        }
+        """In the types of ``forms``, since autograd loses track of a parameter whose type changes between the passes."""
+        self._casts = Casts(self.parameters)
         self._memory = FlatMemory(forms, pool)
         self._join: Callable[[], None] | None = None
         """Of the gather into that memory, while it may be under way."""
@@ -132,7 +146,11 @@ class ModuleUnit(Unit):
                 f"The fsdp unit of '{next(iter(self.parameters))}' is used outside of its forward pass, so it stays gathered for "
                 "the rest of that step or evaluation."
             )
-        self._pin()
+        with DisableTorchDispatch():
+            self._pin()
+            self._casts.refill(
+                {name: parameter.data for name, parameter in self.parameters.items()}
+            )
 
     def prefetch(self) -> None:
         """Begin to gather it."""
@@ -155,6 +173,7 @@ class ModuleUnit(Unit):
         super()._end()
         self._is_in_use = False
         self.drop_prefetched()
+        self._casts.forget()
         self.calls.clear()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -163,15 +182,21 @@ class ModuleUnit(Unit):
             return self._inner(*args, **kwargs)
         was_gathered, first = self._is_in_use, next_node_number()
         try:
-            self._gather()
-            outputs = self._lasting(self._inner(*args, **kwargs))
+            # A selective checkpoint expects the same operators when it recomputes, and ours differ from call to call.
+            with DisableTorchDispatch():
+                self._gather()
+            outputs = self._inner(*args, **kwargs)
+            self._casts.find()
+            outputs = self._lasting(outputs)
             if not in_backward():
-                self._check_unchanged()
+                with DisableTorchDispatch():
+                    self._check_unchanged()
         finally:
             call = Call(range(first, next_node_number()), self._gather_for_backward, self._free)
             gradients_come_next = in_backward() and call.numbers  # it was recomputed
             if not was_gathered and not gradients_come_next:
-                self._free()
+                with DisableTorchDispatch():
+                    self._free()
         if call.numbers:
             call.gather_for(one for one in tree_leaves(outputs) if isinstance(one, Tensor))
             if not in_backward():  # whose thread may have numbers of its own
@@ -180,9 +205,12 @@ class ModuleUnit(Unit):
 
     def _lasting(self, outputs: Any) -> Any:
         """With copies of those that are weights or views of them."""
-        if any(map(self._memory.contains, tree_leaves(outputs))):
-            return tree_map_only(self._memory.contains, Tensor.clone, outputs)
+        if any(map(self._is_weight, tree_leaves(outputs))):
+            return tree_map_only(self._is_weight, Tensor.clone, outputs)
         return outputs
+
+    def _is_weight(self, value: object) -> bool:
+        return self._memory.contains(value) or self._casts.contains(value)
 
     def _gather(self) -> None:
         if not self._is_in_use:
@@ -191,16 +219,21 @@ class ModuleUnit(Unit):
             self._is_in_use = True
             if not self._is_pinned:
                 self._point_at(self._memory.views)
+                self._casts.refill(self._memory.views)
             self._prefetcher.note_use(self)
 
     def _request(self) -> None:
-        if not self._memory.is_allocated:
-            self._memory.allocate()
+        if not self._memory.is_allocated and self._join is None:
             try:
-                self._join = self._fetch(self._memory.views)
+                self._join = self._fetch(self._targets)
             except BaseException:
                 self._memory.free()
                 raise
+
+    def _targets(self) -> Mapping[str, Tensor]:
+        if not self._memory.is_allocated:
+            self._memory.allocate()
+        return self._memory.views
 
     def _await_arrival(self) -> None:
         if self._join is not None:
@@ -219,14 +252,21 @@ class ModuleUnit(Unit):
     def _free(self) -> None:
         if self._is_in_use and not self._is_pinned:
             self._mark_absent()
+            self._casts.free()
         self._is_in_use = False
         if self._prefetcher.expected is not self:  # as the last unit is, for backward
             self.drop_prefetched()
 
     def _mark_absent(self) -> None:
-        self._point_at(self._hollow)
+        self._point_at(self._placeholders)
         for name, parameter in self.parameters.items():
             parameter.__class__ = self._absent[self._classes[name]]
+
+
+def _hollow_as(values: Tensor, dtype: torch.dtype) -> Tensor:
+    if values.dtype == dtype:
+        return values
+    return values.new_full((), torch.nan, dtype=dtype).expand(values.shape)
 
 
 class _Absent(nn.Parameter):

@@ -28,6 +28,7 @@ from distroml.runtime.training.recovery.vote import (
     spill_copies,
     take_in_memory,
 )
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
 from distroml.runtime.training.state.initialization.initial_weights import first_weights
@@ -40,6 +41,7 @@ from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.strategies.sharding.cutting import Cut
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import needing_whole, refusal
+from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSums
 from distroml.runtime.training.strategies.sharding.pieces import Pieces
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import Transport
@@ -60,6 +62,8 @@ class ShardedStrategy(Strategy, ABC):
     """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
     sums_after_passes = False
     """Whether gradients reach the held tensors only after all passes. Until then the passes can use that memory."""
+    offers_fast_sums = False
+    """Whether its exchange uses ``FastSums`` under ``reduction: fast``."""
     for_whole_gradients = "For full gradients use distributed.strategy: zero."
     for_whole_weights = "Use distributed: {strategy: zero, gather_after_update: true}."
     """What errors advise."""
@@ -90,6 +94,15 @@ class ShardedStrategy(Strategy, ABC):
     @abstractmethod
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         """The regions of each parameter by piece. The optimizers need those named in ``whole`` uncut."""
+
+    @property
+    def exchanges_layers(self) -> bool:
+        """Whether this generation's ranks have GPUs, and all of them know the large exchanges that suit those."""
+        return self.seat.line is not None and arithmetic_flags.exchanges_by_layer()
+
+    def gpu_round_bytes(self) -> int:
+        """Return how large a round between GPUs should be for this model; 0 leaves it to the transport."""
+        return 0
 
     def gradients_summed(self, used: frozenset[str] | None = None, *, on_buddies: bool) -> None:
         """The held tensors have the step's gradients. All ranks call it at the end of their last backward pass.
@@ -151,9 +164,14 @@ class ShardedStrategy(Strategy, ABC):
     def join(self, seat: RankContext) -> None:
         super().join(seat)
         compression = self.spec.compression if seat.shards.count > 1 else Compression()
-        self.transport = Transport(seat.group, self.adapter.device, seat.layout.nodes)
+        round_bytes = self.gpu_round_bytes() if self.exchanges_layers else 0
+        self.transport = Transport(seat.group, self.adapter.device, seat.layout.nodes, round_bytes)
         self._generation.callback(self.transport.close)
-        self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
+        if self.offers_fast_sums and self.spec.distributed.reduction == "fast":
+            micro_batches = self.spec.hyperparameters.accumulate
+            self.sums = FastSums(self.pieces, self.transport, seat, compression, micro_batches)
+        else:
+            self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
         self._weights = Weights(self.pieces, self.transport, seat.layout)
 
     def begin(self, run: Run) -> None:

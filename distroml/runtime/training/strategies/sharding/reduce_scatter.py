@@ -2,6 +2,7 @@
 
 The gradients of some neighbouring parameters are sent as soon as backward has made them, and then dropped. So a rank that
 computes one part of each batch never has the gradients of the whole model, except in a first backward pass that has to count them.
+Under ``reduction: fast`` that holds for any number of parts, since each one is sent; see ``packed.fast_sums``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from distroml.runtime.training.gradients.sync import checked_gradient, extra_gra
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
-from distroml.runtime.training.strategies.sharding.side_stream import Ticket
+from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSum, FastSums
+from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
@@ -52,6 +54,7 @@ class Bucket:
     shipment: Shipment | None = None
     copies: Shipment | None = None
     """Takes the sums from their owners to the buddies."""
+    fast_sums: list[FastSum] = field(default_factory=list)
 
 
 @dataclass
@@ -60,7 +63,7 @@ class _Pass:
 
     shard: int
     silent: bool
-    last: bool
+    sends: bool
     arrived: Counter[str] = field(default_factory=Counter)
     sent: int = 0
     """The number of buckets that are on their way."""
@@ -72,6 +75,7 @@ class ReduceScatter:
     Args:
         summed: called once the owners have their sums, with the names of the parameters that had a gradient.
         advice: ends errors about models that need whole gradients.
+        bucket_bytes: the size at which a bucket is full, if that is more than ``BUCKET_BYTES``.
     """
 
     def __init__(
@@ -82,6 +86,8 @@ class ReduceScatter:
         summed: Summed,
         advice: str,
         probe: GradientProbe,
+        *,
+        bucket_bytes: int = 0,
     ) -> None:
         self._trained, self._shards, self._sums = trained, shards, sums
         self._summed, self._advice, self._probe = summed, advice, probe
@@ -93,6 +99,11 @@ class ReduceScatter:
         self._in_flight: deque[tuple[Callable[[], None], int]] = deque()
         """For each bucket that is being summed, what waits for it, and its bytes."""
         self._room_bytes = GPU_BUCKETS_IN_FLIGHT * BUCKET_BYTES
+        self._bucket_bytes = max(BUCKET_BYTES, bucket_bytes)
+        self._fast = sums if isinstance(sums, FastSums) else None
+        self._passes_sent = 0
+        self._sent_names: dict[str, int] = {}
+        """``_bucket_of`` as it was in the step's first pass."""
         self._followed: object = None
         self._hooks: list[RemovableHandle] = []
         self._buckets: list[Bucket] = []
@@ -118,13 +129,17 @@ class ReduceScatter:
                     f"The trained parameter '{called}' is not in the state_dict of the model that build_model made, so its "
                     f"gradient cannot be sharded. {self._advice}"
                 )
-            if self._buckets[-1].size_bytes >= BUCKET_BYTES:
+            if self._ends_before(self._buckets[-1], name):
                 self._buckets.append(Bucket())
             self._buckets[-1].names.append(name)
-            self._buckets[-1].size_bytes += parameter.nbytes
+            self._buckets[-1].size_bytes += self._sums.pieces.forms[name].nbytes
             self._bucket_of[name] = len(self._buckets) - 1
             hook = partial(self._on_gradient, name)
             self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+
+    def _ends_before(self, bucket: Bucket, name: str) -> bool:
+        """Whether the parameter of this name begins the next bucket."""
+        return bucket.size_bytes >= self._bucket_bytes
 
     def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
         """The trained parameters, in about the order in which backward reaches them."""
@@ -154,15 +169,25 @@ class ReduceScatter:
     ) -> Tensor | None:
         if place == 0 and not adding:
             self._gradients, self._used = {}, set()
+            self._passes_sent, self._sent_names = 0, self._bucket_of
             self._probe.begin()
-        this = self._pass = _Pass(self._shards.mine[place], silent, last)
+        if self._fast and self._sent_names != self._bucket_of:
+            raise DistroMLError(
+                "train_step froze or unfroze parameters between the micro-batches of one step, which distributed.reduction: "
+                "fast cannot add up. Do that in the first micro-batch, or use reduction: deterministic."
+            )
+        this = self._pass = _Pass(self._shards.mine[place], silent, sends=last or bool(self._fast))
         try:
             if loss is not None:
                 if self._usual is None and not _may_come_again(loss):
                     self._usual = Counter()
                 loss.backward()
                 self._usual = self._usual or this.arrived
-            return self._finish(this, notes) if last else None
+            if last:
+                return self._finish(this, notes)
+            if this.sends:
+                self._send_rest(this)
+            return None
         except RuntimeError:
             self._sums.transport.group.check()  # autograd may have wrapped what its hook raised
             raise
@@ -188,9 +213,10 @@ class ReduceScatter:
             self._used.add(name)
             earlier = self._gradients.setdefault(name, {}).setdefault(this.shard, gradient)
             if earlier is not gradient:
-                earlier.add_(gradient)
+                dtype = self._sums.pieces.forms[name].dtype  # which may be wider than param_dtype
+                self._gradients[name][this.shard] = earlier.to(dtype).add_(gradient)
         # The last bucket has no computation left to overlap with.
-        while this.last and this.sent < len(self._buckets) - 1 and self._next_is_full(this):
+        while this.sends and this.sent < len(self._buckets) - 1 and self._next_is_full(this):
             self._start(self._buckets[this.sent])
             this.sent += 1
 
@@ -215,8 +241,18 @@ class ReduceScatter:
         if self._thread.failure is not None:
             raise self._thread.failure
 
+    def _send_rest(self, this: _Pass) -> None:
+        """Send what is left of a pass that another one follows."""
+        for bucket in self._buckets[this.sent :]:
+            self._start(bucket)
+        self._wait_for_lane()
+        this.sent = 0
+        self._passes_sent += 1
+
     def _finish(self, this: _Pass, notes: Tensor | None) -> Tensor | None:
         """Send what is left, and return the notes of all shards if it carries them."""
+        while self._fast and self._passes_sent < self._fast.passes - 1:
+            self._send_rest(this)  # other ranks may have more micro-batches
         self._wait_for_lane()
         self._flush(self._buckets[this.sent :])
         began_s = time.monotonic()
@@ -233,7 +269,7 @@ class ReduceScatter:
         self._probe.all_are_finite = not is_poisoned
         anywhere = zip(names, used, strict=True)
         with_gradients = frozenset(name for name, is_used in anywhere if is_used)
-        self._summed(with_gradients, on_buddies=self._reaches_buddies)
+        self._summed(with_gradients, on_buddies=bool(self._fast) or self._reaches_buddies)
         self.waited_s += time.monotonic() - began_s
         return None if notes is None else rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
 
@@ -256,8 +292,12 @@ class ReduceScatter:
             gradient = gradients[name].get(shard)
             return None if gradient is None else gradient[sums.pieces.cut[name][piece].index]
 
+        ship = partial(self._ship, bucket, read)
+        if self._fast:
+            of_pass = {name: term for name, terms in gradients.items() for term in terms.values()}
+            ship = partial(self._ship_fast, bucket, of_pass, self._passes_sent)
         self._make_room(self._room_bytes)
-        self._in_flight.append((self._launch(bucket, read), bucket.size_bytes))
+        self._in_flight.append((self._launch(ship), bucket.size_bytes))
 
     def _make_room(self, most_bytes: int) -> None:
         """Have backward wait for the oldest buckets, which frees their gradients."""
@@ -266,9 +306,16 @@ class ReduceScatter:
             join, _ = in_flight.popleft()
             join()
 
-    def _launch(self, bucket: Bucket, read: Read) -> Callable[[], None]:
+    def _launch(self, ship: Callable[[], Ticket]) -> Callable[[], None]:
         """Start the sum of a bucket, and return what waits for it."""
-        return partial(self._sums.transport.side.join, self._ship(bucket, read))
+        return partial(self._sums.transport.side.join, ship())
+
+    def _ship_fast(self, bucket: Bucket, gradients: dict[str, Tensor], number: int) -> Ticket:
+        assert self._fast is not None
+        bucket.fast_sums = bucket.fast_sums or self._fast.plan(bucket.names)
+        with self._sums.counted(bucket.names):
+            tickets = [total.start(gradients, number) for total in bucket.fast_sums]
+        return max(tickets, default=NO_WORK)
 
     @property
     def _reaches_buddies(self) -> bool:

@@ -84,12 +84,20 @@ class Sums:
             self.transport.planned(self.plan_copies, self.used).enqueue(self.read, self.target)
 
     def measure(self) -> None:
-        """Find the norm of each gradient.
+        """Find the norm of each gradient."""
+        names = sorted(self.used)
+        self._norms = {
+            name: norm.to(self.pieces.forms[name].dtype.to_real())
+            for name, norm in zip(names, self._norms_of(names), strict=True)
+        }
 
-        One rank puts a gradient together for that: a norm made of the norms of parts would round differently than without
+    def _norms_of(self, names: Sequence[str]) -> Tensor:
+        """Have one rank put each gradient together and take its norm.
+
+        A norm made of the norms of parts would round differently than without
         sharding, and so would all weights after a clipped step.
         """
-        pieces, rank, names = self.pieces, self.transport.group.rank, sorted(self.used)
+        pieces, rank = self.pieces, self.transport.group.rank
         whole = {
             name: torch.empty_like(pieces.forms[name], device=pieces.device)
             if len(pieces.cut[name]) > 1
@@ -100,16 +108,12 @@ class Sums:
         self.transport.planned(self._plan_assembly, self.used).enqueue(
             self.read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
         )
-        norms = self._of_all_ranks(
-            [norm_of([whole[one]]) if one in whole else None for one in names]
+        return self._of_all_ranks(
+            [norm_of([whole[name]]) if name in whole else None for name in names]
         )
-        self._norms = {
-            name: norm.to(pieces.forms[name].dtype.to_real())
-            for name, norm in zip(names, norms, strict=True)
-        }
 
     def _of_all_ranks(self, mine: Sequence[Tensor | None]) -> Tensor:
-        """Numbers of which each is known to one rank. The others add zeros, so the order of the sum does not matter."""
+        """Add up numbers over the ranks, with None for zero. The sum is exact where only one rank has the number."""
         transport, device = self.transport, self.pieces.device
         if not (transport.on_gpu and mine):
             numbers = [0.0 if one is None else float(one) for one in mine]

@@ -127,13 +127,19 @@ class Transport:
 
     Args:
         nodes: of each rank. GPUs of one node have fast links, so they relay what crosses the network.
+        gpu_round_bytes: what a GPU may send in one round, if that is more than ``GPU_ROUND_BYTES``.
     """
 
     def __init__(
-        self, group: RankGroup, device: torch.device, nodes: Sequence[Hashable] = ()
+        self,
+        group: RankGroup,
+        device: torch.device,
+        nodes: Sequence[Hashable] = (),
+        gpu_round_bytes: int = 0,
     ) -> None:
         self.group, self._device, self._nodes = group, device, nodes
         self.on_gpu = device.type != "cpu"
+        self._gpu_round_bytes = gpu_round_bytes
         self.side = SideStream(device)
         self._relays = self.on_gpu and 1 < len(set(nodes)) < len(nodes)
         self._may_share = device.type == "cpu" and group.world_size > 1
@@ -156,7 +162,7 @@ class Transport:
         least_bytes = world_size * ROUND_BYTES_PER_RANK
         if self.on_gpu:
             phases = relayed(deliveries, self._nodes) if self._relays else [deliveries]
-            limit_bytes = max(GPU_ROUND_BYTES, least_bytes)
+            limit_bytes = max(GPU_ROUND_BYTES, self._gpu_round_bytes, least_bytes)
             each = (
                 rounds_of(phase, rank, world_size, limit_bytes, shared=False, on_gpu=True)
                 for phase in phases

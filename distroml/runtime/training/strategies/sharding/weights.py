@@ -22,9 +22,12 @@ class Weights:
             CollectiveBroken: a rank is gone; the pieces are unharmed.
         """
         if changed := self._pieces.changed:
-            shipment = self._transport.planned(self._plan, frozenset(changed))
-            shipment.run(lambda key, _: self._part(key), self._part)
+            self._send(frozenset(changed))
             changed.clear()
+
+    def _send(self, names: frozenset[str]) -> None:
+        shipment = self._transport.planned(self._plan, names)
+        shipment.run(lambda key, _: self._part(key), self._part)
 
     def _plan(self, names: frozenset[str]) -> Shipment:
         holders, forms = self._layout.holders, self._pieces.forms
