@@ -18,10 +18,9 @@ from torch.utils.data import DataLoader
 from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.batches import Batches
 from distroml.runtime.script.elastic.snapshots import values
-from distroml.runtime.script.snapshots.optimizers import parameters_of
 from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.user_generators import GENERATORS
-from distroml.runtime.training.step.optimizer_watch import is_within_step
+from distroml.runtime.training.step.optimizer_watch import is_within_step, parameters_of
 
 _PLACE_VARIABLES = frozenset({"RANK", "LOCAL_RANK", "WORLD_SIZE"})
 
@@ -106,7 +105,7 @@ class Registry:
         if any(optimizer.param_groups is one.param_groups for one in self.optimizers.values()):
             return
         trained = {one for module in self.modules.values() for one in module.parameters()}
-        if not trained.isdisjoint(parameters_of([optimizer])):
+        if not trained.isdisjoint(parameters_of(optimizer)):
             raise DistroMLError(
                 f"An optimizer ({type(optimizer).__name__}) that is not registered trains the model. Make all of them "
                 "before the loop and pass them: distroml.elastic(model, [first, second])."

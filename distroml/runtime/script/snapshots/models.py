@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.snapshots.optimizers import parameters_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.variables.native import local_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ModelState:
@@ -42,7 +42,7 @@ class ModelState:
                     self.buffers[f"{path}.{name}"] = one
             for name, one in torch_compat.module_table(module).items():
                 unvisited.append((f"{path}.{name}", one))
-        for at, one in enumerate(parameters_of(optimizers)):
+        for at, one in enumerate(parameters_of(*optimizers)):
             if id(one) not in seen:
                 self.parameters[f"optimized {at}"] = one
 

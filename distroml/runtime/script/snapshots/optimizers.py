@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from torch import nn
 from torch.optim import Optimizer
 
 from distroml.runtime.training.state.values.variables.kinds import info_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 _OF_TORCH: Final = frozenset(("defaults", "param_groups", "step", "grad_scale", "found_inf"))
@@ -33,12 +33,6 @@ def innermost(optimizer: Any) -> Optimizer:
         if isinstance(inner, Optimizer):
             optimizer = inner
     return optimizer
-
-
-def parameters_of(optimizers: Iterable[Optimizer]) -> Iterator[nn.Parameter]:
-    for optimizer in optimizers:
-        for group in optimizer.param_groups:
-            yield from group["params"]
 
 
 def states_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
@@ -67,7 +61,7 @@ def restore_optimizers(
         optimizer.load_state_dict(saved)
         if loads_as_usual(optimizer):
             # It has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
-            parameters = list(parameters_of([optimizer]))
+            parameters = parameters_of(optimizer)
             for index, slots in saved["state"].items():
                 if isinstance(index, int):
                     optimizer.state[parameters[index]] = slots

@@ -193,6 +193,7 @@ def norm_of(gradients: Iterable[Tensor]) -> Tensor:
     return total
 
 
-def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
-    """The parameters of all groups of an optimizer."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+def parameters_of(*optimizers: Optimizer) -> list[nn.Parameter]:
+    """Return the parameters of all groups of these optimizers."""
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    return [parameter for group in groups for parameter in group["params"]]

@@ -19,12 +19,13 @@ from distroml.runtime.script.elastic.registry import Registry
 from distroml.runtime.script.elastic.snapshots import values
 from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
 from distroml.runtime.script.snapshots.memory import Memory, host_copies
-from distroml.runtime.script.snapshots.optimizers import loads_as_usual, parameters_of
+from distroml.runtime.script.snapshots.optimizers import loads_as_usual
 from distroml.runtime.script.snapshots.randomness import Randomness
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import serialization
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 _RANDOM, _LAYOUT = "#random", "layout"
 
@@ -44,7 +45,7 @@ class State:
         self.train_state = TrainState(model, registry.optimizers, model)
         self._trained = TrainedParameters({"": model})
         self._of_model = self._trained.all
-        optimized = parameters_of(registry.optimizers.values())
+        optimized = parameters_of(*registry.optimizers.values())
         self.parameters = list(dict.fromkeys([*self._of_model, *optimized]))
         """Also those that are frozen, and those that only an optimizer has."""
         self.device = _device_of(self.parameters)

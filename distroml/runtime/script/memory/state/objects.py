@@ -16,9 +16,9 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.carried import
 from distroml.runtime.script.in_place.frameworks.shared.variables.frames import Callers
 from distroml.runtime.script.memory.state import batches, shards
 from distroml.runtime.script.memory.state.batches import Epochs
-from distroml.runtime.script.snapshots.optimizers import parameters_of
 from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.values.variables import members
+from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ScriptObjects:
@@ -118,7 +118,7 @@ class ScriptObjects:
         for module in self.modules.values():
             yield from module.parameters()
             yield from module.buffers()
-        yield from parameters_of(self.optimizers.values())
+        yield from parameters_of(*self.optimizers.values())
         yield from self.optimizers.values()
         yield from self._stateful.values()
         yield from self._of_engines()

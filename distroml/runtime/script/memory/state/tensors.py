@@ -24,13 +24,13 @@ from distroml.runtime.script.snapshots.models import (
 from distroml.runtime.script.snapshots.optimizers import (
     innermost,
     optimizers_within,
-    parameters_of,
     restore_optimizers,
     states_of,
 )
 from distroml.runtime.script.snapshots.randomness import Randomness
 from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 _Find = Callable[[Digest], Tensor]
 
@@ -199,7 +199,7 @@ class State:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
     def _optimized(self) -> list[nn.Parameter]:
-        found = dict.fromkeys(parameters_of(self._optimizers))
+        found = dict.fromkeys(parameters_of(*self._optimizers))
         return [one for one in found if not shards.is_gathered(one)]
 
     def _other_parts(self, state: ModelState) -> dict[str, Any]:
