@@ -32,5 +32,10 @@ def release_unused() -> None:
     if private_bytes() < WORTH_RELEASING_BYTES:
         return
     gc.collect()
+    trim_heap()
+
+
+def trim_heap() -> None:
+    """Return the free pages of the heaps of all threads to the system."""
     if trim := getattr(libc(), "malloc_trim", None):  # musl has none
         trim(0)

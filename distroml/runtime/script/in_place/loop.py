@@ -11,6 +11,7 @@ import msgspec
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.common.host.memory import own_memory
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script import log
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry
@@ -122,6 +123,8 @@ class Loop:
         if is_first:
             log.caught_up()
             self._say_limits(snapshots)
+            if snapshots.size_bytes >= own_memory.WORTH_RELEASING_BYTES:
+                own_memory.trim_heap()  # no step reuses what the threads that loaded the model have freed
 
     def end(self) -> None:
         """Training is over: have the ranks compare all weights."""

@@ -91,7 +91,7 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
 
 
 def for_recovery(*, in_place: bool) -> dict[str, str]:
-    """Return the defaults that shorten a recovery in place, where page faults would take half of a new process's time."""
+    """Return the defaults that shorten a recovery in place, in which a new process touches all of its memory for the first time."""
     return {"GLIBC_TUNABLES": MALLOC_TUNABLES} if in_place else {}
 
 

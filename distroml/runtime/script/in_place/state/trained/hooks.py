@@ -102,7 +102,7 @@ class UpdateHooks:
 
 
 class _StateAttribute:
-    """Is ``state`` for the optimizers whose own attribute was taken away. Python asks it for no other instance that has one."""
+    """Stands in for ``state`` while an optimizer is watched. Python consults it only for instances that lack the attribute."""
 
     def __get__(self, optimizer: Optimizer | None, owner: type | None = None) -> Any:
         if optimizer is None or (hooks := _watching.get(id(optimizer))) is None:

@@ -42,6 +42,13 @@ class Fingerprints(NamedTuple):
     weights: Fingerprint
     slots: Fingerprint
 
+    @classmethod
+    def of(
+        cls, weights: dict[str, Tensor], optimizer: Optimizer, *, is_trial: bool
+    ) -> Fingerprints:
+        slots = Fingerprint(slots_of(optimizer))
+        return cls(Fingerprint(weights.values(), is_thorough=is_trial), slots)
+
     def retake(self) -> Fingerprints:
         return Fingerprints(self.weights.retake(), self.slots.retake())
 
@@ -108,7 +115,7 @@ class LiveSnapshots:
         known, slots = self._expected, slots_of(self._optimizer)
         if known and known.weights.covers(weights.values()) and known.slots.covers(slots):
             return known
-        return Fingerprints(Fingerprint(weights.values(), is_thorough=is_trial), Fingerprint(slots))
+        return Fingerprints.of(weights, self._optimizer, is_trial=is_trial)
 
     def begin_step(
         self,
@@ -205,8 +212,7 @@ class LiveSnapshots:
             self._keep_updated(step, adopted.weights)
         elif step.old_weights is not None:
             self._keep_updated(step, step.old_weights.finish())
-        self._expected = None
-        self._expected = self.fingerprints(step.weights, is_trial=step.is_trial)
+        self._expected = Fingerprints.of(step.weights, self._optimizer, is_trial=step.is_trial)
         gradients, step.gradients = step.gradients, None
         self._is_settled.set()
         if gradients is not None and gradients.sample != gradients.retake().sample:
