@@ -86,4 +86,4 @@ class Memory:
 
 def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return copies in new host memory."""
-    return {name: one.to("cpu", copy=True) for name, one in tensors.items()}
+    return {name: one.detach().to("cpu", copy=True) for name, one in tensors.items()}

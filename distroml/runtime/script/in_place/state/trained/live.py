@@ -262,7 +262,6 @@ class LiveSnapshots:
         self._deferred = []
         self._is_settled.set()
 
-    @torch.no_grad()
     def _copy_live(self, *, shares_host_slots: bool) -> None:
         self._live &= self._kept.keys()
         for top in self._live:
