@@ -18,7 +18,8 @@ from distroml.runtime.script.in_place.collectives.scratch import Scratch
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
-MESSAGE_BYTES = 2**20
+MESSAGE_BYTES = 4 * 2**20
+"""Each block costs several changes of thread, which are slow on a busy host."""
 MAX_BLOCKS = 16
 BLOCKS_AHEAD = 2
 """Blocks that a rank sends before it waits for the first."""

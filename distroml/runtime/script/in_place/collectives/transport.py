@@ -34,8 +34,10 @@ FIRST_BYTES = 24 * 1024
 """The first message over Gloo: enough for the usual header with a rank's generators in it."""
 SLOT_BYTES = 2**20
 """Shared memory is filled in parts of this size, which stay in the processor's cache."""
+MAX_UNDIVIDED_BYTES = 4 * 2**20
+"""In shared memory, ranks divide the work of summing larger buckets, at the price of a barrier."""
 MAX_SHARING_RANKS = 8
-"""In shared memory each rank reads all that every other one sends."""
+"""In shared memory each rank may read all that every other one sends."""
 SHARE_AFTER = 6
 """Collectives that go through Gloo first, so that setting up shared memory is no part of a recovery."""
 _SIZE = struct.Struct("q")
@@ -71,6 +73,8 @@ class Transport:
         """By turn and rank. A slot is written again only behind the next barrier, before which all have read it."""
         self._views: list[list[memoryview]] = []
         self._turn = 0
+        self._shared_sum = empty_bytes(0)
+        """The same memory on all ranks. It is written again only behind the next header."""
         self._network, self._sum = Network(self._peers, name), Scratch()
         self._devices: DeviceGroup | None = None
         self._device_sum: DeviceSum | None = None
@@ -151,6 +155,10 @@ class Transport:
 
     def _large(self, operation: Operation, memory: Tensor | None) -> Tensor:
         sent = flat_bytes(operation.sent)
+        is_divided = operation.kind is Kind.GRADIENTS and len(sent) > MAX_UNDIVIDED_BYTES
+        if is_divided and self._slots and self._share_sum(len(sent)):
+            total = self._sum_divided(operation, sent)
+            return total if memory is None else memory.copy_(total)
         if memory is None and operation.kind is Kind.GRADIENTS:
             memory = self._sum.take(len(sent))
         elif memory is None:
@@ -223,3 +231,28 @@ class Transport:
                 result.view(self._size, -1)[:, at : at + len(part)] = torch.stack(rows)
             else:
                 operation.reduce(rows, result[at : at + len(part)])
+
+    def _share_sum(self, size_bytes: int) -> bool:
+        """Make room for a sum in shared memory, and return whether there is some."""
+        if len(self._shared_sum) < size_bytes:
+            with torch.device("cpu"):
+                if pieces := share(self.group, size_bytes):
+                    self._shared_sum, self._sum = pieces[0], Scratch()  # frees all other memory
+        return len(self._shared_sum) >= size_bytes
+
+    def _sum_divided(self, operation: Operation, sent: Tensor) -> Tensor:
+        """Add up one part of each block on each rank. A rank's slot has the block without its own part."""
+        line, total = HostLine.of(self.group), self._shared_sum[: len(sent)]
+        part = SLOT_BYTES // (self._size - 1) // ALIGNMENT * ALIGNMENT
+        begin, end, block_bytes = self._rank * part, (self._rank + 1) * part, self._size * part
+        for block, result in zip(sent.split(block_bytes), total.split(block_bytes), strict=True):
+            slots = self._slots[self._next_turn()]
+            before, own, after = block.tensor_split((begin, end))
+            torch.cat((before, after), out=slots[self._rank][: len(block) - len(own)])
+            line.barrier()
+            if length := len(own):
+                lower = [slot.narrow(0, begin - part, length) for slot in slots[: self._rank]]
+                higher = [slot.narrow(0, begin, length) for slot in slots[self._rank + 1 :]]
+                operation.reduce([*lower, own, *higher], result[begin:end])
+        line.barrier()
+        return total

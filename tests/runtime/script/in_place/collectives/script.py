@@ -19,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.channel import Channel
+from distroml.runtime.script.in_place.collectives import transport
 from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.hooks import gradients
@@ -88,7 +89,7 @@ def copied_sums() -> list[str]:
     return sorted({total.device.type for total in sums if total.data_ptr() not in buckets})
 
 
-gradients.MAX_COPIED_BYTES = 0
+gradients.MAX_COPIED_BYTES = transport.MAX_UNDIVIDED_BYTES = 0
 wrap(DeviceGroup, "open", connect)
 wrap(DeviceSum, "enqueue", enqueue)
 wrap(HierarchicalSum, "reduce_rows", reduce_rows)
