@@ -77,7 +77,7 @@ class _Intercepted(Exception):
     """Carries the first operand of an operator that was about to run."""
 
 
-class _Intercept(TorchDispatchMode):  # type: ignore[misc, valid-type]
+class _Intercept(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         raise _Intercepted(args[0])
 

@@ -51,9 +51,11 @@ class Gathering:
         group = self._transport.group
         self._channel = group.sub(group.ranks, "units")
         """For announcements of the thread, which must not mix with collectives of the adapter's own."""
-        self._gathers = line and PackedGathers(
-            self._pieces, self._transport, self._layout, line, self._nearest_holder
-        )
+        self._gathers: PackedGathers | None = None
+        if line is not None:
+            self._gathers = PackedGathers(
+                self._pieces, self._transport, self._layout, line, self._nearest_holder
+            )
         self._packed: dict[int, PackedGather | None] = {}
         self.queue = ExchangeQueue()
         self.runs_ahead = False

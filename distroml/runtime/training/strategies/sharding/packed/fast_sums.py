@@ -128,7 +128,6 @@ class FastSum:
                 key = piece, slice(begin, end)
                 yield Delivery(key, (end - begin,), self._wire_dtype, adders, (adder,))
 
-    @torch.no_grad()
     def start(self, gradients: Mapping[str, Tensor], number: int) -> Ticket:
         """Start adding up the pass of this ``number`` in its step. The caller may free ``gradients`` at once."""
         if number == 0:
@@ -155,7 +154,7 @@ class FastSum:
         buffer = torch.zeros(self._sent.size_bytes, dtype=torch.uint8, device=device)
         for span in self._spans:
             if span.name in gradients:
-                span.in_buffer(buffer).copy_(span.in_whole(gradients[span.name]))
+                span.in_buffer(buffer).copy_(span.in_whole(gradients[span.name].detach()))
         return buffer
 
     def _reduce_scatter(self, buffer: Tensor, total: Tensor) -> None:

@@ -91,7 +91,6 @@ class PackedGather:
         self._rows, self._launch = rows, launch
         self._spans = rows.spans(without=gathers.held)
 
-    @torch.no_grad()
     def start(self) -> Callable[[Mapping[str, Tensor]], None]:
         """Launch it on the side stream, and return what makes the current stream wait for it and fill whole tensors.
 
@@ -101,7 +100,7 @@ class PackedGather:
         buffer = torch.empty(rows.size_bytes, dtype=torch.uint8, device=self._pieces.device)
         for piece, held in self._pieces.held.items():
             for name, part in rows.parts_in(rows.row(buffer, piece), piece).items():
-                part.copy_(held[name])
+                part.copy_(held[name].detach())
         ticket = self._side.start(partial(self._launch, buffer))
 
         def unpack(wholes: Mapping[str, Tensor]) -> None:
