@@ -88,11 +88,16 @@ async def test_a_member_of_a_project_qualifies_a_cluster_beside_another_job(
             result = await ended(process)
         assert result.code == 0, result.err
         checks = json.loads(result.out)["checks"]
-        assert [one["status"] for one in checks if one["name"] != "inventory"] == ["passed"] * 6
+        assert [one["status"] for one in checks if one["name"] != "inventory"] == ["passed"] * 8
         findings = [one for check in checks for one in check["findings"]]
         assert [one["text"] for one in findings if one["status"] == "skipped"] == [
-            "between hosts: these nodes share one"
+            "between hosts: these nodes share one",
+            "the hierarchical sum: these nodes share a host, or flat sums suit them better",
         ]
+        assert (
+            "3 ranks on node-1 and node-2, 4 kills, 2 of them while connecting (1 within NCCL)"
+            in result.out
+        )
 
         with started(cluster, *only_one, DISTROML_TOKEN=token) as process:
             await cluster.until(

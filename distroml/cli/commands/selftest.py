@@ -34,7 +34,7 @@ def selftest(
     Args:
         quick: fewer strategies, ranks and kills; about two minutes.
         report: write a report without names, addresses or paths to this file: JSON if it ends in .json, else Markdown.
-        only: run this check after the inventory: bits, bandwidth, strategies, kills, scripts or speed. May be repeated.
+        only: run this check after the inventory: bits, bandwidth, strategies, kills, hosts, in-place, scripts or speed. May be repeated.
         project: the project of its jobs; default: DISTROML_PROJECT.
     """
     if report is not None:

@@ -1,4 +1,4 @@
-"""The seven checks: which jobs each one runs. ``verdicts`` judges them."""
+"""The checks: which jobs each one runs. ``verdicts`` judges them."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ QUICK_STRATEGIES: Final = ("data_parallel", "fsdp")
 STEPS: Final = 12
 ROUND_STEPS: Final = 2
 KILL_EVERY: Final = 3
+WIDE: Final = 128
+"""A width of the model at which its gradients are large enough for the hierarchical sum."""
 MAX_PROBES_AT_ONCE: Final = 32
 MAX_RANKS: Final = 8
 SLOTS_TIMEOUT_S: Final = 10.0
@@ -211,6 +213,46 @@ async def kills(test: Selftest) -> Findings:
         yield finding
 
 
+async def hosts(test: Selftest) -> Findings:
+    pool = await test.pool(2)
+    on, ranks, where = _on_two_nodes(pool)
+    if len(on) < 2:
+        raise TooSmall("it needs room on two nodes of one kind")
+    # One at each moment, but only if the job cannot do without the victim's host; see ``kills``.
+    planned = 4 if ranks == sum(place.room for place in on) else 1
+    steps, batch = planned * KILL_EVERY + STEPS, {"hyperparameters": {"batch_size": 2 * ranks}}
+    plain = _training("data_parallel", steps, width=WIDE)
+    disturbed = _training("data_parallel", steps, width=WIDE, kills=planned, kill_every=KILL_EVERY)
+    undisturbed = await test.jobs.run("hosts", on, ranks, plain | batch)
+    killed = await test.jobs.run("hosts-killed", on, ranks, disturbed | batch)
+    for finding in verdicts.across_hosts(where, undisturbed, killed, planned):
+        yield finding
+
+
+async def in_place(test: Selftest) -> Findings:
+    pool = await test.pool(2)
+    on, ranks, where = _on_two_nodes(pool)
+    lacking = {device.place.name for device in test.devices if not device.probe.has_accelerate}
+    if aliases := [place.alias for place in on if place.name in lacking]:
+        yield skipped(f"its script needs the package accelerate on {' and '.join(aliases)}")
+        return
+    fields = {"in_place": True, "resources": {"nodes": len(on)}}
+    plain, disturbed = (
+        _script("in_place", pool, STEPS, step) | fields for step in (STEPS, STEPS // 2)
+    )
+    undisturbed = await test.jobs.run("in-place", on, ranks, plain)
+    killed = await test.jobs.run("in-place-killed", on, ranks, disturbed | {"max_restarts": 2})
+    yield verdicts.in_place(where, undisturbed, killed)
+
+
+def _on_two_nodes(pool: Pool) -> tuple[tuple[Place, ...], int, str]:
+    """Return the two roomiest places, the ranks for all their free GPUs or some of their slots, and words for that."""
+    on = pool.places[:2]
+    room = sum(place.room for place in on)
+    ranks = room if pool.model else min(room, MAX_RANKS)
+    return on, ranks, f"{ranks} ranks on {' and '.join(place.alias for place in on)}"
+
+
 async def scripts(test: Selftest) -> Findings:
     pool = await test.pool(2)
     # Only on one node could they get the same GPU.
@@ -256,7 +298,7 @@ def _script(name: str, pool: Pool, *numbers: int) -> Json:
     return {"script": f"python -m selftest.scripts {name} {pool.device} {words}"}
 
 
-def _training(strategy: str, steps: int, **kills: int) -> Json:
+def _training(strategy: str, steps: int, **model_options: int) -> Json:
     options: Json = {
         "hybrid": {"mesh": {"pipeline": 2, "tensor": 2}},
         "local_sgd": {"sync_every_n_steps": ROUND_STEPS},
@@ -264,7 +306,7 @@ def _training(strategy: str, steps: int, **kills: int) -> Json:
     }
     return {
         "entrypoint": "selftest.adapter:Training",
-        "model_options": {"width": 32, "context": 16, **kills},
+        "model_options": {"width": 32, "context": 16, **model_options},
         "distributed": {"strategy": strategy, **options.get(strategy, {})},
         "hyperparameters": {"batch_size": 8},
         "steps": steps,
@@ -279,6 +321,8 @@ CHECKS: Final[dict[str, tuple[str, Callable[[Selftest], Findings]]]] = {
     "bandwidth": ("Bandwidth of the ordered sum and of all-reduce", bandwidth),
     "strategies": ("Strategies undisturbed, killed, resumed and shrunk", strategies),
     "kills": ("Many kills without growing memory", kills),
+    "hosts": ("A job on all GPUs of two hosts, with kills", hosts),
+    "in-place": ("A script that recovers in place", in_place),
     "scripts": ("Two scripts side by side, and an elastic one", scripts),
     "speed": ("Step time and memory beside DDP", speed),
 }

@@ -9,6 +9,8 @@ from msgspec import Struct
 
 MARK: Final = "selftest-record "
 """As in ``programs.process``, which needs torch."""
+SUM_CHOICE: Final = "Sums between hosts are "
+"""Begins a line that the runtime logs."""
 
 
 class Record(Struct, frozen=True, kw_only=True, tag_field="kind", tag=str.lower):
@@ -26,6 +28,7 @@ class Probe(Record, frozen=True, kw_only=True):
     locked_bytes: int | None = None
     """None: no limit."""
     has_rdma: bool = False
+    has_accelerate: bool = False
     gpu: str = ""
     digests: dict[str, str] = {}
     unstable: tuple[str, ...] = ()
@@ -44,6 +47,16 @@ class Sum(Record, frozen=True, kw_only=True):
 
 class Generation(Record, frozen=True, kw_only=True):
     ranks: int
+
+
+class Start(Record, frozen=True, kw_only=True):
+    """A script runs from its top."""
+
+
+class SumChoice(Record, frozen=True, kw_only=True):
+    """How the runtime adds up gradients between hosts."""
+
+    is_hierarchical: bool
 
 
 class Kill(Record, frozen=True, kw_only=True):
@@ -66,11 +79,15 @@ class Speed(Record, frozen=True, kw_only=True):
 
 
 _Kind = TypeVar("_Kind", bound=Record)
-_DECODER: Final = msgspec.json.Decoder(Probe | Sum | Generation | Kill | Holdings | Weights | Speed)
+_DECODER: Final = msgspec.json.Decoder(
+    Probe | Sum | Generation | Start | Kill | Holdings | Weights | Speed
+)
 
 
 def record_in(line: str, rank: int) -> Record | None:
     """None for any other line, and for one that was cut off."""
+    if line.startswith(SUM_CHOICE):
+        return SumChoice(rank=rank, is_hierarchical=line.startswith(f"{SUM_CHOICE}hierarchical"))
     if not line.startswith(MARK):
         return None
     try:

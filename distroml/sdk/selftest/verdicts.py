@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from distroml.common.text.quantities import counted
 from distroml.common.text.sizes import size
 from distroml.sdk.selftest.findings import Finding, Status
 from distroml.sdk.selftest.hardware import Place, aliases, likeness
@@ -18,7 +19,9 @@ from distroml.sdk.selftest.records import (
     Outcome,
     Probe,
     Speed,
+    Start,
     Sum,
+    SumChoice,
     Weights,
 )
 
@@ -220,14 +223,50 @@ def has_shrunk(outcome: Outcome, workers: int) -> bool:
 
 
 def kills(undisturbed: Outcome, killed: Outcome, planned: int) -> Iterator[Finding]:
-    moments = [one.moment for one in killed.all(Kill)]
-    connecting = sum(one != "training" for one in moments)
-    what = f"{len(moments)} kills, {connecting} of them while connecting"
-    yield same_end(what, undisturbed, {"killed": killed})
+    yield from _survived("", undisturbed, killed, planned)
     if not killed.problem:
-        if len(moments) < planned:
-            yield failed(f"only {len(moments)} of {planned} kills happened", "", killed.job_id)
         yield _growth(killed)
+
+
+def across_hosts(
+    where: str, undisturbed: Outcome, killed: Outcome, planned: int
+) -> Iterator[Finding]:
+    """Judge the kills in a job on several nodes, and say whether it has covered the hierarchical sum."""
+    yield from _survived(f"{where}, ", undisturbed, killed, planned)
+    if killed.problem:
+        return
+    if any(choice.is_hierarchical for choice in killed.all(SumChoice)):
+        yield passed("gradients were summed hierarchically, host by host")
+    else:
+        yield skipped(
+            "the hierarchical sum: these nodes share a host, or flat sums suit them better"
+        )
+
+
+def _survived(
+    prefix: str, undisturbed: Outcome, killed: Outcome, planned: int
+) -> Iterator[Finding]:
+    moments = Counter(kill.moment for kill in killed.all(Kill))
+    count = moments.total()
+    what = (
+        f"{prefix}{counted(count, 'kill')}, {count - moments['training']} of them while connecting"
+    )
+    if moments["nccl"]:
+        what += f" ({moments['nccl']} within NCCL)"
+    yield same_end(what, undisturbed, {"killed": killed})
+    if not killed.problem and count < planned:
+        yield failed(f"only {count} of {planned} kills happened", "", killed.job_id)
+
+
+def in_place(where: str, undisturbed: Outcome, killed: Outcome) -> Finding:
+    """The survivors must keep their processes, since a restart of all ranks would end with the same bits too."""
+    what = f"recovery in place, {where}"
+    finding = same_end(what, undisturbed, {"killed": killed})
+    victims = {kill.rank for kill in killed.all(Kill)}
+    starts = Counter(start.rank for start in killed.all(Start) if start.rank not in victims)
+    if finding.status is Status.PASSED and set(starts.values()) != {1}:
+        return failed(f"{what}: the survivors were restarted; the log says why", "", killed.job_id)
+    return finding
 
 
 def _growth(killed: Outcome) -> Finding:

@@ -7,7 +7,16 @@ import pytest
 from distroml.sdk.selftest import hardware, verdicts
 from distroml.sdk.selftest.findings import Check, Finding, Status, worst
 from distroml.sdk.selftest.hardware import Place, Pool
-from distroml.sdk.selftest.records import MARK, Holdings, Kill, Outcome, Probe, Sum, record_in
+from distroml.sdk.selftest.records import (
+    MARK,
+    Holdings,
+    Kill,
+    Outcome,
+    Probe,
+    Start,
+    Sum,
+    record_in,
+)
 from distroml.sdk.selftest.report import markdown, report_of
 from distroml.sdk.selftest.verdicts import MIB, Device
 
@@ -166,3 +175,16 @@ def test_the_summary(statuses: list[str], held: bool, summary: str) -> None:
     report = report_of([check], version="1", quick=True)
     assert report.held is held
     assert f"\n{summary} (" in markdown(report)
+
+
+def test_a_restart_with_the_same_bits_is_no_recovery_in_place() -> None:
+    records = Start(rank=0), Start(rank=1), Kill(rank=1, moment="training"), Start(rank=1)
+    assert verdicts.in_place("", ended(), ended(*records)).status is Status.PASSED
+    assert verdicts.in_place("", ended(), ended(*records, Start(rank=0))).status is Status.FAILED
+
+
+@pytest.mark.parametrize(("way", "status"), [("hierarchical", "passed"), ("flat", "skipped")])
+def test_the_hierarchical_sum_passes_only_if_it_ran(way: str, status: str) -> None:
+    killed = ended(Kill(moment="nccl"), record_in(f"Sums between hosts are {way}: why.", 0))
+    findings = verdicts.across_hosts("here", ended(), killed, planned=1)
+    assert [finding.status for finding in findings] == ["passed", status]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,7 +18,8 @@ from . import model, process
 
 BATCHES = 16
 KILL_CYCLE = 4
-"""Of so many kills, one comes before the ranks meet and one before their first exchange."""
+"""Of so many kills, one comes before the ranks meet and one while their GPUs connect."""
+NCCL_MODULE = "distroml.runtime.training.communication.backends.nccl"
 
 _now = SimpleNamespace(generation=0, moment=None)
 """Of this process. In an attribute of the adapter it would be part of the training state."""
@@ -41,6 +44,16 @@ class Training(_Base):
         join = plan.join
         if join and self._moment(join.generation, join.rank, join.world_size) == "meeting":
             _die("meeting")
+        # No method of an adapter runs while NCCL connects. Without GPUs, or this function, ``set_up`` is the nearest moment.
+        nccl: Any = sys.modules.get(NCCL_MODULE)
+        if hasattr(nccl, "connect"):
+            nccl.connect = partial(self._connect, nccl.connect)
+
+    def _connect(self, connect: Any, group: Any, *arguments: Any) -> Any:
+        handle = connect(group, *arguments)  # NCCL goes on connecting in the background
+        if self._moment(group.generation, group.rank, group.world_size) == "connecting":
+            _die("nccl")
+        return handle
 
     def set_up(self, dist: Any) -> None:
         _now.generation = dist.group.generation

@@ -12,6 +12,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 
 import torch
@@ -78,6 +79,7 @@ def host() -> dict[str, object]:
         "torch": str(torch.__version__),
         "shared_bytes": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0,
         "locked_bytes": None if locked == resource.RLIM_INFINITY else locked,
+        "has_accelerate": find_spec("accelerate") is not None,
         "has_rdma": any(Path("/sys/class/infiniband").glob("*")),
     }
 

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as c10d
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
 
 import distroml
 
@@ -62,6 +63,37 @@ def elastic(device: torch.device, steps: int, kill_step: int) -> None:
     process.record("weights", digest=process.digest(module.parameters()))
 
 
+def in_place(device: torch.device, steps: int, kill_step: int) -> None:
+    """A loop of Accelerate whose last rank kills itself once, in ``kill_step``, if the run comes to that."""
+    from accelerate import Accelerator  # the other scripts run without it
+
+    process.record("start")
+    process.connect(device)
+    # On a device that Accelerate does not know, each rank would train alone unless it is taken for a CPU.
+    accelerator = Accelerator(cpu=device.type not in ("cuda", "xpu"), device_placement=False)
+    torch.manual_seed(0)
+    module = model.transformer(32).to(device)
+    samples = TensorDataset(*model.samples(2 * steps * accelerator.num_processes, 16))
+    module, optimizer, loader = accelerator.prepare(
+        module, torch.optim.AdamW(module.parameters()), DataLoader(samples, batch_size=2)
+    )
+    for _ in distroml.epochs(1):
+        for step, (tokens, targets) in enumerate(loader):
+            loss = model.loss_of(module(tokens.to(device)), targets.to(device))
+            if step == kill_step and accelerator.is_last_process and _is_first_start():
+                process.record("kill", moment="training")
+                process.die()
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+    process.record("weights", digest=process.digest(module.parameters()))
+    accelerator.end_training()
+
+
+def _is_first_start() -> bool:
+    return os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+
+
 def ddp(device: torch.device, steps: int, width: int, context: int, batch: int) -> None:
     """What ``adapter.Timed`` does, with torch alone and its default kernels. ``batch`` is one rank's."""
     torch.use_deterministic_algorithms(False)
@@ -81,7 +113,12 @@ def ddp(device: torch.device, steps: int, width: int, context: int, batch: int) 
     c10d.destroy_process_group()
 
 
-SCRIPTS: dict[str, Callable[..., None]] = {"bandwidth": bandwidth, "elastic": elastic, "ddp": ddp}
+SCRIPTS: dict[str, Callable[..., None]] = {
+    "bandwidth": bandwidth,
+    "elastic": elastic,
+    "in_place": in_place,
+    "ddp": ddp,
+}
 
 if __name__ == "__main__":
     SCRIPTS[sys.argv[1]](process.script_device(sys.argv[2]), *map(int, sys.argv[3:]))
