@@ -104,7 +104,7 @@ class StageRecorder:
     """
 
     def __init__(self, stopwatch: Stopwatch | None = None) -> None:
-        self._stopwatch, self._is_exact = stopwatch, stopwatch is not None
+        self._stopwatch, self.is_exact = stopwatch, stopwatch is not None
         self._traces: dict[tuple[int, int, int], _Trace] = defaultdict(_Trace)
         """By logical shard, stage and slice."""
         self._places: dict[int, int] = {}
@@ -149,7 +149,7 @@ class StageRecorder:
         for tensor_slice, trace in self._present.items():
             if counting := [one for at, one in dense if (at or 0) == tensor_slice]:
                 trace.backward.append(note := self._note_of(counting))
-                trace.norms += map(norm_of, counting) if self._is_exact else [note.total]
+                trace.norms += map(norm_of, counting) if self.is_exact else [note.total]
 
     def norms(self) -> Iterator[Tensor]:
         """Finite if this rank's gradients are."""
@@ -177,7 +177,7 @@ class StageRecorder:
         values = (one.item() for one in on_host([*numbers, *trace.norms]))
         marks = [
             (not math.isfinite(next(values)))
-            + 2 * (int(next(values)) % PRIME if self._is_exact else 0)
+            + 2 * (int(next(values)) % PRIME if self.is_exact else 0)
             for _ in notes
         ]
         forward, backward = tuple(marks[: len(trace.forward)]), tuple(marks[len(trace.forward) :])
@@ -191,19 +191,24 @@ class StageRecorder:
             backward,
             math.hypot(*values),
             seconds,
-            self._is_exact,
+            self.is_exact,
         )
 
     def _noted(self, trace: _Trace) -> list[_Note]:
         return trace.forward if self._is_forward else trace.backward
 
     def _note_of(self, tensors: Sequence[Tensor]) -> _Note:
-        bits = torch.stack(list(map(fingerprint, tensors))).sum() if self._is_exact else None
+        bits = torch.stack(list(map(fingerprint, tensors))).sum() if self.is_exact else None
         return _Note(_total(tensors), bits)
 
 
 def _has_values(tensor: Tensor | None) -> TypeGuard[Tensor]:
     return tensor is not None and tensor.layout == torch.strided and tensor.numel() > 0
+
+
+def total_of(gradient: Tensor | None) -> Tensor | None:
+    """Return a number that can take a gradient's place for a recorder that is not exact."""
+    return _total([gradient]) if _has_values(gradient) else None
 
 
 def _total(tensors: Sequence[Tensor]) -> Tensor:

@@ -65,6 +65,8 @@ rewinds_schedulers: Final = _since(4)
 """A scheduler that is stepped before ``dist.backward`` moves once in a step, not once in each micro-batch."""
 agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
+overlaps_mesh_exchanges: Final = _since(4)
+"""A mesh receives activations and sums gradients while it computes. The result is the same, but all ranks must exchange alike."""
 carries_variables: Final = _since(4)
 """Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
 buckets_by_layer: Final = _since(4)

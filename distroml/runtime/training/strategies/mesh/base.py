@@ -7,7 +7,6 @@ nothing. Then the gradients go to the holders of the pieces, and the step ends a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 from distroml.errors import DistroMLError
@@ -74,8 +73,9 @@ class MeshStrategy(ShardedStrategy):
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange:
-        summed = partial(self.gradients_summed, on_buddies=False)
-        self._gradients = GradientSums(self.spec, self._local, self.sums, summed, self.probe)
+        self._gradients = GradientSums(
+            self.spec, self._local, self.sums, self.gradients_summed, self.probe
+        )
         self._trained = trained
         return self._gradients
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -57,6 +59,18 @@ class LocalStages:
     def teams_at(self, stage: int) -> list[Team]:
         """Those for which this rank computes the stage, or slices of it."""
         return [team for team in self.teams if self.group.rank in team.ranks_of(stage)]
+
+    @cached_property
+    def neighbours(self) -> set[int]:
+        """The other ranks with which this one exchanges activations, or their gradients."""
+        rank, pairs = self.group.rank, list(pairwise(range(len(self.split.stages))))
+        routes = (
+            route
+            for team in self.teams
+            for earlier, later in pairs
+            for route in team.routes(earlier, later) | team.routes(later, earlier)
+        )
+        return {end for route in routes if rank in route for end in route} - {rank}
 
     def reporter(self, team: Team, asking: int) -> int:
         """The rank that sends another one the output of a team's last stage."""

@@ -21,7 +21,7 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.communication.staging import Readback
-from distroml.runtime.training.health.stage_results import StageRecorder
+from distroml.runtime.training.health.stage_results import StageRecorder, total_of
 from distroml.runtime.training.loop.take_step import observed, parts_in, seed_part
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.precision import computing_in
@@ -44,6 +44,7 @@ from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers, 
 from distroml.runtime.training.strategies.mesh.pipeline.dry_run import check_stages
 from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned, flatten
 from distroml.runtime.training.strategies.mesh.pipeline.schedules import Action, Kind
+from distroml.runtime.training.strategies.mesh.split_model import Weight
 from distroml.runtime.training.strategies.mesh.sums import GradientSums
 from distroml.runtime.training.strategies.mesh.teams import Team
 
@@ -115,6 +116,7 @@ class Passes:
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
         self._shards = shards
+        self._last_turn = max(self._split.timetable.values())
         self._readback = Readback(dist.device, local.group.wait_for)
         """On a GPU reports wait in it for their numbers, until the timetable has been launched."""
         self._weighs = (
@@ -169,6 +171,8 @@ class Passes:
         return bool(group.all_gather(torch.tensor([differs])).any())
 
     def _run(self, wants_outputs: bool) -> list[Report]:
+        if self._local.transport.uses_sockets and arithmetic_flags.overlaps_mesh_exchanges():
+            self._mail.receive_ahead(self._local.neighbours)
         awaited = self._deal(wants_outputs)
         if self._recorder is not None:
             self._recorder.begin()
@@ -176,19 +180,22 @@ class Passes:
             timetable = self._split.timetable
             for turn, of_turn in groupby(timetable, timetable.__getitem__):
                 self._take_turn(turn, list(of_turn))
-            self._deliver_reports(max(timetable.values()) + 1)
+            self._deliver_reports(self._last_turn + 1)
         finally:
             self._start.put_back(self._state)
         reports = [self._mail.take(("report", shard, part), rank) for shard, part, rank in awaited]
         self._mail.finish()
+        self._sums.wait()
         return reports
 
     def _take_turn(self, turn: int, actions: Sequence[Action]) -> None:
-        for action in actions:
-            for team in self._local.teams_at(action.stage):
-                # Turns do not last equally long, so this waits only for ranks that are far behind.
-                self._mail.flush(turn - len(self._split.stages))
-                self._act(team, action)
+        work = [(team, action) for action in actions for team in self._local.teams_at(action.stage)]
+        for number, (team, action) in enumerate(work, 1):
+            # Turns do not last equally long, so this waits only for ranks that are far behind.
+            self._mail.flush(turn - len(self._split.stages))
+            self._act(team, action, is_last=(turn, number) == (self._last_turn, len(work)))
+        if turn == self._last_turn:
+            self._sums.start({})
         if self._local.transport.on_gpu:
             routes = (
                 team.routes(action.stage, stage)
@@ -242,7 +249,7 @@ class Passes:
                 self._mail.send(("batch", shard, part), micro_batch, team.ranks)
         return awaited
 
-    def _act(self, team: Team, action: Action) -> None:
+    def _act(self, team: Team, action: Action, *, is_last: bool) -> None:
         key = team.number, action.stage, action.micro_batch
         if action.kind is Kind.FORWARD:
             place, part = divmod(action.micro_batch, self._accumulate)
@@ -255,7 +262,7 @@ class Passes:
             self._forward(one, action, micro_batch)
             if one.samples:  # a stand-in is computed for the names of its metrics alone
                 self._open[key] = one
-        elif key in self._open and self._back(self._open[key], action):
+        elif key in self._open and self._back(self._open[key], action, is_last=is_last):
             del self._open[key]
 
     def _recorded(self, one: _Pass, *, is_forward: bool) -> AbstractContextManager[object]:
@@ -398,7 +405,7 @@ class Passes:
 
     # --- backward ----------------------------------------------------------------------------------------------
 
-    def _back(self, one: _Pass, action: Action) -> bool:
+    def _back(self, one: _Pass, action: Action, *, is_last: bool) -> bool:
         """The backward pass or a half of it; returns whether it is complete."""
         team, stage = one.team, one.stage
         if one.backward is None:
@@ -415,20 +422,37 @@ class Passes:
             self._buffers.copied({}),
         ):
             trained = [leaf for leaf in leaves.values() if leaf.requires_grad]
+            left = dict(leaves)
+            taken: list[tuple[int | None, Tensor | None]] = []
             if is_half:
                 one.backward.to_inputs(one.inputs, trained)
+            elif is_last and self._overlaps(one.backward):
+                with self._sums.starting(team, action, left, partial(self._note_taken, taken)):
+                    one.backward.finish(trained)
             else:
                 one.backward.finish(trained)
             if self._recorder is not None:
                 self._recorder.note(leaf.grad for leaf in one.inputs)
                 self._recorder.note_gradients(
-                    (weight.tensor_slice, leaf.grad) for weight, leaf in leaves.items()
+                    taken + [(weight.tensor_slice, leaf.grad) for weight, leaf in left.items()]
                 )
             if stage and action.kind is not Kind.BACKWARD_WEIGHT:
                 self._send(team, action, stage - 1, [leaf.grad for leaf in one.inputs])
             if not is_half:
-                self._sums.add(team, action, leaves, ends_shard=one.ends_shard)
+                self._sums.add(team, action, left, ends_shard=one.ends_shard)
         return not is_half
+
+    def _overlaps(self, backward: Backward) -> bool:
+        """Whether gradients can leave during this last pass. An audit needs them all at its end."""
+        is_audited = self._recorder is not None and self._recorder.is_exact
+        return self._sums.starts_early and not is_audited and backward.accumulates_once()
+
+    def _note_taken(
+        self, taken: list[tuple[int | None, Tensor | None]], weight: Weight, leaf: Tensor
+    ) -> None:
+        """Keep a number for the recorder that is finite if the gradient is."""
+        if self._recorder is not None and (total := total_of(leaf.grad)) is not None:
+            taken.append((weight.tensor_slice, total))
 
 
 def _differentiable(value: Any) -> list[Tensor]:

@@ -36,6 +36,7 @@ class Weight:
     """Those that use it; several if it is tied."""
     parts: dict[int, Region]
     """The pieces in which it is stored. They belong to the first of its stages."""
+    size_bytes: int
 
     def users(self, team: Team, stage: int) -> list[int]:
         """The ranks that compute with it. They get the same gradient; that of the first one counts."""
@@ -93,7 +94,8 @@ class SplitModel:
                 parts = dict(zip(pieces, regions, strict=False))
                 for piece, part in parts.items():
                     load[piece] += math.prod(part.sizes)
-                yield Weight(name, parameter, tensor_slice, region, stages, parts)
+                size_bytes = math.prod(region.sizes) * parameter.itemsize
+                yield Weight(name, parameter, tensor_slice, region, stages, parts, size_bytes)
 
     def _pieces(self, stage: int, tensor_slice: int | None) -> list[int]:
         """Those that may store a weight. What all slices need is shared out among them."""

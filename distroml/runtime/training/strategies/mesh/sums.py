@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress, pairwise
 
 import torch
@@ -17,12 +19,15 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.probe import GradientProbe
+from distroml.runtime.training.gradients.reduction_thread import ReductionThread
+from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.strategies.mesh.early_sums import Bucket, EarlySums, buckets_of
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
 from distroml.runtime.training.strategies.mesh.pipeline.schedules import Action
 from distroml.runtime.training.strategies.mesh.split_model import Weight
 from distroml.runtime.training.strategies.mesh.teams import Team
 from distroml.runtime.training.strategies.sharding.sums import Sums
-from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 from distroml.spec import JobSpec
 
 
@@ -41,7 +46,7 @@ class GradientSums:
     """A ``GradientExchange`` whose backward passes have run before ``dist.backward`` is called.
 
     Args:
-        summed: called once the owners have their sums, with the names of the parameters that had a gradient.
+        summed: called once the owners have their sums; see ``ShardedStrategy.gradients_summed``.
     """
 
     carries_notes = False
@@ -52,7 +57,7 @@ class GradientSums:
         spec: JobSpec,
         local: LocalStages,
         sums: Sums,
-        summed: Callable[[frozenset[str]], None],
+        summed: Callable[..., None],
         probe: GradientProbe,
     ) -> None:
         self._local, self._sums, self._summed, self._probe = local, sums, summed, probe
@@ -62,6 +67,12 @@ class GradientSums:
         """Weights whose gradients travel with each micro-batch."""
         self._terms: dict[tuple[int, int], dict[Weight, _Term]] = defaultdict(dict)
         """By team and stage."""
+        self._expected: frozenset[str] = frozenset()
+        """The parameters that had gradients in the step before."""
+        self._buckets: list[Bucket] | None = None
+        """For those, once two steps in a row have had the same."""
+        self._early: EarlySums | None = None
+        self._thread: ReductionThread | None = None
         self.waited_s = 0.0
 
     # --- micro-batches -----------------------------------------------------------------------------------------
@@ -114,6 +125,87 @@ class GradientSums:
         mail.hand_over((*subject, at - 1), own, team.ranks_of(earlier), due)
         return None
 
+    # --- sums that start within the last turn ------------------------------------------------------------------
+
+    @property
+    def starts_early(self) -> bool:
+        """Whether this step's sums begin within its passes. It is the same on all ranks."""
+        return bool(self._buckets)
+
+    def start(self, unfinished: Mapping[Weight, Tensor]) -> None:
+        """Start the sums that can do without the ``unfinished`` gradients; this rank has added all others."""
+        if self._buckets:
+            if self._thread is None and not self._sums.transport.on_gpu:
+                self._thread = ReductionThread(lambda: None)
+            if self._early is None:
+                self._early = EarlySums(self._buckets, self._sums, self._reader, self._thread)
+            self._early.start(unfinished)
+
+    @contextmanager
+    def starting(
+        self,
+        team: Team,
+        action: Action,
+        leaves: dict[Weight, Tensor],
+        note: Callable[[Weight, Tensor], None],
+    ) -> Iterator[None]:
+        """Wrap this rank's last backward pass: ``note`` and ``add`` each gradient once it exists, and remove it from ``leaves``."""
+        unfinished = {
+            weight: leaf for weight, leaf in leaves.items() if weight.name in self._expected
+        }
+
+        def take(weight: Weight, leaf: Tensor) -> None:
+            note(weight, leaf)
+            self.add(team, action, {weight: leaves.pop(weight)}, ends_shard=True)
+            leaf.grad = None  # its memory goes to the sums
+            del unfinished[weight]
+            self.start(unfinished)
+
+        with ExitStack() as hooks:
+            for weight, leaf in unfinished.items():
+                if leaf.requires_grad and weight not in self._tied:
+                    hooks.enter_context(
+                        leaf.register_post_accumulate_grad_hook(partial(take, weight))
+                    )
+            self.start(unfinished)
+            yield
+
+    def wait(self) -> None:
+        """Wait for the sums that were started, before anything else uses the transport."""
+        if self._early is not None:
+            began_s = time.monotonic()
+            self._early.wait()
+            self.waited_s += time.monotonic() - began_s
+
+    def _take_early_sums(self, used: frozenset[str]) -> bool:
+        """Use them if there are any, and the step has given gradients to the expected parameters."""
+        early, self._early = self._early, None
+        if early is None:
+            return False
+        if used != self._expected:
+            early.discard()
+            return False
+        early.assign()
+        return True
+
+    def _expect(self, used: frozenset[str]) -> None:
+        if used != self._expected:
+            self._expected, self._buckets = used, None
+        elif self._buckets is None:
+            self._buckets = [
+                Bucket(names, self._plan(names), self._sums.plan_copies(names))
+                for names in self._early_groups(used)
+            ]
+
+    def _early_groups(self, used: frozenset[str]) -> list[frozenset[str]]:
+        transport, split = self._sums.transport, self._local.split
+        # Sums in shared memory are computation themselves. NCCL would run them in one queue with the exchanges between slices.
+        can_overlap = split.mesh.tensor == 1 if transport.on_gpu else transport.uses_sockets
+        if not (can_overlap and arithmetic_flags.overlaps_mesh_exchanges()):
+            return []
+        groups = buckets_of(split, used, on_gpu=transport.on_gpu)
+        return groups if len(groups) > 1 else []
+
     # --- the exchange ------------------------------------------------------------------------------------------
 
     def backward(
@@ -130,11 +222,13 @@ class GradientSums:
             return
         began_s = time.monotonic()
         used, sums = self._used(), self._sums
-        with sums.counted(used):
-            shipment = sums.transport.planned(self._plan, used)
-            shipment.enqueue(self._read, lambda key: sums.target((key[1], key[0].name)))
+        if not (is_done := self._take_early_sums(used)):
+            with sums.counted(used):
+                shipment = sums.transport.planned(self._plan, used)
+                shipment.enqueue(self._reader(used), lambda key: sums.target((key[1], key[0].name)))
         self._terms.clear()
-        self._summed(used)
+        self._summed(used, on_buddies=is_done)
+        self._expect(used)
         mail, slices = self._local.mail, self._local.split.tensor_axis.watch
         self.waited_s += time.monotonic() - began_s + mail.waited_s + slices.waited_s
         mail.waited_s = slices.waited_s = 0.0
@@ -144,16 +238,18 @@ class GradientSums:
 
     def close(self) -> None:
         self._terms.clear()
+        if self._thread is not None:
+            self._thread.end()
+        self._early = self._thread = None
 
     def _used(self) -> frozenset[str]:
         """The parameters that have a gradient on any rank: an optimizer treats none and a zero differently."""
-        here = set()
-        for terms in self._terms.values():
-            for weight, term in terms.items():
-                if term.total is not None:
-                    here.add(weight.name)
-                    if term.shards < len(self._local.teams[0].readers):
-                        term.total.add_(0.0)  # as the other shards' zeros would, to a -0.0
+        here = {
+            weight.name
+            for terms in self._terms.values()
+            for weight, term in terms.items()
+            if term.total is not None
+        }
         names, transport = list(self._sums.pieces.cut), self._sums.transport
         # Of a GPU's gradients the ranks hear after the wait for it.
         is_poisoned = not transport.on_gpu and bool(self._probe.poison())
@@ -167,10 +263,19 @@ class GradientSums:
         stages = weight.stages[:1] if weight in self._tied else weight.stages
         return [(team, stage) for team in self._local.teams for stage in stages]
 
+    def _reader(self, names: frozenset[str]) -> Read:
+        """Complete this rank's terms of these parameters, and return what reads them."""
+        for terms in self._terms.values():
+            for weight, term in terms.items():
+                is_short = term.shards < len(self._local.teams[0].readers)
+                if is_short and term.total is not None and weight.name in names:
+                    term.total.add_(0.0)  # as the other shards' zeros would, to a -0.0
+        return self._read
+
     def _read(self, key: tuple[Weight, int], number: int) -> Tensor | None:
         weight, piece = key
         team, stage = self._sources(weight)[number]
-        total = self._terms[team.number, stage].get(weight, _Term()).total
+        total = self._terms.get((team.number, stage), {}).get(weight, _Term()).total
         return None if total is None else total[weight.index(piece)]
 
     def _plan(self, names: frozenset[str]) -> Shipment:

@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.function import FunctionCtx
 from torch.autograd.graph import get_gradient_edge
 
 from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.strategies.mesh.tensor.sliced import is_exchange
 from distroml.runtime.training.torch_compat import (
     accumulation_hooks,
     backward_to_inputs,
@@ -52,6 +54,11 @@ class Backward:
         if is_simple and len(roots) == 1 and groups and not has_hooks:
             self._groups = groups
 
+    def accumulates_once(self) -> bool:
+        """Whether no weight gets a second gradient, as it may if a custom function runs a backward pass of its own."""
+        custom = (node for node in _nodes(list(self._roots)) if isinstance(node, FunctionCtx))
+        return all(map(is_exchange, custom))
+
     def finish(self, weights: Sequence[Any]) -> None:
         """The second half, or all of it."""
         if self._groups is not None:
@@ -89,10 +96,16 @@ class _TwoOutputs(torch.autograd.Function):
 
 def _leading_to(roots: list[Tensor], inputs: list[Tensor]) -> list[Tensor]:
     """Return the inputs on which any of the roots depends."""
+    reached = _nodes(roots)
+    return [one for one in inputs if one.requires_grad and get_gradient_edge(one).node in reached]
+
+
+def _nodes(roots: list[Tensor]) -> set[Any]:
+    """Return the nodes of the graph that leads to the roots."""
     waiting = [get_gradient_edge(one).node for one in roots if one.requires_grad]
     reached = set(waiting)
     while waiting:
         found = {node for node, _ in waiting.pop().next_functions if node is not None} - reached
         reached |= found
         waiting += found
-    return [one for one in inputs if one.requires_grad and get_gradient_edge(one).node in reached]
+    return reached

@@ -19,12 +19,15 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.strategies.mesh.pipeline.packing import Outline, Packed, pack, unpack
+from distroml.runtime.training.strategies.mesh.pipeline.receiver import Receiver, Wait
 from distroml.runtime.training.strategies.sharding.side_stream import SideStream, Ticket
 
 Subject = tuple[str | int, ...]
 _HEADER = msgspec.msgpack.Decoder(tuple[Subject, Outline])
+_END_OF_SERIES: Subject = ("end of series",)
 
 
 class Mailbox:
@@ -35,7 +38,7 @@ class Mailbox:
         side: on which they travel.
     """
 
-    def __init__(self, group: Group, device: torch.device, side: SideStream) -> None:
+    def __init__(self, group: RankGroup, device: torch.device, side: SideStream) -> None:
         self.rank = group.rank
         self.waited_s = 0.0
         self._group = group.sub(range(group.world_size), channel="mailbox")
@@ -50,6 +53,14 @@ class Mailbox:
         self._tickets: dict[Subject, Ticket] = {}
         """Of those that may still be arriving."""
         self._under_way: list[tuple[float, Callable[[], object]]] = []
+        self._receivers: dict[int, Receiver[tuple[Subject, Packed]]] = {}
+
+    def receive_ahead(self, neighbours: Iterable[int]) -> None:
+        """Take the messages of these ranks in the background, until ``finish``. They do the same for this one. Only for CPUs."""
+        for rank in neighbours:
+            if rank not in self._receivers:
+                self._receivers[rank] = Receiver(self._world, partial(_receive, self._group, rank))
+            self._receivers[rank].open()
 
     def send(self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf) -> None:
         """Send a copy of ``value`` to each of these ranks, which must take it.
@@ -109,16 +120,20 @@ class Mailbox:
         """Wait for a message; each call gives a new copy."""
         began_s = time.monotonic()
         while subject not in self._arrived:
-            sizes = torch.empty(2, dtype=torch.int64)
-            self._group.recv(sizes, source)
-            header, data = (torch.empty(size, dtype=torch.uint8) for size in sizes.tolist())
-            self._group.transfer([], [(part, source) for part in (header, data) if len(part)])
-            about, outline = _HEADER.decode(header.numpy().data)
-            self._arrived[about] = Packed(outline, data, self._expect(about, outline, source))
+            self._read_next(source)
         self.waited_s += time.monotonic() - began_s
         if subject in self._tickets:
             self._side.join(self._tickets.pop(subject))
         return unpack(self._arrived[subject], self._device)
+
+    def _read_next(self, source: int) -> None:
+        if (receiver := self._receivers.get(source)) and receiver.is_open:
+            message = receiver.next()
+        else:
+            message = _receive(self._group, source, lambda request: request.wait())
+        if message is not None:
+            about, (outline, data, _) = message
+            self._arrived[about] = Packed(outline, data, self._expect(about, outline, source))
 
     def _expect(self, subject: Subject, outline: Outline, source: int) -> Tensor | None:
         """Memory for the bytes of a message that follow on the GPU."""
@@ -140,5 +155,23 @@ class Mailbox:
 
     def finish(self) -> None:
         """Wait until all messages have been received, and discard those that were only read."""
+        began_s = time.monotonic()
+        if neighbours := [rank for rank, receiver in self._receivers.items() if receiver.is_open]:
+            self.send(_END_OF_SERIES, None, neighbours)
+        for rank in neighbours:
+            while self._receivers[rank].is_open:
+                self._read_next(rank)
+        self.waited_s += time.monotonic() - began_s
         self.flush(math.inf)
         self._arrived.clear()
+
+
+def _receive(group: Group, source: int, wait: Wait) -> tuple[Subject, Packed] | None:
+    """Return the next message of a rank without its bytes on GPUs, or None for the end of a series."""
+    sizes = torch.empty(2, dtype=torch.int64)
+    wait(group.recv_async(sizes, source))
+    header, data = (torch.empty(size, dtype=torch.uint8) for size in sizes.tolist())
+    for request in [group.recv_async(part, source) for part in (header, data) if len(part)]:
+        wait(request)
+    about, outline = _HEADER.decode(header.numpy().data)
+    return None if about == _END_OF_SERIES else (about, Packed(outline, data))

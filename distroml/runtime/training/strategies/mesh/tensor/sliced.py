@@ -133,6 +133,11 @@ class _Paired(Function):
         return None, None, *context.back(*gradients)
 
 
+def is_exchange(node: object) -> bool:
+    """Whether a node of autograd's graph is an exchange between slices."""
+    return type(node).__name__ == f"{_Paired.__name__}Backward"
+
+
 class Sliced(Tensor):
     """The output of a column-wise layer. It stays in slices through activation functions, so that a row-wise layer can continue
     with them; whatever else uses it gets the whole. So any plan is right for any model, and a good one sends less."""

@@ -1,0 +1,109 @@
+"""Sends a mesh's gradients to their holders in buckets, while the step's last backward pass computes the next ones.
+
+Bucket n has the n-th part of the weights of every pipeline position, from the last layer backwards, so all links are used at once.
+All ranks start the same buckets in the same order, within the last turn of the timetable.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.gradients.reduction_thread import ReductionThread
+from distroml.runtime.training.strategies.mesh.split_model import SplitModel, Weight
+from distroml.runtime.training.strategies.sharding.sums import Key, Sums
+from distroml.runtime.training.strategies.sharding.transport import Read, Shipment
+
+HOST_BUCKET_BYTES = 4 * 1024 * 1024
+GPU_BUCKET_BYTES = 64 * 1024 * 1024
+"""Of each pipeline position."""
+
+
+def buckets_of(split: SplitModel, names: frozenset[str], *, on_gpu: bool) -> list[frozenset[str]]:
+    """Group the parameters with these names, in the order in which their gradients usually become ready."""
+    limit_bytes = GPU_BUCKET_BYTES if on_gpu else HOST_BUCKET_BYTES
+    filled_bytes: Counter[int] = Counter()
+    buckets = defaultdict(set)
+    for name, weight in {weight.name: weight for weight in reversed(split.weights)}.items():
+        if name in names:
+            position = weight.stages[0] % split.mesh.pipeline
+            buckets[filled_bytes[position] // limit_bytes].add(name)
+            filled_bytes[position] += weight.size_bytes
+    return [frozenset(buckets[number]) for number in sorted(buckets)]
+
+
+@dataclass(frozen=True)
+class Bucket:
+    """Parameters whose gradients travel together."""
+
+    names: frozenset[str]
+    to_owners: Shipment
+    to_buddies: Shipment
+
+
+class EarlySums:
+    """The buckets of one step. It writes only into memory of its own, so a step that is cut short just drops it.
+
+    Args:
+        terms: gives this rank's complete gradients of some parameters.
+        thread: carries out the exchanges on a CPU. A GPU has its side stream instead.
+    """
+
+    def __init__(
+        self,
+        buckets: Sequence[Bucket],
+        sums: Sums,
+        terms: Callable[[frozenset[str]], Read],
+        thread: ReductionThread | None,
+    ) -> None:
+        self._left, self._sums, self._terms, self._thread = list(buckets), sums, terms, thread
+        self._results: dict[Key, Tensor] = {}
+
+    def start(self, unfinished: Mapping[Weight, Tensor]) -> None:
+        """Start the next buckets, up to the first that has a weight whose gradient is ``unfinished``."""
+        waiting = {weight.name for weight in unfinished}
+        while self._left and waiting.isdisjoint(self._left[0].names):
+            bucket = self._left.pop(0)
+            for name in bucket.names:
+                for part in self._sums.pieces.parts[name]:
+                    self._results[part.piece, name] = torch.empty_like(part.values)
+            ship = partial(self._ship, bucket, self._terms(bucket.names))
+            if self._thread is None:
+                ship()
+            else:
+                self._thread.submit(ship)
+
+    def _ship(self, bucket: Bucket, read: Read) -> None:
+        results = self._results
+        with self._sums.counted(bucket.names):
+            bucket.to_owners.start(read, lambda key: results[key[1], key[0].name])
+            bucket.to_buddies.start(lambda key, _: results[key], results.__getitem__)
+
+    def wait(self) -> None:
+        """Wait for the buckets; on a GPU only the current stream does.
+
+        Raises:
+            CollectiveBroken: a rank is gone.
+        """
+        transport = self._sums.transport
+        if self._thread is not None:
+            with transport.group.waiting():
+                self._thread.drain()
+            if self._thread.failure is not None:
+                raise self._thread.failure
+        transport.side.join()
+
+    def discard(self) -> None:
+        """Free the sums, which the thread would keep until its next bucket."""
+        self._results.clear()
+
+    def assign(self) -> None:
+        """Make the sums the gradients of the held tensors."""
+        while self._results:
+            (piece, name), gradient = self._results.popitem()
+            self._sums.pieces.held[piece][name].grad = gradient

@@ -1,0 +1,81 @@
+"""``Receiver``: takes the messages of a neighbouring stage in the background.
+
+Gloo sends nothing until the other end has asked for it. Without this, activations would travel only while their stage waits for them.
+"""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.pending import PendingMessages
+from distroml.runtime.training.communication.collectives import Request
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+Message = TypeVar("Message")
+Wait = Callable[[Request], None]
+
+
+class Receiver(Generic[Message]):
+    """A thread that lasts as long as its group. The schedule limits how many messages a neighbour can be ahead.
+
+    Args:
+        receive: returns the next message, using the given function to wait; None ends a series.
+    """
+
+    def __init__(self, group: RankGroup, receive: Callable[[Wait], Message | None]) -> None:
+        self._group, self._receive = group, receive
+        self._series: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._received: queue.SimpleQueue[Message | Exception | None] = queue.SimpleQueue()
+        self.is_open = False
+        """Whether ``next`` has yet to return the end of a series."""
+        group.accompany(self._end)
+        group.threads.start(self._run, "stage-receiver")
+
+    def open(self) -> None:
+        """Begin to receive a series of messages."""
+        self.is_open = True
+        self._series.put(True)
+
+    def next(self) -> Message | None:
+        """Wait for the next message of the series, or its end.
+
+        Raises:
+            CollectiveBroken: a rank is gone.
+        """
+        self._group.check()
+        with self._group.waiting():
+            message = self._received.get()
+        self._group.check()
+        if isinstance(message, Exception):
+            raise message
+        self.is_open = message is not None
+        return message
+
+    def _end(self) -> None:
+        self._series.put(False)
+        self._received.put(None)  # the thread may be left within a message that was cut off
+
+    def _run(self) -> None:
+        try:
+            while self._series.get():
+                while self._take_next():
+                    pass
+        except CollectiveBroken:
+            pass  # ``_end`` follows
+        except Exception as error:
+            self._received.put(error)
+
+    def _take_next(self) -> bool:
+        self._received.put(message := self._receive(self._wait))
+        return message is not None
+
+    def _wait(self, request: Request) -> None:
+        """Unlike ``request.wait`` it does not mark the rank as waiting for others, which would excuse a stage that hangs."""
+        assert isinstance(request, PendingMessages)
+        request.end(error := request.block())
+        if error is not None:
+            raise self._group.break_off("a message", error)
+        self._group.check()
