@@ -34,6 +34,11 @@ def copy_to_buddies(
         CollectiveBroken: a rank is gone. Either this version or the one before is with all its holders.
     """
     keep(kept, step, common, owned)
+    send_kept(kept, step, group, layout)
+
+
+def send_kept(kept: Kept, step: int, group: RankGroup, layout: Layout) -> None:
+    """Send the kept pieces of ``step`` to their buddies, and drop older versions. It reads nothing of the live state."""
     moves = [
         Move(piece, owner, buddy)
         for piece, (owner, *buddies) in enumerate(layout.holders)

@@ -67,6 +67,8 @@ agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
 overlaps_mesh_exchanges: Final = _since(4)
 """A mesh receives activations and sums gradients while it computes. The result is the same, but all ranks must exchange alike."""
+copies_during_rounds: Final = _since(4)
+"""Local steps send large optimizer states to buddies during the next round. The result is the same, but all ranks must exchange alike."""
 carries_variables: Final = _since(4)
 """Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
 buckets_by_layer: Final = _since(4)

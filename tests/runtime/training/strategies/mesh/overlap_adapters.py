@@ -13,7 +13,9 @@ from torch.utils.checkpoint import checkpoint
 
 import distroml
 from distroml.runtime.training.communication.backends import same_host
+from distroml.runtime.training.recovery import copies
 from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.asynchronous.local_sgd import workers
 from distroml.runtime.training.strategies.asynchronous.parameter_server.servers import Servers
 from distroml.runtime.training.strategies.mesh import early_sums
 from distroml.runtime.training.strategies.mesh.passes import Passes
@@ -153,3 +155,14 @@ class Pushing(Plain):
 
         wrap(Dist, "backward", after=lambda _: events.note("backward"))
         wrap(Servers, "push", before=wait)
+
+
+class Copying(Plain):
+    """The copies after a first round of two steps do not leave until the third step has had its backward pass."""
+
+    def init_distributed(self, plan: Any) -> None:
+        events = Events()
+        patch.object(workers, "BACKGROUND_BYTES", 0).start()
+        wrap(Dist, "backward", after=lambda _: events.note("backward"))
+        if plan.join.generation == 1:
+            wrap(copies, "send_pieces", before=lambda *_: events.wait("backward", 3))

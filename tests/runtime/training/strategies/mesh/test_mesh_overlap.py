@@ -15,6 +15,7 @@ from tests.runtime.worker.agent_stub import AgentStub
 pytestmark = pytest.mark.slow
 
 HYBRID = {"strategy": "hybrid", "workers": 4, "distributed": {"mesh": {"shard": 2, "pipeline": 2}}}
+ROUNDS = {"distributed": {"sync_every_n_steps": 2, "copy_every_n_syncs": 1}, "steps": 8}
 GPUS = {"resources": {"gpus_per_worker": 1}}
 
 
@@ -35,6 +36,7 @@ def logs(agent: AgentStub, played: Played) -> str:
         pytest.param("Summing", {"strategy": "tensor"}, id="tensor"),
         pytest.param("Summing", HYBRID, id="hybrid"),
         pytest.param("Receiving", {}, id="activations"),
+        pytest.param("Copying", {"strategy": "local_sgd", **ROUNDS}, id="copies"),
         pytest.param(
             "Pushing",
             {"strategy": "parameter_server", "distributed": {"max_staleness": 1}},
@@ -79,3 +81,13 @@ def test_a_kill_in_the_background_costs_no_bit(
 ) -> None:
     kill = Kill(1, step=2, exchange=exchange, replace=replace)
     assert play(agent, job_of("Apart"), kill).digest == undisturbed(agent, job_of("Plain")).digest
+
+
+@pytest.mark.parametrize(("step", "exchange"), [(2, 2), (5, 0)])
+def test_a_kill_while_copies_travel_costs_no_bit(
+    agent: AgentStub, step: int, exchange: int
+) -> None:
+    fields = {"strategy": "diloco", **ROUNDS}
+    played = play(agent, job_of("Copying", **fields), Kill(1, step, exchange))
+    assert played.digest == undisturbed(agent, job_of("Plain", **fields)).digest
+    assert played.steps_lost[0] <= 3

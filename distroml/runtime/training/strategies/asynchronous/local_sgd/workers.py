@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import cast
 
 from torch import Tensor
 
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
 from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.recovery.copies import copy_to_buddies, keep
+from distroml.runtime.training.recovery.copies import keep, send_kept
 from distroml.runtime.training.recovery.vote import copy_of
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.optimizer_state import OWN_SLOT
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.asynchronous.base import (
@@ -31,6 +35,9 @@ from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state i
     PrivateState,
     prefix_of,
 )
+
+BACKGROUND_BYTES = 4 * 1024 * 1024
+"""From this size of a model on, copies travel during the next round. Until they arrive a failure goes back further."""
 
 
 @dataclass
@@ -54,6 +61,7 @@ class LocalWorkers(DecoupledStrategy):
     """The pieces that this rank was given as a buddy, until ``begin``."""
     _averaging: Averaging
     _round: _Round
+    _copying: Future[None] | None = None
 
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
         """How far a parameter of the shared model moves if the workers' have moved by ``delta`` on average."""
@@ -96,11 +104,34 @@ class LocalWorkers(DecoupledStrategy):
         )
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
+        if self._copying is not None:
+            copying, self._copying = self._copying, None
+            copying.result()
         knobs, step, seat = self.spec.distributed, run.state.step, self.seat
         is_due = step % (knobs.sync_every_n_steps * knobs.copy_every_n_syncs) == 0
         if (lasting or is_due) and step not in self.kept:
-            owned = self.give(run.state)
-            copy_to_buddies(self.kept, step, run.blob(self), owned, seat.group, seat.layout)
+            keep(self.kept, step, run.blob(self), self.give(run.state))
+            if lasting or not self._copies_in_background(run.state):
+                send_kept(self.kept, step, seat.group, seat.layout)
+                return
+            # Pieces in host memory need only what any group has.
+            channel = cast(RankGroup, seat.group.sub(seat.group.ranks, "copies"))
+            thread = ThreadPoolExecutor(1, "buddy-copies")
+            self._copying = thread.submit(send_kept, self.kept, step, channel, seat.layout)
+            thread.shutdown(wait=False)
+
+    def _copies_in_background(self, state: TrainState) -> bool:
+        """All ranks decide alike, since they have the same model at a meeting."""
+        size_bytes = sum(weight.nbytes for weight in state.model.parameters())
+        is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.seat.layout.nodes)) > 1
+        return is_slow and arithmetic_flags.copies_during_rounds()
+
+    def leave(self) -> None:
+        if (
+            self._copying is not None
+        ):  # it ends with the group, and a recovery reads what it changes
+            wait([self._copying])
+            self._copying = None
 
     # --- rounds ------------------------------------------------------------------------------------------------
 
