@@ -77,7 +77,7 @@ class Estimate:
     def cannot_fit(self, certain: ModelSize) -> bool:
         """Whether even a lower bound exceeds the memory, given the part of the model that is ``certain`` to need some."""
         memory = self.memory
-        if self.spec.backend == "nccl" and memory.kind is not Kind.GPU:
+        if self._is_beside_gpu:
             return False
         least = sum(least_bytes(certain, self.spec, load) for load in memory.loads)
         return least > memory.size_bytes + memory.swap_bytes
@@ -100,7 +100,14 @@ class Estimate:
         more = {} if is_protected else dict(self._first_that_fits(self._more_workers()))
         return same | more | dict(self._first_that_fits(self._with_lora()))
 
+    @property
+    def _is_beside_gpu(self) -> bool:
+        """Whether it is the host memory of a job on GPUs, which holds only copies."""
+        return self.spec.backend == "nccl" and self.memory.kind is not Kind.GPU
+
     def _advice(self) -> str:
+        if self._is_beside_gpu:
+            return "Data loaders need more. With more workers, each writes a smaller part of a checkpoint."
         if self.share <= ADVISED_SHARE:
             if self.spec.huggingface is None:
                 return (

@@ -62,6 +62,8 @@ def on_device(model: ModelSize, spec: JobSpec, load: Load) -> Terms:
         yield from _pieces(model, spec, load, 0, trained)
         has_whole = spec.distributed.zero_stage == 1 or _accumulates(spec, load)
         yield GRADIENTS, trained * load.shards * has_whole
+        if spec.backend == "nccl" and not has_whole:
+            yield BUFFERS, trained / 7  # buckets in flight
         return
     yield GRADIENTS, trained * load.shards
     if kind == "data_parallel":

@@ -61,7 +61,7 @@ def test_a_refusal_has_the_sum_and_settings_that_would_fit() -> None:
     assert found.describe() == (
         "With data_parallel on 8 workers, a worker needs about 100.4 GiB before activations (25.1 GiB weights + 25.1 GiB "
         "gradients + 50.2 GiB optimizer state), and its GPU has 80.0 GiB. This would fit: distributed: {strategy: zero} "
-        "(43.9 GiB); or huggingface.lora: {r: 8} (25.5 GiB)."
+        "(47.5 GiB); or huggingface.lora: {r: 8} (25.5 GiB)."
     )
 
 
@@ -127,3 +127,11 @@ def test_the_workers_of_a_node_share_its_memory_and_its_swap() -> None:
     assert "resources.workers: 32 at 8 per node" in found.describe()
     swapping = replace(found, memory=replace(found.memory, swap_bytes=200 * GIB))
     assert not swapping.cannot_fit(LLAMA_7B)
+
+
+def test_the_host_of_a_job_on_gpus_never_refuses_it() -> None:
+    on_gpu = estimate(LLAMA_70B, 8, {"strategy": "fsdp"})
+    found = replace(on_gpu, memory=replace(on_gpu.memory, kind=Kind.LIMIT))
+    assert found.share > 1
+    assert not found.cannot_fit(LLAMA_70B)
+    assert "(96.4 GiB checkpoints being written)" in found.describe()

@@ -9,10 +9,25 @@ import torch
 from torch import nn
 
 import distroml
-from distroml.runtime.training.strategies.sharding import transport
+from distroml.runtime.training.gradients import buckets
+from distroml.runtime.training.strategies.mesh import early_sums
+from distroml.runtime.training.strategies.sharding import reduce_scatter, transport
 
 
 class Stack(distroml.FrameworkAdapter):
+    """Prints the peak of its GPU. Buckets and rounds are scaled down with the model, or they would outweigh it."""
+
+    def init_distributed(self, plan: Any) -> None:
+        for module in (buckets, early_sums, reduce_scatter, transport):
+            for name in vars(module):
+                if name.endswith(("BUCKET_BYTES", "ROUND_BYTES")):
+                    patch.object(module, name, 2**19).start()
+
+    def loss(self, outputs: Any, batch: Any) -> Any:
+        if not outputs.is_cpu:
+            print("peak", torch.accelerator.max_memory_allocated(), flush=True)
+        return super().loss(outputs, batch)
+
     def build_model(self, spec: distroml.JobSpec) -> nn.Module:
         width, layers = (int(spec.model_options[name]) for name in ("width", "layers"))
         with torch.device("meta"):
@@ -28,14 +43,3 @@ class Stack(distroml.FrameworkAdapter):
 class MostlyUnused(Stack):
     def forward(self, module: Any, batch: Any) -> Any:
         return module[0](batch[0])
-
-
-class Measured(Stack):
-    """Prints the peak of its GPU. Rounds are scaled down with the model, or their buffers would outweigh it."""
-
-    def init_distributed(self, plan: Any) -> None:
-        patch.object(transport, "GPU_ROUND_BYTES", 2**20).start()
-
-    def loss(self, outputs: Any, batch: Any) -> Any:
-        print("peak", torch.accelerator.max_memory_allocated(), flush=True)
-        return super().loss(outputs, batch)
