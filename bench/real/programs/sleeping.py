@@ -27,7 +27,7 @@ BATCH, STEPS = 2, 100
 patch.object(shared_memory, "_make", lambda *_, **__: None).start()
 
 
-class Sleep(torch.autograd.Function):
+class Sleep(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
     def forward(context: Any, values: Tensor) -> Tensor:
         time.sleep(FORWARD_S)
@@ -39,7 +39,7 @@ class Sleep(torch.autograd.Function):
         return gradient
 
 
-class Layer(nn.Linear):
+class Layer(nn.Linear):  # type: ignore[misc]
     def forward(self, values: Tensor) -> Any:
         return Sleep.apply(values + super().forward(values).tanh())
 
