@@ -22,7 +22,7 @@ from distroml.model.layout.footprint import (
     on_host,
 )
 from distroml.spec import JobSpec
-from distroml.spec.strategies import MAX_WORKERS, STRATEGIES, Distributed
+from distroml.spec.strategies import MAX_WORKERS, Distributed
 
 ADVISED_SHARE: Final = 0.8
 """How much of a memory an advised setting may fill. The rest is for activations."""
@@ -134,10 +134,10 @@ class Estimate:
         if workers == 1:
             return
         spec = replace(self.spec, resources=replace(self.spec.resources, workers=workers))
-        has_passes = spec.hyperparameters.accumulate > 1 and "reduction" in STRATEGIES["fsdp"]
         fsdp = Distributed(strategy="fsdp", backend=spec.distributed.backend)
-        options = {"strategy: zero": replace(fsdp, strategy="zero"), "strategy: fsdp": fsdp}
-        if has_passes:
+        options = {} if spec.param_dtype else {"strategy: zero": replace(fsdp, strategy="zero")}
+        options["strategy: fsdp"] = fsdp
+        if spec.hyperparameters.accumulate > 1:
             options["strategy: fsdp, reduction: fast"] = replace(fsdp, reduction="fast")
         options |= {f"{text}, copies: 1": replace(each, copies=1) for text, each in options.items()}
         also = ", compression: none" if spec.compression.has_error_feedback else ""

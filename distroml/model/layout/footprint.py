@@ -134,7 +134,8 @@ def _computing_bytes(model: ModelSize, spec: JobSpec, load: Load) -> float:
     """Estimate the weights and gradients of the passes, beside the pieces."""
     mesh, trained = mesh_of(spec), model.trained_bytes
     if mesh.pipeline == mesh.tensor == 1:
-        layers = 6 if spec.backend == "nccl" else 2  # a GPU has more of them in flight
+        in_flight = 3 if spec.param_dtype else 5
+        layers = in_flight if spec.backend == "nccl" else 2
         return layers * model.layer_bytes + trained * load.shards * _accumulates(spec, load)
     computed = min(1.0, load.shards / (mesh.pipeline * mesh.tensor))
     gathered = model.weight_bytes * computed * (mesh.shard > 1)

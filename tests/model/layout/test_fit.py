@@ -82,7 +82,7 @@ def test_what_fits(model: ModelSize, workers: int, strategy: str, cannot_fit: bo
     assert found.cannot_fit(model) == cannot_fit == (found.share > 1)
 
 
-@pytest.mark.parametrize("accumulate", [1])
+@pytest.mark.parametrize("accumulate", [1, 4])
 @pytest.mark.parametrize(("model", "workers"), [(LLAMA_7B, 1), (LLAMA_7B, 2), (LLAMA_70B, 32)])
 def test_advice_can_be_pasted_and_then_fits(
     model: ModelSize, workers: int, accumulate: int

@@ -84,6 +84,7 @@ ACCUMULATING = {"hyperparameters": {"batch_size": 8, "optimizer": "adamw", "accu
         ("fsdp", {}),
         ("fsdp", {"precision": "bf16"}),
         ("fsdp", ACCUMULATING),
+        ("fsdp", ACCUMULATING | {"distributed": {"reduction": "fast", "copies": 1}}),
         ("pipeline", {}),
         ("tensor", {}),
         ("hybrid", {"distributed": {"mesh": {"shard": 2, "pipeline": 2}}}),
