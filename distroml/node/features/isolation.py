@@ -72,8 +72,7 @@ async def warn_if_sandboxes_break_nccl(
 ) -> None:
     """Try NVML in a sandbox with one GPU, as soon as the node knows of any, and log what is wrong.
 
-    Only ranks that need NCCL on a part of the host are refused then. Jobs on all GPUs or without NCCL still work, and to open
-    the other GPUs would end their isolation.
+    It only warns: jobs on all GPUs or without NCCL still work, and to open the other GPUs would end their isolation.
     """
     queried = asyncio.Event()
     discovery.listeners.append(queried.set)

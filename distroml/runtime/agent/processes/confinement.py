@@ -67,7 +67,7 @@ class Confinement:
         return link.peer.pid == link.pid and (local.adopted or link.peer.uid == local.uid)
 
     def checked(self, fact: WorkerFact, message: FromWorker) -> FromWorker:
-        """A worker's message, in which a kill at the memory limit is named as such.
+        """A worker's message, in which a kill at the memory limit, or a failure that its sandbox has caused, is named as such.
 
         Raises:
             ProtocolViolation: an isolated worker reaches beyond its job.
@@ -77,13 +77,18 @@ class Confinement:
         match message:
             case control.Parked(program_end=ProgramEnd() as end):
                 error = self.limits.explain(fact.worker, end.exit_code, end.error)
-                return replace(message, program_end=replace(end, error=error))
+                return replace(message, program_end=replace(end, error=self._explain(fact, error)))
+            case control.Parked():
+                return replace(message, reason=self._explain(fact, message.reason))
             case control.Failed(failure=failure) if fact.failure is None:
                 error = self.limits.explain(fact.worker, None, failure.error)
                 return replace(message, failure=replace(failure, error=error))
             case control.Failed() if fact.failure and message.failure.at == fact.failure.at:
                 return replace(message, failure=fact.failure)  # repeated by the forkserver
         return message
+
+    def _explain(self, fact: WorkerFact, error: str) -> str:
+        return self._sandboxes.explain(fact.run_id, error) if self._sandboxes else error
 
     async def close(self) -> None:
         """All workers were killed."""

@@ -17,6 +17,7 @@ import contextlib
 import errno
 import hashlib
 import os
+import re
 import secrets
 import site
 import stat
@@ -45,6 +46,7 @@ STORE, BLOBS = "store", "blobs"
 _PRIVATE, _READABLE, _STICKY = 0o700, 0o755, 0o1777
 _TRIAL = ".trial"
 """In place of a run's id."""
+_NCCL_DID_NOT_START = re.compile(r"nvmlDevice|ncclSystemError|unhandled system error")
 
 
 def host_wide_name(node: str, data_dir: Path) -> str:
@@ -120,12 +122,7 @@ class Sandboxes:
         return UserDirectory(self._data / "runs" / job.run_id, self.user_of(job.project))
 
     def confine(self, plan: WorkerPlan) -> WorkerPlan:
-        """Make a worker's directories, and return its plan with them.
-
-        Raises:
-            InvalidSpec: the worker could not run in a sandbox of this node.
-        """
-        self.check_nccl(plan)
+        """Make a worker's directories, and return its plan with them."""
         user, run, log = self.user_of(plan.spec.project), Path(plan.run_dir), Path(plan.log_path)
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
@@ -158,16 +155,15 @@ class Sandboxes:
             ),
         )
 
-    def check_nccl(self, plan: WorkerPlan) -> None:
-        """Raise ``InvalidSpec`` for a rank that could never connect, so that its job tries other nodes. A script may not use NCCL."""
-        has_peers = plan.join is not None and plan.join.world_size > 1
-        needs_nccl = has_peers and plan.spec.script is None and plan.spec.backend == "nccl"
-        if needs_nccl and self.hiding_breaks_nccl and self.gpu_files.hides_any(plan.run_id):
-            raise InvalidSpec(
-                f"resources.workers: NCCL cannot start on only some of the GPUs of node '{self._node}', since its driver also "
-                "counts those that an isolated job may not open. Ask for all of its GPUs, or use nodes without --project-users.",
-                field="resources.workers",
-            )
+    def explain(self, run_id: str, error: str) -> str:
+        """Add the cause to an error of NCCL's start, if the trial has shown that the run's sandbox leads to one."""
+        is_suspect = self.hiding_breaks_nccl and _NCCL_DID_NOT_START.search(error)
+        if not (is_suspect and self.gpu_files.hides_any(run_id)):
+            return error
+        return (
+            f"{error.rstrip().rstrip('.')}. NCCL also opens the GPUs that this node hides from the job: ask for all of its "
+            "GPUs, or use nodes without --project-users"
+        )
 
     def scratch_file(self) -> IO[bytes]:
         """A file without a name that only root can change. The host's /tmp may be too small for a shard."""

@@ -9,14 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from distroml.errors import InvalidSpec
 from distroml.node.features.isolation import warn_if_sandboxes_break_nccl
 from distroml.runtime.accelerators.discovery import GpuDiscovery
-from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.workspace.isolation.gpu_files import GpuFiles
 from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
 from distroml.runtime.workspace.isolation.settings import IsolationSettings, parse_users
-from distroml.spec import convert_spec
 from tests.runtime.workspace.isolation.privileges import VISION_UID, needs_root
 from tests.standin import Host
 
@@ -29,18 +26,6 @@ def root() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         Path(name).chmod(0o755)
         yield Path(name)
-
-
-def is_refused(sandboxes: Sandboxes, gpus: list[str], workers: int, **fields: str) -> bool:
-    spec = convert_spec({"resources": {"workers": workers, "gpus_per_worker": 1}, **fields})
-    join = Join(generation=1, rank=0, local_rank=0, world_size=workers, checkpoint=None)
-    unused = dict.fromkeys(("job_id", "node", "host", "store_dir", "control_path", "log_path"), "")
-    sandboxes.gpu_files.allow("run", set(gpus))
-    try:
-        sandboxes.check_nccl(WorkerPlan(run_id="run", worker=1, spec=spec, join=join, **unused))
-    except InvalidSpec:
-        return True
-    return False
 
 
 @pytest.mark.parametrize(
@@ -84,7 +69,12 @@ async def test_the_node_warns_only_of_what_nvml_does_in_a_sandbox(
     assert said in caplog.text
     assert bool(caplog.text) == bool(said)
     assert not list((root / "copies").iterdir())
-    assert is_refused(sandboxes, host.uuids[:1], workers=2) == ("COUNTS_ALL" in driver)
-    assert not is_refused(sandboxes, host.uuids, workers=2)
-    assert not is_refused(sandboxes, host.uuids[:1], workers=1)
-    assert not is_refused(sandboxes, host.uuids[:1], workers=2, script="python train.py")
+
+    error = "nvmlDeviceGetHandleByIndex(1) failed: Insufficient Permissions"
+    sandboxes.gpu_files.allow("part", set(host.uuids[:1]))
+    sandboxes.gpu_files.allow("whole", set(host.uuids))
+    assert ("ask for all of its GPUs" in sandboxes.explain("part", error)) == (
+        "COUNTS_ALL" in driver
+    )
+    assert sandboxes.explain("whole", error) == error
+    assert sandboxes.explain("part", "a rank is gone") == "a rank is gone"
