@@ -136,7 +136,10 @@ def _computing_bytes(model: ModelSize, spec: JobSpec, load: Load) -> float:
     if mesh.pipeline == mesh.tensor == 1:
         in_flight = 3 if spec.param_dtype else 5
         layers = in_flight if spec.backend == "nccl" else 2
-        return layers * model.layer_bytes + trained * load.shards * _accumulates(spec, load)
+        # The pieces get their gradients only as the accumulated ones are freed.
+        accumulated = trained * (load.shards - load.pieces / mesh.pieces)
+        accumulated /= 2 if spec.param_dtype else 1
+        return layers * model.layer_bytes + accumulated * _accumulates(spec, load)
     computed = min(1.0, load.shards / (mesh.pipeline * mesh.tensor))
     gathered = model.weight_bytes * computed * (mesh.shard > 1)
     # The passes have a sum and a new gradient, for which they use the memory of the pieces' gradients.

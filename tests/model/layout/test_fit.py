@@ -55,6 +55,18 @@ def test_it_agrees_with_the_measured_formulas(side: Side) -> None:
     assert found.terms.total() == pytest.approx(formula, rel=0.05)
 
 
+@pytest.mark.parametrize(
+    ("model", "workers", "accumulate", "counted_gb"),
+    [(LLAMA_7B, 16, 2, 35.6), (LLAMA_70B, 64, 1, 33.8)],
+)
+def test_it_agrees_with_the_peaks_that_the_guide_of_fsdp_has_counted(
+    model: ModelSize, workers: int, accumulate: int, counted_gb: float
+) -> None:
+    fields = {"precision": "bf16", "hyperparameters": {"batch_size": 128, "accumulate": accumulate}}
+    found = estimate(model, workers, {"strategy": "fsdp", "copies": 1}, **fields)
+    assert found.terms.total() / 1e9 == pytest.approx(counted_gb, rel=0.05)
+
+
 def test_a_refusal_has_the_sum_and_settings_that_would_fit() -> None:
     found = estimate(LLAMA_7B, 8, {}, **FINE_TUNE)
     assert found.cannot_fit(LLAMA_7B)

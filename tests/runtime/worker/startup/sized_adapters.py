@@ -10,6 +10,7 @@ from torch import nn
 
 import distroml
 from distroml.runtime.training.gradients import buckets
+from distroml.runtime.training.strategies import zero
 from distroml.runtime.training.strategies.mesh import early_sums
 from distroml.runtime.training.strategies.sharding import reduce_scatter, transport
 
@@ -18,7 +19,7 @@ class Stack(distroml.FrameworkAdapter):
     """Prints the peak of its GPU. Buckets and rounds are scaled down with the model, or they would outweigh it."""
 
     def init_distributed(self, plan: Any) -> None:
-        for module in (buckets, early_sums, reduce_scatter, transport):
+        for module in (buckets, early_sums, reduce_scatter, transport, zero):
             for name in vars(module):
                 if name.endswith(("BUCKET_BYTES", "ROUND_BYTES")):
                     patch.object(module, name, 2**19).start()
