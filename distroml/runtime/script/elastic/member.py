@@ -43,7 +43,7 @@ from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
-from distroml.runtime.script.elastic.recovery.protection import StepProtection
+from distroml.runtime.script.elastic.recovery.protection import StepProtection, advise_on_interval
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
 from distroml.runtime.script.elastic.recovery.state import State
@@ -77,7 +77,7 @@ class Member:
         address: of the worker's relay; empty: not running in a job.
         is_pinned: whether the script may have its rank in a variable.
         options: the strategy and compression that the script asks for.
-        copy_every: its own interval between copies of the state.
+        copy_every: the steps between copies of the state, or None to choose them by time.
     """
 
     def __init__(
@@ -228,7 +228,7 @@ class Member:
     def _new_protection(self) -> StepProtection:
         every = self._copy_every
         has_feedback = self._spec.compression.has_error_feedback
-        if has_feedback and every is not None:
+        if has_feedback and every != 1:
             raise DistroMLError(
                 "With error feedback, compression.copy_every_n_steps says how often the state is copied. Leave copy_every "
                 "out of distroml.elastic."
@@ -256,6 +256,8 @@ class Member:
         self._gradients = self._new_mean(has_old_ranks=self._has_old_ranks)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
+        elif group.rank == 0 and self._saver and not self._spec.compression.has_error_feedback:
+            advise_on_interval(self._copy_every, self._keeping.size_bytes)
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
 
     def _new_mean(self, *, has_old_ranks: bool) -> GradientMean:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, SupportsFloat, overload
+from typing import TYPE_CHECKING, Any, Literal, SupportsFloat, overload
 
 import torch
 from torch import Tensor, nn
@@ -59,7 +59,7 @@ def elastic(
     strategy: object = None,
     compression: object = None,
     reduction: object = None,
-    copy_every: int | None = None,
+    copy_every: int | Literal["auto"] = 1,
     **named: object,
 ) -> Run:
     """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
@@ -75,8 +75,8 @@ def elastic(
         strategy: ``"zero"`` shards the state of the optimizers over the ranks.
         compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
         reduction: ``"fast"`` leaves the order of the sums to the backend, so that a failure may change the last bits.
-        copy_every: steps between two copies of the state in host memory, to which a failure during an update goes back. By
-            default a small state is copied after every step, and a large one so that copies take 2% of the time.
+        copy_every: steps between two copies of the state in host memory, to which a failure during an update goes back.
+            With ``"auto"``, a large state is copied so seldom that copies take 2% of the time.
 
     Raises:
         DistroMLError: something cannot be kept through a failure; says what to do instead.
@@ -95,11 +95,10 @@ def elastic(
     if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
         logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
-    if copy_every is not None:
-        copy_every = _whole(copy_every, "copy_every", least=1)
+    interval = None if copy_every == "auto" else _whole(copy_every, "copy_every", least=1)
     given = {"strategy": strategy, "compression": compression, "reduction": reduction}
     options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
-    run = Run(registry, every, None if save_to is None else Path(save_to), options, copy_every)
+    run = Run(registry, every, None if save_to is None else Path(save_to), options, interval)
     run.register(*others, **named, **given)
     return run
 
@@ -113,7 +112,7 @@ class Run:
         save_every: int | None,
         save_to: Path | None,
         options: JobSpec | None = None,
-        copy_every: int | None = None,
+        copy_every: int | None = 1,
     ) -> None:
         self._options, self._copy_every = options or as_spec(), copy_every
         self._registry, self._save_every, self._save_to = registry, save_every, save_to

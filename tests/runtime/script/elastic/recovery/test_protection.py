@@ -1,4 +1,4 @@
-"""A large state is copied only now and then, and a failure still changes no bit."""
+"""On request a large state is copied only now and then, and a failure still changes no bit."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from tests.runtime.script.elastic.test_devices import MEASURED, SCRIPTS
 pytestmark = pytest.mark.slow
 
 LARGE = f"{SCRIPTS}:large"
-ALWAYS = json.dumps({"copy_every": 1})
+ALWAYS, AUTO = "{}", json.dumps({"copy_every": "auto"})
 strategies = pytest.mark.parametrize(
-    "options", ["{}", json.dumps({"strategy": "zero"})], ids=["replicated", "zero"]
+    "options",
+    [AUTO, json.dumps({"copy_every": "auto", "strategy": "zero"})],
+    ids=["replicated", "zero"],
 )
 
 
@@ -78,7 +80,7 @@ def test_a_rank_that_missed_a_commit_without_a_copy(
 def test_a_write_that_torch_does_not_count_is_noticed(
     start: Start, undisturbed: Undisturbed
 ) -> None:
-    job = start(2, LARGE, "{}", "hidden write")
+    job = start(2, LARGE, AUTO, "hidden write")
     job.trap(1, "forward 4")
     assert results(job.finish()) == results(undisturbed(2, LARGE, ALWAYS, "hidden write"))
     assert job.resumed[-1][0] == 2
@@ -91,7 +93,7 @@ def test_a_write_that_torch_does_not_count_is_noticed(
 def test_only_loops_that_need_it_are_copied_after_every_step(
     undisturbed: Undisturbed, manner: str, copied: list[int]
 ) -> None:
-    assert [rank["copied"] for rank in undisturbed(2, LARGE, "{}", manner)] == [copied] * 2
+    assert [rank["copied"] for rank in undisturbed(2, LARGE, AUTO, manner)] == [copied] * 2
 
 
 @strategies
@@ -103,3 +105,13 @@ def test_a_break_saves_the_newest_whole_state(
     job.finish()
     assert step_in(job.folder / STATE_FILE) == step
     assert ("has step 2, not 4" in (job.folder / "log").read_text()) == (step == 2)
+
+
+def test_by_default_neither_a_failure_nor_a_break_after_the_update_loses_a_step(
+    start: Start,
+) -> None:
+    job = start(2, LARGE, ALWAYS, "late break")
+    job.trap(1, "end 3")
+    job.finish()
+    assert (job.resumed[-1][0], job.started) == (3, 3)
+    assert step_in(job.folder / STATE_FILE) == 4
