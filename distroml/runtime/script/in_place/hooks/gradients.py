@@ -59,6 +59,8 @@ class GradientGroup(WaitingGroup):
 
     def keep_sums_in_buckets(self, parameters: Sequence[Tensor]) -> None:
         """Save the memory for copies, where that pays. Only the reducer, which exists by now, may write to its buckets."""
+        if torch.is_inference_mode_enabled() or any(map(torch.is_inference, parameters)):
+            return  # autograd has no nodes to hook
         if self._fits_buckets and self._size_bytes > MAX_COPIED_BYTES:
             for parameter in parameters:
                 get_gradient_edge(parameter).node.register_prehook(self._before_gradient)

@@ -113,6 +113,9 @@ wrapped = DistributedDataParallel(
     find_unused_parameters="unused" in FEATURES,
     gradient_as_bucket_view="views" in FEATURES,
 )
+if "inference" in FEATURES:
+    with torch.inference_mode():
+        DistributedDataParallel(Model())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5, foreach=False)
 state, hidden = steps.State([wrapped], [optimizer]), hidden_draws()
 resumed = steps.steer()

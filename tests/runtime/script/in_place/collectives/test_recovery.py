@@ -79,7 +79,7 @@ COPIES = {
     "cpu": [],
     "no_sync unused": [],
     "reentrant": [],
-    "grad": [],
+    "grad inference": [],
     "zero": [],
     "twice": ["cpu"],
     "views": ["cpu"],
