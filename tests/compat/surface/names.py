@@ -45,7 +45,7 @@ NOT_FOR_USERS = {
     "calls can_go_back has_stepped has_undo on_backward on_drop on_further_shard restored_values scaling trained_names way_back "
     "balance pace before_update drop_step has_gradients observing_tables on_shard trained units_of_pass",
     "FrameworkAdapter": "keep_first_values trained_beside",
-    "Exchanges": "before_exchange has_exchanged",
+    "Exchanges": "before_exchange check_generation has_exchanged",
     "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer wait_for",
     "JobSpec": "backend saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close confirm enter "

@@ -66,6 +66,10 @@ class Exchanges(Communicator):
         self._may_exchange("group")
         return self._group
 
+    def check_generation(self) -> None:
+        """Raise ``CollectiveBroken`` if a rank is gone. Unlike a use of ``group``, this does not count as an exchange."""
+        self._group.check()
+
     def weighted_mean(self, means: Sequence[float], weight: float) -> list[float]:
         """Means over all ranks of per-rank ``means``, each weighing ``weight``; summed in rank order."""
         self._may_exchange("weighted_mean")

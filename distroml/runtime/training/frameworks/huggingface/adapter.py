@@ -232,11 +232,10 @@ class HuggingFaceAdapter(FrameworkAdapter):
                 self._section,
                 "has other weights on some nodes. Set huggingface.revision, or copy its folder again",
             )
-        if (
-            self.spec.distributed.kind != "data_parallel"
-        ):  # the others have hooks or loops of their own
+        # The other strategies have hooks or loops of their own.
+        if self.spec.distributed.kind != "data_parallel":
             return super().train_step(state, batch, dist)
-        with checking_between_layers(state.model, dist.group.check):
+        with checking_between_layers(state.model, dist.check_generation):
             return super().train_step(state, batch, dist)
 
     def _is_untrained(self, state: TrainState) -> bool:

@@ -118,6 +118,13 @@ def test_neither_kills_nor_a_new_revision_change_the_result(
     assert disturbed["result"]["state_digest"] == calm["result"]["state_digest"]
 
 
+def test_a_job_trains_on_fewer_ranks_than_it_asks_for(node: Node, tmp_path: Path) -> None:
+    section = {"model": models.llama(tmp_path / "model"), "args": ARGS}
+    resources = {"workers": 3, "min_workers": 2}  # the node has two slots
+    job = node.train(node.dataset(models.chats(30)), section, steps=2, resources=resources)
+    assert (job["step"], job["restarts"]) == (2, 0)
+
+
 def test_a_job_fails_if_the_configuration_of_its_model_changes(node: Node, tmp_path: Path) -> None:
     folder = models.llama(tmp_path / "model")
     job_id = endless(node, node.dataset(models.chats(30)), {"model": folder})

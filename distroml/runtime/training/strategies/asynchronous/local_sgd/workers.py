@@ -127,9 +127,8 @@ class LocalWorkers(DecoupledStrategy):
         return is_slow and arithmetic_flags.copies_during_rounds()
 
     def leave(self) -> None:
-        if (
-            self._copying is not None
-        ):  # it ends with the group, and a recovery reads what it changes
+        # The copying ends with the group, and a recovery reads what it changes.
+        if self._copying is not None:
             wait([self._copying])
             self._copying = None
 
