@@ -18,8 +18,10 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.changes.snapshot import Snapshot
 from distroml.runtime.training.state.train_state import TrainState, by_name, optimizers_of
+from distroml.runtime.training.torch_compat import STEP_COUNT
 
 _ADD = "add_param_group"
+_COUNTERS = ("last_epoch", STEP_COUNT)
 MAX_COPIED_ITEMS = 1024
 """A scheduler's lists have an item for each parameter group. A longer one is a table of rates, which does not change."""
 
@@ -114,7 +116,11 @@ class SchedulerSnapshot:
             self._add(scheduler)
 
     def restore(self) -> None:
-        for live, saved in self._attributes.values():
+        """Put them back if one has stepped. Other changes stay, such as the entries for a group that was added."""
+        pairs = self._attributes.values()
+        if all(live.get(name) == saved.get(name) for live, saved in pairs for name in _COUNTERS):
+            return
+        for live, saved in pairs:
             live.clear()
             live.update(_copied(saved))
 
@@ -128,9 +134,13 @@ class SchedulerSnapshot:
 
 
 def _copied(attributes: dict[str, Any]) -> dict[str, Any]:
-    return {
-        name: value[:] if _is_short_sequence(value) else value for name, value in attributes.items()
-    }
+    return {name: _copy_if_small(value) for name, value in attributes.items()}
+
+
+def _copy_if_small(value: Any) -> Any:
+    if isinstance(value, list | dict) and len(value) <= MAX_COPIED_ITEMS:
+        return value.copy()
+    return value.clone() if type(value) is Tensor and value.numel() == 1 else value
 
 
 def _is_short_sequence(value: Any) -> bool:
