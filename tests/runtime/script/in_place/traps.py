@@ -48,7 +48,7 @@ def install() -> None:
     wrap(log, "at_risk", _at_risk)
     wrap(UpdateHooks, "skip_update", _skip_update)
     if LIVE.items() <= os.environ.items():
-        gradients.MAX_COPIED_BYTES = 0
+        gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = 0
         keeper.MAX_COPIED_BYTES = 0
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
@@ -27,12 +27,13 @@ from distroml.runtime.script.in_place.hooks.group import (
 )
 from distroml.runtime.script.in_place.recovery.holdings import WORLD
 from distroml.runtime.script.in_place.session import session
-from distroml.runtime.script.snapshots.digests import sum_of_words
+from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training.communication.device import CPU, has_room, vendor
-from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 MAX_COPIED_BYTES = 32 * 2**20
 """The sums of larger gradients stay in DDP's buckets, which costs one small collective in each backward pass."""
+MIN_CHECKED_ELEMENTS = 64
+"""A smaller gradient may be the same for any batch, as that of a head's bias is under an L1 or hinge loss."""
 ROOM_FOR_COPIES = 5
 """Times the gradients, for a GPU to keep copies of their sums. Adam may have yet to allocate three of these."""
 
@@ -63,13 +64,14 @@ class GradientGroup(WaitingGroup):
             return  # autograd has no nodes to hook
         if self._fits_buckets and self._size_bytes > MAX_COPIED_BYTES:
             for parameter in parameters:
-                get_gradient_edge(parameter).node.register_prehook(self._before_gradient)
+                hook = partial(self._before_gradient, parameter)
+                get_gradient_edge(parameter).node.register_prehook(hook)
 
     def expect_backward(self) -> None:
         """Note that the reducer will write to its buckets as soon as a gradient comes."""
         self._expects_backward = True
 
-    def _before_gradient(self, gradients: Sequence[Tensor | None]) -> None:
+    def _before_gradient(self, parameter: Tensor, gradients: Sequence[Tensor | None]) -> None:
         """Free the buckets for a new backward pass.
 
         Their sums are needed until a new process could show, within the present step, that it computes what the lost one did.
@@ -81,8 +83,9 @@ class GradientGroup(WaitingGroup):
         loop = session.loop
         if loop is None or loop.top == OPENING or self.channel.has_fallen_back:
             return
+        checksum = first_checksum(gradients[0], parameter.grad)
         operation = Operation(
-            Kind.FIRST_GRADIENT, _checksum(gradients[0]), is_repeatable=_is_repeatable(self._device)
+            Kind.FIRST_GRADIENT, checksum, is_repeatable=_is_repeatable(self._device)
         )
         self.channel.submit(operation, lambda result: None, lambda: None, waits=True)
         with loop.member.steady() as holdings:
@@ -161,9 +164,12 @@ def _is_repeatable(device: torch.device) -> bool:
     return device == CPU or torch.are_deterministic_algorithms_enabled()
 
 
-def _checksum(gradient: Tensor | None) -> Tensor:
-    """Return a checksum as bytes, or no bytes for a gradient that is zero, and so says nothing about the step."""
-    if gradient is None or gradient.layout != torch.strided or not gradient.any():
+def first_checksum(gradient: Tensor | None, accumulated: Tensor | None) -> Tensor:
+    """Return a checksum of a gradient and of its earlier micro-batches, or no bytes if it might say nothing about the step."""
+    terms = [term for term in (gradient, accumulated) if term is not None]
+    if gradient is None or any(term.layout != torch.strided for term in terms):
         return tensor_of(b"")
-    words = sum_of_words(flat_bytes(gradient.detach().resolve_conj().resolve_neg()))
-    return tensor_of(str(words).encode())
+    if gradient.numel() < MIN_CHECKED_ELEMENTS or not gradient.any():
+        return tensor_of(b"")
+    checksum = checksum_of(term.resolve_conj().resolve_neg() for term in terms)
+    return tensor_of(str(checksum).encode())

@@ -89,7 +89,7 @@ def copied_sums() -> list[str]:
     return sorted({total.device.type for total in sums if total.data_ptr() not in buckets})
 
 
-gradients.MAX_COPIED_BYTES = transport.MAX_UNDIVIDED_BYTES = 0
+gradients.MAX_COPIED_BYTES = gradients.MIN_CHECKED_ELEMENTS = transport.MAX_UNDIVIDED_BYTES = 0
 wrap(DeviceGroup, "open", connect)
 wrap(DeviceSum, "enqueue", enqueue)
 wrap(HierarchicalSum, "reduce_rows", reduce_rows)
