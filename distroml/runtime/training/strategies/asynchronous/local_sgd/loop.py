@@ -41,6 +41,11 @@ class LocalTraining(DecoupledTraining):
 
     strategy: LocalWorkers
 
+    def train(self) -> int:
+        flags = super().train()
+        self.strategy.finish_copying()  # an evaluation may have ended the run after it began
+        return flags
+
     @property
     def _met_before(self) -> int:
         every = self.adapter.spec.distributed.sync_every_n_steps

@@ -103,10 +103,14 @@ class LocalWorkers(DecoupledStrategy):
             self.seat.group, self.seat.shards, self.spec.compression, self.adapter.device
         )
 
-    def after_step(self, run: Run, *, lasting: bool) -> None:
+    def finish_copying(self) -> None:
+        """Wait for the copies that travel in the background."""
         if self._copying is not None:
             copying, self._copying = self._copying, None
             copying.result()
+
+    def after_step(self, run: Run, *, lasting: bool) -> None:
+        self.finish_copying()
         knobs, step, seat = self.spec.distributed, run.state.step, self.seat
         is_due = step % (knobs.sync_every_n_steps * knobs.copy_every_n_syncs) == 0
         if (lasting or is_due) and step not in self.kept:
