@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import sys
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -150,6 +151,24 @@ class Adversarial(Plain):
             x = batch[0].unsqueeze(1).requires_grad_()
             (slope,) = torch.autograd.grad(module(x).relu_().sum(), x)
         return module(batch[0] + slope.squeeze(1))
+
+
+@dataclass
+class Output:
+    hidden: Tensor
+
+
+class ReturnsDataclass(nn.Linear):
+    def forward(self, x: Tensor) -> Output:
+        return Output(super().forward(x).tanh())
+
+
+class AdversarialThroughDataclass(Adversarial):
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        return nn.ModuleList(ReturnsDataclass(WIDTH, WIDTH) for _ in range(2))
+
+    def forward(self, module: Any, batch: Any) -> Any:
+        return super().forward(lambda x: module[1](module[0](x).hidden).hidden + 0, batch)
 
 
 class TorchLayers(Plain):

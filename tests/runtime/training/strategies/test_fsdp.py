@@ -115,7 +115,9 @@ def test_it_trains_and_evaluates_as_data_parallel(agent: AgentStub, fields: dict
         assert played.outcome.metrics.get(name) == plain.outcome.metrics.get(name)
 
 
-@pytest.mark.parametrize("name", ["Leaks", "Adversarial", "TorchLayers"])
+@pytest.mark.parametrize(
+    "name", ["Leaks", "Adversarial", "AdversarialThroughDataclass", "TorchLayers"]
+)
 def test_a_unit_is_there_for_all_that_it_has_computed(agent: AgentStub, name: str) -> None:
     fields = own(name, workers=2, steps=3)
     assert play(agent, job("fsdp", **fields)).digest == play(agent, job(**fields), nodes="a").digest
