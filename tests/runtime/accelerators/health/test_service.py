@@ -152,8 +152,10 @@ async def test_the_watch_lets_go_of_a_gpu_that_may_have_to_be_reset(
     site.environ |= nvml | {"HELD": str(log)}
 
     def held() -> list[str]:
-        lines = map(str.split, log.read_text().splitlines())
-        return [name for pid, name in lines if Path("/proc", pid).exists()]
+        lines = [line.split() for line in log.read_text().splitlines()]
+        # One look at each process, since it may end between two of its lines.
+        alive = {pid for pid in dict(lines) if Path("/proc", pid).exists()}
+        return [name for pid, name in lines if pid in alive]
 
     def set_gpu(**fields: object) -> None:
         site.log.ok(SetGpuState(node="a", uuid=site.host.uuids[0], reason="", **fields))
