@@ -375,6 +375,24 @@ after_backward: Callable[[Callable[[], None]], None] = _object(
     Part.CALLBACKS, "torch.autograd:Variable._execution_engine.queue_callback"
 )
 """Has a function called when the present backward pass ends."""
+_RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
+
+
+@contextmanager
+def before_autograd_grad(prepare: Callable[[Sequence[Any]], None]) -> Iterator[None]:
+    """Call ``prepare`` with the outputs of each ``torch.autograd.grad``, however its caller has imported that."""
+    run = getattr(torch.autograd, _RUN_BACKWARD)
+
+    def run_prepared(outputs: Sequence[Any], *arguments: Any, **named: Any) -> Any:
+        if not named.get("accumulate_grad"):
+            prepare(outputs)
+        return run(outputs, *arguments, **named)
+
+    setattr(torch.autograd, _RUN_BACKWARD, run_prepared)
+    try:
+        yield
+    finally:
+        setattr(torch.autograd, _RUN_BACKWARD, run)
 
 
 # --- optimizers, schedulers and loaders ----------------------------------------------------------------------------

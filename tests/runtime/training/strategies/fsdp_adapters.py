@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import gc
 import sys
-from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -20,6 +19,7 @@ from distroml import FrameworkAdapter
 from distroml.runtime.training.communication.backends import same_host
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.fsdp import casts
 from distroml.runtime.training.strategies.sharding import reduce_scatter, transport
 from distroml.spec import JobSpec
 
@@ -153,22 +153,15 @@ class Adversarial(Plain):
         return module(batch[0] + slope.squeeze(1))
 
 
-@dataclass
-class Output:
-    hidden: Tensor
+class AdversarialThroughLeaks(Adversarial, Leaks):
+    """Its own backward pass begins within the units. Autocast's copies of their small weights are freed too."""
 
-
-class ReturnsDataclass(nn.Linear):
-    def forward(self, x: Tensor) -> Output:
-        return Output(super().forward(x).tanh())
-
-
-class AdversarialThroughDataclass(Adversarial):
-    def build_model(self, spec: JobSpec) -> nn.Module:
-        return nn.ModuleList(ReturnsDataclass(WIDTH, WIDTH) for _ in range(2))
+    def init_distributed(self, plan: Any) -> None:
+        super().init_distributed(plan)
+        casts.MIN_ELEMENTS = 0
 
     def forward(self, module: Any, batch: Any) -> Any:
-        return super().forward(lambda x: module[1](module[0](x).hidden).hidden + 0, batch)
+        return super().forward(lambda x: Leaks.forward(self, module, [x]), batch)
 
 
 class TorchLayers(Plain):

@@ -116,10 +116,19 @@ def test_it_trains_and_evaluates_as_data_parallel(agent: AgentStub, fields: dict
 
 
 @pytest.mark.parametrize(
-    "name", ["Leaks", "Adversarial", "AdversarialThroughDataclass", "TorchLayers"]
+    ("name", "precision"),
+    [
+        ("Leaks", "fp32"),
+        ("Adversarial", "fp32"),
+        ("AdversarialThroughLeaks", "fp32"),
+        ("AdversarialThroughLeaks", "bf16"),
+        ("TorchLayers", "fp32"),
+    ],
 )
-def test_a_unit_is_there_for_all_that_it_has_computed(agent: AgentStub, name: str) -> None:
-    fields = own(name, workers=2, steps=3)
+def test_a_unit_is_there_for_all_that_it_has_computed(
+    agent: AgentStub, name: str, precision: str
+) -> None:
+    fields = own(name, workers=2, steps=3, precision=precision)
     assert play(agent, job("fsdp", **fields)).digest == play(agent, job(**fields), nodes="a").digest
 
 

@@ -6,7 +6,7 @@ pass has only read them, so there is nothing to undo.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -34,9 +34,10 @@ from distroml.runtime.training.strategies.fsdp.prefetch import Prefetcher
 from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Targets, Unit
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units, parameters_by_unit
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.training.strategies.sharding.calls import hook_partial_pass, in_backward
 from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import sensitive_to_splitting
-from distroml.runtime.training.torch_compat import Part
+from distroml.runtime.training.torch_compat import Part, before_autograd_grad
 
 GPU_ROUNDS_PER_UNIT = 3
 """Into how many rounds the largest unit's ordered sum is cut. Fewer would save launches, and need more scratch memory."""
@@ -150,6 +151,10 @@ class Fsdp(ShardedStrategy):
         self.wait_for_gpu()
         return returned
 
+    def _prepare_grad(self, outputs: Iterable[object]) -> None:
+        if not in_backward():  # whose thread may number its nodes by itself
+            hook_partial_pass(outputs, (call for unit in self._units for call in unit.calls))
+
     @contextmanager
     def _computing(self, dist: Dist, *, is_step: bool) -> Iterator[None]:
         """Meanwhile the model can be used as if it were whole."""
@@ -160,6 +165,7 @@ class Fsdp(ShardedStrategy):
             dist.before_exchange = self._gathering.serve_until_paused
             for unit in self._units:
                 stack.enter_context(unit.computing())
+            stack.enter_context(before_autograd_grad(self._prepare_grad))
             if is_step and self._gathering.suits_background:
                 stack.enter_context(self._gathering.queue.in_background())
             if is_step:

@@ -8,7 +8,7 @@ so gradients are added up in the order that they have without sharding.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -27,7 +27,7 @@ class Call:
     _waiting: int = 0
 
     def gather_for(self, outputs: Iterable[Tensor]) -> None:
-        """For backward passes that ``hook_graph`` does not see, such as ``torch.autograd.grad``."""
+        """Gather when a backward pass reaches these outputs, for passes that nothing prepares, such as a reentrant checkpoint's."""
         for output in outputs:
             # A view that is changed in place loses its own node.
             base = base_of(output)
@@ -50,11 +50,26 @@ class Call:
 
 def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
     """Prepare the backward pass of a loss."""
-    nodes = sorted(nodes_behind(loss), key=node_number)
+    for call, nodes in _nodes_by_call([loss], calls):
+        call.surround(nodes)
+
+
+def hook_partial_pass(outputs: Iterable[object], calls: Iterable[Call]) -> None:
+    """Prepare a ``torch.autograd.grad``. It may skip any node, so what it gathers is freed only at its end."""
+    tensors = [output for output in outputs if isinstance(output, Tensor)]
+    for call, nodes in _nodes_by_call(tensors, calls):
+        for node in nodes:
+            node.register_prehook(call.gather)
+
+
+def _nodes_by_call(
+    outputs: Sequence[Tensor], calls: Iterable[Call]
+) -> Iterator[tuple[Call, list[Node]]]:
+    nodes = sorted(nodes_behind(*outputs), key=node_number)
     numbers = [node_number(node) for node in nodes]
     for call in calls:
         first, end = (bisect_left(numbers, at) for at in (call.numbers.start, call.numbers.stop))
-        call.surround(nodes[first:end])
+        yield call, nodes[first:end]
 
 
 def in_backward() -> bool:
@@ -62,10 +77,10 @@ def in_backward() -> bool:
     return current_backward_id() != -1
 
 
-def nodes_behind(loss: Tensor) -> set[Node]:
-    """The graph of its backward pass."""
+def nodes_behind(*outputs: Tensor) -> set[Node]:
+    """Return the graph of a backward pass from ``outputs``."""
     found: set[Node] = set()
-    waiting = [loss.grad_fn]
+    waiting = [output.grad_fn for output in outputs]
     while waiting:
         if (node := waiting.pop()) is not None and node not in found:
             found.add(node)
