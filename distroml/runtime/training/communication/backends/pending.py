@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import torch.distributed as c10d
@@ -94,11 +95,11 @@ class PendingMessages(Operation):
         self._works.clear()  # an abandoned thread must not keep all their tensors
         super().release(error)
 
-    def block(self) -> str | None:
-        """Wait for Gloo itself, and return what went wrong."""
+    def block(self, timeout_s: float = 0.0) -> str | None:
+        """Wait for Gloo itself, and return what went wrong. A timeout of 0 stands for the group's."""
         try:
             for work in self._works:
-                work.wait()
+                work.wait(timedelta(seconds=timeout_s))
         except RuntimeError as error:
             return str(error)
         return None

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable
+from itertools import chain, repeat
 from typing import Generic, TypeVar
 
-from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.backends.pending import PendingMessages
 from distroml.runtime.training.communication.collectives import Request
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -46,8 +47,12 @@ class Receiver(Generic[Message]):
             CollectiveBroken: a rank is gone.
         """
         self._group.check()
-        with self._group.waiting():
-            message = self._received.get()
+        timeout_s = self._group.timeout_s
+        try:
+            with self._group.waiting():
+                message = self._received.get(timeout=timeout_s)
+        except queue.Empty:
+            raise self._group.break_off("a message", f"none came within {timeout_s:g} s") from None
         self._group.check()
         if isinstance(message, Exception):
             raise message
@@ -69,13 +74,16 @@ class Receiver(Generic[Message]):
             self._received.put(error)
 
     def _take_next(self) -> bool:
-        self._received.put(message := self._receive(self._wait))
+        # A message may be due only after many passes. Once it has begun, it has the usual time to arrive.
+        timeouts_s = chain([SLOWEST_TIMEOUT_S], repeat(self._group.timeout_s))
+        message = self._receive(lambda request: self._wait(request, next(timeouts_s)))
+        self._received.put(message)
         return message is not None
 
-    def _wait(self, request: Request) -> None:
+    def _wait(self, request: Request, timeout_s: float) -> None:
         """Unlike ``request.wait`` it does not mark the rank as waiting for others, which would excuse a stage that hangs."""
         assert isinstance(request, PendingMessages)
-        request.end(error := request.block())
+        request.end(error := request.block(timeout_s))
         if error is not None:
             raise self._group.break_off("a message", error)
         self._group.check()

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import threading
+import time
 
 import pytest
 import torch
 from torch import Tensor
 
+from distroml.runtime.training.communication.backends import gloo
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.strategies.mesh.pipeline.messages import Mailbox
 from distroml.runtime.training.strategies.mesh.pipeline.receiver import Receiver, Wait
 from tests.runtime.worker.rank_threads import TIMEOUT_S, run_ranks
 
@@ -47,5 +50,35 @@ def test_an_abort_ends_the_wait_for_a_message_that_was_cut_off() -> None:
     receiver = Receiver(group, receive)
     receiver.open()
     with pytest.raises(CollectiveBroken, match="a rank is gone"):
+        receiver.next()
+    released.set()
+
+
+@pytest.mark.slow
+def test_stages_may_compute_for_longer_than_they_may_wait(monkeypatch) -> None:
+    monkeypatch.setattr(gloo, "COLLECTIVE_TIMEOUT_S", 3.0)
+
+    def work(group: RankGroup) -> int:
+        mailbox, other = Mailbox(group, torch.device("cpu"), None), 1 - group.rank
+        mailbox.receive_ahead([other])
+        time.sleep(group.timeout_s + 1)
+        mailbox.send(("rank",), group.rank, [other])
+        received = mailbox.take(("rank",), other)
+        mailbox.finish()
+        return received
+
+    assert run_ranks(2, work) == [1, 0]
+
+
+def test_the_wait_for_a_silent_neighbour_is_bounded(monkeypatch) -> None:
+    monkeypatch.setattr(gloo, "COLLECTIVE_TIMEOUT_S", 0.01)
+    group, released = RankGroup(1, 0, 1, "127.0.0.1", lambda *_: None), threading.Event()
+
+    def receive(wait: Wait) -> None:
+        released.wait(TIMEOUT_S)
+
+    receiver = Receiver(group, receive)
+    receiver.open()
+    with pytest.raises(CollectiveBroken, match="none came within"):
         receiver.next()
     released.set()
