@@ -160,6 +160,19 @@ def test_the_examples_recover_in_place(folder: Path, example: str, arguments: st
     assert "killed.jsonl" not in (folder.parent / "logs/killed.log").read_text()
 
 
+@pytest.mark.slow
+@pytest.mark.frameworks
+def test_a_large_model_is_drilled_with_the_live_snapshots_that_its_job_has(folder: Path) -> None:
+    source = (EXAMPLES / "frameworks/train_accelerate.py").read_text()
+    wider = source.replace("nn.ReLU()", "nn.Linear(64, 40_000), nn.Linear(40_000, 64)")
+    assert wider != source
+    (folder / "train.py").write_text(wider)
+    code, report = drill(folder, "-- accelerate launch train.py")
+    assert (code, report["same_weights"], report["notes"]) == (0, True, []), report
+    assert (report["recovery"]["kind"], report["recovery"]["steps_lost"]) == ("in_place", 0)
+    assert "copies all weights" not in (folder.parent / "logs/killed.log").read_text()
+
+
 @pytest.mark.integration("SIGKILL")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda one: one.name)
 def test_an_interrupted_drill_leaves_nothing(folder: Path, number: signal.Signals) -> None:

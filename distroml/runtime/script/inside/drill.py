@@ -75,6 +75,8 @@ class Recorder:
         self._has_hook = False
         self._last_loop_step: int | None = None
         self._before: dict[str, Any] = {}
+        self._update_count: int | None = None
+        """What the optimizers had counted after the last update of this process."""
         self._kill_step: int | None = orders["kill_step"]
         self._missing: list[str] = []
 
@@ -121,6 +123,9 @@ class Recorder:
         self._depth -= 1
         if self._depth:
             return
+        self._update_count = self._count_updates()
+        if self._before["optimizer_step"] is None:
+            self._before["optimizer_step"] = max(0, self._update_count - 1)
         key = id(next(iter(_parameters([optimizer])), None))
         last, loop_step = self._last_loop_step, self._loop_step()
         self._active[key], self._last_loop_step = optimizer, loop_step
@@ -163,14 +168,21 @@ class Recorder:
 
     def _marks(self) -> dict[str, Any]:
         """Describe the state from which a step begins."""
+        return {
+            "sample": digest(_parameters(self._optimizers), sampled=True),
+            "optimizer_step": self._update_count if self._is_watched() else self._count_updates(),
+        }
+
+    def _is_watched(self) -> bool:
+        """Return whether an optimizer's state is hidden until its update. Reading it would make recovery in place copy it in each step."""
+        return any("state" not in vars(optimizer) for optimizer in self._optimizers)
+
+    def _count_updates(self) -> int:
         counts = [0]
         for optimizer in self._optimizers:
             with contextlib.suppress(Exception):  # its state may be anything
                 counts += [int(one["step"]) for one in optimizer.state.values() if "step" in one]
-        return {
-            "sample": digest(_parameters(self._optimizers), sampled=True),
-            "optimizer_step": max(counts),
-        }
+        return max(counts)
 
     def _whole_digest(self) -> str:
         gc.collect()  # whether a discarded optimizer counts must not depend on chance
