@@ -200,6 +200,8 @@ class Loop:
             if self._snapshots is not None:
                 self._replicate(self._snapshots, notes)
                 self._check_late_changes(notes)
+                if reason := max(note.why_copied for each in notes for note in each):
+                    self._snapshots.trained.conclude(reason)
         if entry.has_gradients:
             self._drop_last_step()
         if excess := self.member.holdings.journal.excess:
@@ -330,7 +332,7 @@ class Loop:
             thorough = number < self._thorough_until or number % THOROUGH_EVERY == 0
             late = self._scan(snapshots, is_thorough=self._frozen_checks > 0)
             snapshot, note = snapshots.take(self.top, step, position, thorough=thorough)
-            note.late = late
+            note.late, note.why_copied = late, snapshots.trained.why_copied or ""
             self._report_last_step(holdings)
             holdings.snapshots[self.top], holdings.tensors = snapshot, snapshots.tensors
             if is_first or thorough:

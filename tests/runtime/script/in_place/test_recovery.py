@@ -130,6 +130,7 @@ def test_live_snapshots_outlast_kills_at_random_moments(start: Start, calm: Calm
         ("hidden_now", "top 4", 1, "sends other values"),
         ("hidden_later", "top 4", 1, "different weights"),
         ("average", "top 1", 0, "outside of the optimizer's step"),
+        ("rank_1_reads_state", "top 5", 0, "uses its optimizer's state"),
         ("pruning", "top 2", 1, "for the first time"),
         ("pruning", "top 4", 0, "outside of the optimizer's step"),
     ],

@@ -88,6 +88,8 @@ for step in range(resumed.step if resumed else 0, STEPS):
         with nullcontext() if is_last else wrapped.no_sync():
             loss = wrapped(torch.randn(4, 8).to(device), step).square().mean()
             (loss * random.uniform(1, 2) * extras.loss_scale(FEATURES)).backward()
+    if "rank_1_reads_state" in FEATURES and dist.get_rank() == 1:
+        print("the optimizer has state for", len(optimizer.state), "weights")
     optimizer.step()
     scheduler.step()
     own["loss"] += loss.item()

@@ -94,6 +94,8 @@ class Note(msgspec.Struct, array_like=True):
     logs: Update = msgspec.field(default_factory=Update)
     late: list[str] = []
     """As in ``Changes``."""
+    why_copied: str = ""
+    """Why its snapshots cannot be live. Then those of no rank may be, since its replacement would get one of them."""
 
 
 class Snapshot(NamedTuple):

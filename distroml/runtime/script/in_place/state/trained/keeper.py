@@ -56,14 +56,14 @@ class Keeper:
         size_bytes = sum(weight.nbytes for weight in weights.values())
         is_small = size_bytes <= MAX_COPIED_BYTES
         if reason := "" if is_small else why_not_skippable(self._optimizers):
-            self._conclude(reason)
+            self.conclude(reason)
         if is_small or reason:
             memory = self._copy(top, weights)
             return Checks(memory.sample(), memory.checksum() if thorough else None)
         if len({weight.device for weight in weights.values()}) > 1:
-            self._conclude("its weights are on several devices")
+            self.conclude("its weights are on several devices")
         elif variable_bytes >= size_bytes // 2:  # scripts swap an average in for an evaluation
-            self._conclude("its variables may hold other weights, such as an average")
+            self.conclude("its variables may hold other weights, such as an average")
         return self._take_large(top, weights, thorough=thorough)
 
     def get(self, top: int) -> Trained | None:
@@ -78,6 +78,10 @@ class Keeper:
         restore_optimizers(self._optimizers, lambda: slots.loads(trained.optimizers))
         self.why_copied = trained.why_copied
         self._received = None if trained.updated is None else (trained, lost_sample)
+
+    def conclude(self, reason: str) -> None:
+        """Copy the state from the next top on, for this reason. An empty one says that the trial has passed."""
+        self.why_copied = self.why_copied or reason
 
     def drop_before(self, top: int) -> None:
         for older in [kept for kept in self._kept if kept < top]:
@@ -102,7 +106,7 @@ class Keeper:
     def _take_large(self, top: int, weights: dict[str, Tensor], *, thorough: bool) -> Checks:
         (optimizer,) = self._optimizers
         if self._live is None:
-            self._live = LiveSnapshots(optimizer, self._kept, self._recovery, self._conclude)
+            self._live = LiveSnapshots(optimizer, self._kept, self._recovery, self.conclude)
         received, self._received = self._received, None
         if self.why_copied != "" and received is None:
             self._copy(top, weights)
@@ -129,6 +133,3 @@ class Keeper:
             weights=dict(zip(weights, copies, strict=False)), slots=copies[len(weights) :]
         )
         return self._memories[0]
-
-    def _conclude(self, reason: str) -> None:
-        self.why_copied = self.why_copied or reason
