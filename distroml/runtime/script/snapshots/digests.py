@@ -11,6 +11,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+from distroml.runtime.training.state.values.words import WORD_BYTES, rows_of_words
 
 ROW_WORDS: Final = 1021
 """The width of the table whose rows and columns a digest sums. It is a prime, so that it lines up with no usual shape."""
@@ -46,20 +47,15 @@ def checksum_of(tensors: Iterable[Tensor]) -> int:
 
 def sum_of_words(data: Tensor) -> int:
     """A checksum of bytes at the speed of memory, for floats that arithmetic has changed. It misses a mere change of order."""
-    whole = len(data) // 8 * 8
-    if data.storage_offset() % 8:
-        data = data.clone()
-    rest = int(data[whole:].sum()) if whole < len(data) else 0
-    return int(data[:whole].view(torch.int64).sum()) ^ rest
+    words, rest = rows_of_words(data, 1)
+    return int(words.sum()) ^ (int(rest.sum()) if len(rest) else 0)
 
 
 def _summary(tensor: Tensor) -> Tensor:
     if not tensor.numel():
         return torch.zeros(1, dtype=torch.uint8, device="cpu")
     data = flat_bytes(tensor.detach())
-    if not (whole := len(data) - len(data) % (8 * ROW_WORDS)):
+    if len(data) < WORD_BYTES * ROW_WORDS:
         return data
-    if data.storage_offset() % 8:
-        data = data.clone()
-    table = data[:whole].view(torch.int64).view(-1, ROW_WORDS)
-    return torch.cat([flat_bytes(table.sum(0)), flat_bytes(table.sum(1)), data[whole:]])
+    table, rest = rows_of_words(data, ROW_WORDS)
+    return torch.cat([flat_bytes(table.sum(0)), flat_bytes(table.sum(1)), rest])

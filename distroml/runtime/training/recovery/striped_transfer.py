@@ -24,6 +24,7 @@ from distroml.runtime.training.recovery.device_transfer import (
     Delivery,
 )
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+from distroml.runtime.training.state.values.words import WORD_BYTES, rows_of_words
 
 MAX_SENDERS = 8
 """More would only make the messages smaller, since the receiver's link is the limit by then."""
@@ -192,9 +193,7 @@ def _reachable(target: Tensor, device: torch.device) -> Tensor:
 
 def _checksum(data: Tensor) -> Tensor:
     """Sum the 64-bit words of ``data``, each row weighted by its place. Integers wrap around, so any device gets the same."""
-    if data.storage_offset() % torch.int64.itemsize:
-        data = data.clone()
-    end = len(data) - len(data) % ROW_BYTES
-    rows = data[:end].view(torch.int64).view(-1, ROW_BYTES // torch.int64.itemsize).sum(dim=1)
-    terms = rows if end == len(data) else torch.cat([rows, data[end:].long()])
+    table, rest = rows_of_words(data, ROW_BYTES // WORD_BYTES)
+    rows = table.sum(dim=1)
+    terms = torch.cat([rows, rest.long()]) if len(rest) else rows
     return (terms * torch.arange(1, 2 * len(terms), 2, device=data.device)).sum()

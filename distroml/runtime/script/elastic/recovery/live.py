@@ -18,17 +18,16 @@ from torch import Tensor
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
+from distroml.runtime.script.snapshots.digests import DIGEST_BYTES, ROW_WORDS
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import on_host
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+from distroml.runtime.training.state.values.words import rows_of_words
 from distroml.runtime.training.torch_compat import version_of
 
 LARGE_BYTES = 64 * 1024
 """Smaller tensors are cloned on their device, so a step may change them at any time."""
-ROW_WORDS = 1021
-"""A checksum covers the sums of rows of so many 64-bit words. It is a prime, so that rows line up with no usual shape."""
-CHECKSUM_BYTES = 16
 
 Key = tuple[int, str]
 """A tensor's piece or ``COMMON``, and its name."""
@@ -87,7 +86,7 @@ class LiveSnapshot:
 
     def _compute(self, keys: list[Key]) -> dict[Key, bytes]:
         summaries = on_host([_row_sums(self._large[key]) for key in keys])
-        checksums = (blake3(tensor_view(sums)).digest(CHECKSUM_BYTES) for sums in summaries)
+        checksums = (blake3(tensor_view(sums)).digest(DIGEST_BYTES) for sums in summaries)
         return dict(zip(keys, checksums, strict=True))
 
 
@@ -104,9 +103,5 @@ def _shares(sizes: Mapping[Key, int], ranks: int) -> list[list[Key]]:
 
 def _row_sums(tensor: Tensor) -> Tensor:
     """Reduce a tensor to a thousandth of its bytes, on its device and in a single pass."""
-    data = flat_bytes(tensor)
-    if data.storage_offset() % 8:
-        data = data.clone()
-    whole = len(data) - len(data) % (8 * ROW_WORDS)
-    sums = data[:whole].view(torch.int64).view(-1, ROW_WORDS).sum(dim=1)
-    return torch.cat([sums.view(torch.uint8), data[whole:]])
+    table, rest = rows_of_words(flat_bytes(tensor), ROW_WORDS)
+    return torch.cat([table.sum(dim=1).view(torch.uint8), rest])
