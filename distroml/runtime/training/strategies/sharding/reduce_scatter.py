@@ -28,7 +28,7 @@ from distroml.runtime.training.gradients.sync import checked_gradient, extra_gra
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
-from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSum, FastSums
+from distroml.runtime.training.strategies.sharding.packed.fast_sums import FastSums, PackedSum
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
@@ -54,7 +54,7 @@ class Bucket:
     shipment: Shipment | None = None
     copies: Shipment | None = None
     """Takes the sums from their owners to the buddies."""
-    fast_sums: list[FastSum] = field(default_factory=list)
+    fast_sums: list[PackedSum] = field(default_factory=list)
 
 
 @dataclass

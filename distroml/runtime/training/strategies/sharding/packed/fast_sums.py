@@ -53,12 +53,12 @@ class FastSums(Sums):
             owners = [holders[0] for holders in seat.layout.holders]
             self.replicas[tuple(range(shards.world_size))] = owners
 
-    def plan(self, names: Sequence[str]) -> list[FastSum]:
+    def plan(self, names: Sequence[str]) -> list[PackedSum]:
         """Plan the sums of a bucket, one for each type in it. May wait for other ranks."""
         by_dtype: dict[torch.dtype, list[str]] = {}
         for name in names:
             by_dtype.setdefault(self.pieces.forms[name].dtype, []).append(name)
-        return [FastSum(self, alike) for alike in by_dtype.values()]
+        return [PackedSum(self, alike) for alike in by_dtype.values()]
 
     def _norms_of(self, names: Sequence[str]) -> Tensor:
         """Combine the norms of the parts, so that no gradient travels."""
@@ -72,7 +72,7 @@ class FastSums(Sums):
         return self._of_all_ranks(squares).sqrt()
 
 
-class FastSum:
+class PackedSum:
     """Adds up the gradients of some parameters that have one type."""
 
     def __init__(self, sums: FastSums, names: Sequence[str]) -> None:
