@@ -43,10 +43,11 @@ from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
-from distroml.runtime.script.elastic.recovery.protection import StepProtection, advise_on_interval
+from distroml.runtime.script.elastic.recovery.protection import StepProtection
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
 from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.snapshots.copying import SMALL_STATE_BYTES, CopyPolicy
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.log import log, loop_ended, step_committed
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -77,7 +78,6 @@ class Member:
         address: of the worker's relay; empty: not running in a job.
         is_pinned: whether the script may have its rank in a variable.
         options: the strategy and compression that the script asks for.
-        copy_every: the steps between copies of the state, or None to choose them by time.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Member:
         saver: Saver | None,
         is_pinned: Callable[[], bool],
         options: JobSpec,
-        copy_every: int | None,
+        copies: CopyPolicy,
     ) -> None:
         self._state, self._total_steps = state, total_steps
         self._saver, self._is_pinned = saver, is_pinned
@@ -104,7 +104,7 @@ class Member:
         self._gradients = self._alone = self._new_mean(has_old_ranks=False)
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
-        self._copy_every, self._has_old_ranks = copy_every, False
+        self._copies, self._has_old_ranks = copies, False
         self._protection = self._new_protection()
         self._marks = Marks()
         self._timing: StepTiming | None = None
@@ -226,9 +226,9 @@ class Member:
         tell_worker(spec)
 
     def _new_protection(self) -> StepProtection:
-        every = self._copy_every
+        every, is_default = self._copies.every, bool(self._copies.reason)
         has_feedback = self._spec.compression.has_error_feedback
-        if has_feedback and every != 1:
+        if has_feedback and every != 1 and not is_default:
             raise DistroMLError(
                 "With error feedback, compression.copy_every_n_steps says how often the state is copied. Leave copy_every "
                 "out of distroml.elastic."
@@ -257,8 +257,12 @@ class Member:
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         elif group.rank == 0 and self._saver and not self._spec.compression.has_error_feedback:
-            advise_on_interval(self._copy_every, self._keeping.size_bytes)
+            self._explain_copies()
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
+
+    def _explain_copies(self) -> None:
+        if self._copies.reason and self._keeping.size_bytes > SMALL_STATE_BYTES:
+            say(f"distroml: {self._copies.reason}.")
 
     def _new_mean(self, *, has_old_ranks: bool) -> GradientMean:
         group, state, spec = self.group, self._state, self._spec

@@ -22,6 +22,7 @@ from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.script.elastic.batches import Batches, is_registered
 from distroml.runtime.script.elastic.launchers import place_in_environment
+from distroml.runtime.script.elastic.loop_exits import may_leave_early
 from distroml.runtime.script.elastic.member import Member
 from distroml.runtime.script.elastic.options import as_spec, is_option
 from distroml.runtime.script.elastic.recovery.state import State
@@ -30,6 +31,7 @@ from distroml.runtime.script.elastic.registry import (
     check_no_process_group,
     reads_rank_variables,
 )
+from distroml.runtime.script.elastic.snapshots.copying import CopyPolicy, choose_copies
 from distroml.runtime.script.elastic.snapshots.saving import STATE_FILE, Saver
 from distroml.runtime.script.inside.workdir.external import own_file
 from distroml.runtime.script.log import count_steps
@@ -59,7 +61,7 @@ def elastic(
     strategy: object = None,
     compression: object = None,
     reduction: object = None,
-    copy_every: int | Literal["auto"] = 1,
+    copy_every: int | Literal["auto"] | None = None,
     **named: object,
 ) -> Run:
     """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
@@ -76,7 +78,8 @@ def elastic(
         compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
         reduction: ``"fast"`` leaves the order of the sums to the backend, so that a failure may change the last bits.
         copy_every: steps between two copies of the state in host memory, to which a failure during an update goes back.
-            With ``"auto"``, a large state is copied so seldom that copies take 2% of the time.
+            With ``"auto"``, a large state is copied so seldom that copies take 2% of the time. That is the default on
+            GPUs, for a loop that cannot be left early. Otherwise the default is 1.
 
     Raises:
         DistroMLError: something cannot be kept through a failure; says what to do instead.
@@ -95,10 +98,11 @@ def elastic(
     if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
         logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
-    interval = None if copy_every == "auto" else _whole(copy_every, "copy_every", least=1)
+    if copy_every not in (None, "auto"):
+        copy_every = _whole(copy_every, "copy_every", least=1)
     given = {"strategy": strategy, "compression": compression, "reduction": reduction}
     options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
-    run = Run(registry, every, None if save_to is None else Path(save_to), options, interval)
+    run = Run(registry, every, None if save_to is None else Path(save_to), options, copy_every)
     run.register(*others, **named, **given)
     return run
 
@@ -112,7 +116,7 @@ class Run:
         save_every: int | None,
         save_to: Path | None,
         options: JobSpec | None = None,
-        copy_every: int | None = 1,
+        copy_every: int | Literal["auto"] | None = None,
     ) -> None:
         self._options, self._copy_every = options or as_spec(), copy_every
         self._registry, self._save_every, self._save_to = registry, save_every, save_to
@@ -263,7 +267,10 @@ class Run:
         if state.device != CPU:
             _adopt(state.device)
         self._has_loop = True
-        return self._loop(state, total)
+        copies = choose_copies(
+            self._copy_every, on_gpu=state.device != CPU, may_leave_early=may_leave_early(caller)
+        )
+        return self._loop(state, total, copies)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -282,7 +289,7 @@ class Run:
         rows = member.gather("run.mean()", _NUMBER.pack(own))
         return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
 
-    def _loop(self, state: State, total: int) -> Iterator[int]:
+    def _loop(self, state: State, total: int, copies: CopyPolicy) -> Iterator[int]:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
         if address and address in _relays_used:
             raise DistroMLError(_ONE_LOOP)
@@ -292,7 +299,7 @@ class Run:
             usual = STATE_FILE if self._save_every else own_file(STATE_FILE)
             saver = Saver(Path(self._save_to or usual).absolute(), self._save_every)
         self._member = member = Member(
-            state, total, address, saver, self._is_pinned, self._options, self._copy_every
+            state, total, address, saver, self._is_pinned, self._options, copies
         )
         count_steps(lambda: member.step + member.in_step)
         with (

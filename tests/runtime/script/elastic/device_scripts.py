@@ -29,6 +29,7 @@ from tests.standin.counting import NO_WAITS
 ROOT = Path(__file__).parents[4]
 WIDTH = 256
 TIMEOUT_S = 30.0
+ELASTIC = "distroml.runtime.script.elastic"
 
 
 def _prepare() -> torch.device:
@@ -144,15 +145,20 @@ def _halve(gradient: Tensor) -> None:
     (gradient.data if gradient.is_cpu else gradient).mul_(0.5)
 
 
+def _treat_as_large() -> Any:
+    """Make any state count as large, and return a mock that sees its copies."""
+    patch(f"{ELASTIC}.snapshots.copying.SMALL_STATE_BYTES", 0).start()
+    patch(f"{ELASTIC}.member.SMALL_STATE_BYTES", 0).start()
+    patch(f"{ELASTIC}.snapshots.copying.TIME_SHARE", 1e-9).start()
+    patch("distroml.runtime.training.recovery.state_transfer.STRIPED_STATE_BYTES", 0).start()
+    return patch.object(State, "copy", autospec=True, side_effect=State.copy).start()
+
+
 def large(options: str = "{}", manner: str = "") -> Any:
     """Train a model that counts as large. Returns the result, and what protection and recovery have cost this process."""
-    device, module = _prepare(), "distroml.runtime.script.elastic"
-    patch(f"{module}.snapshots.copying.SMALL_STATE_BYTES", 0).start()
-    patch(f"{module}.snapshots.copying.TIME_SHARE", 1e-9).start()
-    patch("distroml.runtime.training.recovery.state_transfer.STRIPED_STATE_BYTES", 0).start()
+    device, copy = _prepare(), _treat_as_large()
     if manner == "no room":
-        patch(f"{module}.recovery.protection.has_room", return_value=False).start()
-    copy = patch.object(State, "copy", autospec=True, side_effect=State.copy).start()
+        patch(f"{ELASTIC}.recovery.protection.has_room", return_value=False).start()
     model = nn.Sequential(*_layers(3), nn.BatchNorm1d(WIDTH), nn.Dropout(0.5)).to(device)
     average = torch.optim.swa_utils.AveragedModel(model[0])
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
@@ -187,6 +193,22 @@ def large(options: str = "{}", manner: str = "") -> Any:
         "copied": copied,
         "sent": sent_bytes[run.generation],
     }
+
+
+def large_without_break(options: str = "{}") -> Any:
+    """Return the result of a plain loop whose state counts as large, and the steps before which that was copied."""
+    device, copy = _prepare(), _treat_as_large()
+    model = _layers(2).to(device)
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+    run = distroml.elastic(model, optimizer, save_every=100, **json.loads(options))
+    copied = []
+    for step in run.steps(STEPS):
+        copied += [step] * copy.called
+        copy.reset_mock()
+        model(_inputs(step + run.rank).to(device)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return {"result": _digest(model.state_dict().values()), "copied": copied}
 
 
 def measured(options: str = "{}") -> Any:

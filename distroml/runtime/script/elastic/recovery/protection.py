@@ -15,19 +15,10 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.elastic.recovery.live import LiveSnapshot
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.state import State
-from distroml.runtime.script.elastic.snapshots.copying import SMALL_STATE_BYTES, CopySchedule
+from distroml.runtime.script.elastic.snapshots.copying import CopySchedule
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import has_room
-
-
-def advise_on_interval(every: int | None, size_bytes: int) -> None:
-    """Tell a script that copies a large state after every step how to avoid that, and at what price."""
-    if every == 1 and size_bytes > SMALL_STATE_BYTES:
-        say(
-            "distroml: the state is copied after every step, so that no failure costs one. For faster steps, give "
-            'distroml.elastic copy_every="auto"; a failure during an update then repeats the steps since the last copy.'
-        )
 
 
 class StepProtection:

@@ -1,4 +1,4 @@
-"""On request a large state is copied only now and then, and a failure still changes no bit."""
+"""On GPUs and on request, a large state is copied only now and then, and a failure still changes no bit."""
 
 from __future__ import annotations
 
@@ -107,10 +107,22 @@ def test_a_break_saves_the_newest_whole_state(
     assert ("has step 2, not 4" in (job.folder / "log").read_text()) == (step == 2)
 
 
-def test_by_default_neither_a_failure_nor_a_break_after_the_update_loses_a_step(
-    start: Start,
+def test_by_default_only_a_loop_on_gpus_skips_copies(
+    start: Start, undisturbed: Undisturbed
 ) -> None:
-    job = start(2, LARGE, ALWAYS, "late break")
+    script = f"{SCRIPTS}:large_without_break"
+    job = start(2, script, on_gpus=True)
+    on_gpus, on_cpus = job.finish(), undisturbed(2, script)
+    assert (on_gpus[0]["copied"], on_cpus[0]["copied"]) == ([0, 1, 2], [0, 1, 2, 3, 4, 5])
+    assert results(on_gpus) == results(on_cpus)
+    assert "copy_every=1" in (job.folder / "log").read_text()
+
+
+@pytest.mark.parametrize("on_gpus", [False, True])
+def test_by_default_neither_a_failure_nor_a_break_after_the_update_loses_a_step(
+    start: Start, on_gpus: bool
+) -> None:
+    job = start(2, LARGE, ALWAYS, "late break", on_gpus=on_gpus)
     job.trap(1, "end 3")
     job.finish()
     assert (job.resumed[-1][0], job.started) == (3, 3)
