@@ -32,6 +32,7 @@ from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.torch_compat import accumulation_hooks
 
 MAX_LAYOUTS = 4
 """Most layouts that are kept. Two competing networks freeze each other in turn, several times per step."""
@@ -219,6 +220,8 @@ class GradientSync:
         if row is None and not self.in_step:
             return  # such as an evaluation's own
         gradient = checked_gradient(parameter, expected=row is not None)
+        if gradient is None:
+            return
         assert row is not None
         number, place = layout.places[index]
         if number < self._next:
@@ -372,18 +375,28 @@ def _seconds_between(earlier: torch.Event, later: torch.Event) -> float:
     return earlier.elapsed_time(later) / 1000
 
 
-def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor:
-    """The gradient that autograd has just reported in ``train_step``; ``expected``: within ``dist.backward``."""
+def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor | None:
+    """Return the gradient that autograd has just reported in ``train_step``, or None if a custom function gave it none.
+
+    Args:
+        expected: whether this is within ``dist.backward``.
+    """
     if not expected:
         raise DistroMLError(
             "train_step must call dist.backward(loss), not loss.backward(): the other workers need the gradients."
         )
-    if parameter.grad is None:
+    if parameter.grad is None and _has_user_hook(parameter):
         raise DistroMLError(
             "An optimizer used and cleared a gradient within the backward pass, before the other workers had theirs. Let it "
             "step after dist.backward."
         )
     return parameter.grad
+
+
+def _has_user_hook(parameter: nn.Parameter) -> bool:
+    hooks = (accumulation_hooks(parameter) or {}).values()
+    modules = (getattr(getattr(hook, "func", hook), "__module__", None) for hook in hooks)
+    return not all(str(module).startswith("distroml.") for module in modules)
 
 
 def extra_gradient_error(name: str) -> DistroMLError:

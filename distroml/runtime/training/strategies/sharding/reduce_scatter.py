@@ -200,6 +200,8 @@ class ReduceScatter:
         if this is None and not self.in_step:
             return  # such as an evaluation's own
         gradient = checked_gradient(parameter, expected=this is not None)
+        if gradient is None:
+            return
         assert this is not None
         if gradient.layout != torch.strided:
             raise DistroMLError(
