@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from typing import Any
 from unittest.mock import patch
@@ -16,6 +17,7 @@ from distroml.runtime.training.communication.backends import same_host
 from distroml.runtime.training.recovery import copies
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.asynchronous.local_sgd import workers
+from distroml.runtime.training.strategies.asynchronous.local_sgd.loop import LocalTraining
 from distroml.runtime.training.strategies.asynchronous.parameter_server.servers import Servers
 from distroml.runtime.training.strategies.mesh import early_sums
 from distroml.runtime.training.strategies.mesh.passes import Passes
@@ -166,3 +168,24 @@ class Copying(Plain):
         wrap(Dist, "backward", after=lambda _: events.note("backward"))
         if plan.join.generation == 1:
             wrap(copies, "send_pieces", before=lambda *_: events.wait("backward", 3))
+
+
+class StoppingEarly(Plain):
+    """Its evaluations never improve, and its copies are slow."""
+
+    def init_distributed(self, plan: Any) -> None:
+        events = Events()
+
+        def begin(*_: Any) -> None:
+            events.note("begun")
+            time.sleep(0.5)
+
+        def check(_: Any) -> None:
+            assert events.counts["begun"] == events.counts["sent"] > 0
+
+        patch.object(workers, "BACKGROUND_BYTES", 0).start()
+        wrap(workers, "send_kept", before=begin, after=lambda _: events.note("sent"))
+        wrap(LocalTraining, "train", after=check)
+
+    def evaluate(self, state: Any, dist: Dist) -> dict[str, float]:
+        return {"eval_loss": 1.0}

@@ -91,3 +91,12 @@ def test_a_kill_while_copies_travel_costs_no_bit(
     played = play(agent, job_of("Copying", **fields), Kill(1, step, exchange))
     assert played.digest == undisturbed(agent, job_of("Plain", **fields)).digest
     assert played.steps_lost[0] <= 3
+
+
+def test_a_run_that_stops_early_waits_for_its_copies(agent: AgentStub) -> None:
+    stopping = {
+        "evaluate_every_n_steps": 2,
+        "early_stopping": {"metric": "eval_loss", "patience": 1},
+    }
+    played = play(agent, job_of("StoppingEarly", strategy="local_sgd", **ROUNDS, **stopping))
+    assert played.outcome.step == 4
