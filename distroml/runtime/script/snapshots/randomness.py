@@ -14,6 +14,9 @@ import torch
 from distroml.runtime.training.state.seeding import accelerator_in_use, seed_all
 from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
 
+_ACCELERATOR = "#cuda"
+"""Saved states have this name, whatever the accelerator."""
+
 
 class Randomness:
     """The global generators of torch, numpy and ``random``, and those that ``owners`` are or keep."""
@@ -28,6 +31,12 @@ class Randomness:
         for name, one in self._all().items():
             if name in states:
                 set_state(one, states[name])
+
+    def take_over(self, states: dict[str, Any]) -> None:
+        """Load a lost process's states, also for an accelerator that it began to use during training, as ``torch.compile`` does."""
+        if _ACCELERATOR in states and torch.accelerator.is_available():
+            torch.accelerator.current_stream()  # initializes it
+        self.load_state_dict(states)
 
     def seed(self, *words: int | str) -> None:
         """Seed each of them from words that identify the position in the run."""
@@ -46,8 +55,7 @@ class Randomness:
     def _all(self) -> dict[str, Any]:
         found = {"#torch": torch.default_generator, "#numpy": np.random, "#python": random}
         if accelerator := accelerator_in_use():
-            # Saved states have this name, whatever the accelerator.
-            found["#cuda"] = SimpleNamespace(
+            found[_ACCELERATOR] = SimpleNamespace(
                 get_state=accelerator.get_rng_state, set_state=accelerator.set_rng_state
             )
         return found | self._found

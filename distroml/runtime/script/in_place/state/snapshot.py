@@ -235,7 +235,7 @@ class Snapshots:
             self.state.shared[name].load_state_dict(saved)
         for name, one in self.state.own.items():
             one.load_state_dict(own[name])
-        self._randomness.load_state_dict(pickling.loads(generators))
+        self._randomness.take_over(pickling.loads(generators))
 
     def _own(self, parts: ModelState, generators: bytes, logs: list[ByteLog]) -> bytes:
         buffers = _packed_buffers(parts)

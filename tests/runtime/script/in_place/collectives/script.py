@@ -109,10 +109,12 @@ model = Model().to(device, dtype)
 wrapped = DistributedDataParallel(
     model,
     process_group=dist.new_group([0, 1]) if "subgroup" in FEATURES else None,
-    bucket_cap_mb=WIDTH * WIDTH * dtype.itemsize / 2**20,
+    # Torch compiles DDP only with buckets of at least 1 MiB.
+    bucket_cap_mb=1 if "compiled" in FEATURES else WIDTH * WIDTH * dtype.itemsize / 2**20,
     find_unused_parameters="unused" in FEATURES,
     gradient_as_bucket_view="views" in FEATURES,
 )
+forward = torch.compile(wrapped, backend="aot_eager") if "compiled" in FEATURES else wrapped
 if "inference" in FEATURES:
     with torch.inference_mode():
         DistributedDataParallel(Model())
@@ -124,7 +126,7 @@ for step in range(resumed.step if resumed else 0, STEPS):
         steps.top_of_step(step, state, position=step)
     for is_last in (False, True) if {"no_sync", "twice"} & FEATURES else (True,):
         with wrapped.no_sync() if "no_sync" in FEATURES and not is_last else nullcontext():
-            loss = wrapped(torch.randn(4, WIDTH).to(device, dtype)).square().sum()
+            loss = forward(torch.randn(4, WIDTH).to(device, dtype)).square().sum()
             if "grad" in FEATURES and rank == 0:
                 torch.autograd.grad(loss, list(model.parameters()), retain_graph=True)
             if "zero" in FEATURES and rank == 0:

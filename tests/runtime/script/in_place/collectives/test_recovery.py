@@ -104,6 +104,12 @@ def test_kept_sums_give_a_new_process_the_bits_of_plain_ddp(start: Start, featur
     assert (SLOW_STEPS in job.log) == ("device" in features and job.copies == ["cpu"])
 
 
+def test_a_compiled_script_recovers_on_the_cpu_of_a_host_with_gpus(start: Start) -> None:
+    job = start("compiled")
+    assert job.digest((1, "gradients 3")) == start("compiled", in_place=False).digest()
+    job.assert_replaced(1)
+
+
 def test_the_first_gradient_shows_state_that_was_not_carried(start: Start) -> None:
     job = start("hidden")
     assert job.digest((1, "gradients 3")) == start("hidden", in_place=False).digest()
