@@ -120,6 +120,13 @@ async def test_jobs_run_and_recover_between_installation_and_restart(tmp_path: P
         for job_id in training:
             assert (await client.job(job_id))["finished_at"] is None, "it was to train throughout"
         slow.unlink()
+        # On a busy machine the remaining steps of both jobs take longer than one wait.
+        await cluster.until(
+            lambda: client.job(training[0]),
+            lambda job: job["step"] >= 600,
+            "half of the remaining steps",
+            timeout_s=PATIENCE_S,
+        )
         assert [await _result(client, one) for one in training] == undisturbed
 
 

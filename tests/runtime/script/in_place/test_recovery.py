@@ -92,6 +92,7 @@ def test_live_snapshots_leave_the_bits_of_plain_ddp(
         (0, "gradients 2"),
         (1, "after gradients 3"),
         (0, "update 5"),
+        (0, "end of 6"),  # only here has the survivor certainly made its update
         (0, "adoption"),
         (1, "save"),
     ]
@@ -284,7 +285,8 @@ def test_kills_on_accelerators_leave_the_bits_of_plain_ddp(
     ):
         job.trap(1, "gradients 2")
         job.trap(0, "update 5")
+        job.trap(0, "end of 6")
         assert results(job) == results(plain)
-        assert_in_place(job, 4)
+        assert_in_place(job, 5)
         assert (ADOPTS in job.log) == bool(environ)
         assert "through host memory" not in job.log

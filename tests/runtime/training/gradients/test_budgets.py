@@ -98,7 +98,8 @@ models = pytest.mark.parametrize(
 
 
 @kinds
-@models
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("ranks", [6, 16])
 def test_each_message_is_aligned_and_stays_on_the_gpus(kind, model, dtype, ranks):
     group = summed(kind, model, ranks, dtype)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import fields, is_dataclass
 from typing import Any, ClassVar, NoReturn
 
 import torch
@@ -198,7 +199,7 @@ class ModuleUnit(Unit):
                 with DisableTorchDispatch():
                     self._free()
         if call.numbers:
-            call.gather_for(leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor))
+            call.gather_for(_tensors_in(outputs))
             if not in_backward():  # whose thread may have numbers of its own
                 self.calls.append(call)
         return outputs
@@ -261,6 +262,14 @@ class ModuleUnit(Unit):
         self._point_at(self._placeholders)
         for name, parameter in self.parameters.items():
             parameter.__class__ = self._absent[self._classes[name]]
+
+
+def _tensors_in(outputs: Any) -> list[Tensor]:
+    """Return the tensors that a module has returned, also those in the fields of a dataclass."""
+    leaves = tree_leaves(outputs)
+    records = filter(is_dataclass, leaves)
+    values = [getattr(record, field.name, None) for record in records for field in fields(record)]
+    return [leaf for leaf in (*leaves, *tree_leaves(values)) if isinstance(leaf, Tensor)]
 
 
 def _hollow_as(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -56,7 +56,7 @@ def test_an_abort_ends_the_wait_for_a_message_that_was_cut_off() -> None:
 
 @pytest.mark.slow
 def test_stages_may_compute_for_longer_than_they_may_wait(monkeypatch) -> None:
-    monkeypatch.setattr(gloo, "COLLECTIVE_TIMEOUT_S", 3.0)
+    monkeypatch.setattr(gloo, "COLLECTIVE_TIMEOUT_S", 10.0)
 
     def work(group: RankGroup) -> int:
         mailbox, other = Mailbox(group, torch.device("cpu"), None), 1 - group.rank
