@@ -16,6 +16,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from datetime import timedelta
 from enum import Enum
 from functools import cache, partial
@@ -376,23 +377,30 @@ after_backward: Callable[[Callable[[], None]], None] = _object(
 )
 """Has a function called when the present backward pass ends."""
 _RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
+_before_grad: ContextVar[Callable[[Sequence[Any]], None]] = ContextVar("before_grad")
 
 
 @contextmanager
 def before_autograd_grad(prepare: Callable[[Sequence[Any]], None]) -> Iterator[None]:
-    """Call ``prepare`` with the outputs of each ``torch.autograd.grad``, however its caller has imported that."""
+    """Call ``prepare`` with the outputs of each ``torch.autograd.grad`` of this thread, however its caller has imported that."""
+    _wrap_backward()
+    token = _before_grad.set(prepare)
+    try:
+        yield
+    finally:
+        _before_grad.reset(token)
+
+
+@cache
+def _wrap_backward() -> None:
     run = getattr(torch.autograd, _RUN_BACKWARD)
 
     def run_prepared(outputs: Sequence[Any], *arguments: Any, **named: Any) -> Any:
-        if not named.get("accumulate_grad"):
+        if not named.get("accumulate_grad") and (prepare := _before_grad.get(None)):
             prepare(outputs)
         return run(outputs, *arguments, **named)
 
     setattr(torch.autograd, _RUN_BACKWARD, run_prepared)
-    try:
-        yield
-    finally:
-        setattr(torch.autograd, _RUN_BACKWARD, run)
 
 
 # --- optimizers, schedulers and loaders ----------------------------------------------------------------------------
