@@ -64,7 +64,7 @@ def elastic(
     copy_every: int | Literal["auto"] | None = None,
     **named: object,
 ) -> Run:
-    """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
+    """Train on all ranks of a job so that the survivors of a failure go on, in place of ``init_process_group`` and DDP::
 
         run = distroml.elastic(model, optimizer, scheduler)
         for step in run.steps(1000):
