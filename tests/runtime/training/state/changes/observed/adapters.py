@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
+from unittest.mock import patch
 
 import torch
 from torch import nn
 
 import distroml
+from distroml.runtime.training.communication.backends import shared_memory
 from tests.runtime.training.state.changes.observed import kinds
 
 
@@ -42,3 +44,10 @@ class Agreed(distroml.FrameworkAdapter):
 
 class ByRank(Agreed):
     makers = (kinds.Counter, *kinds.BY_RANK)
+
+
+class ByRankApart(ByRank):
+    """Its ranks share no memory, so a kill can aim at each of their exchanges."""
+
+    def init_distributed(self, plan):
+        patch.object(shared_memory, "_make", return_value=None).start()

@@ -23,7 +23,9 @@ def test_a_ranks_own_state_outlives_it_and_is_in_checkpoints(agent):
 
 @pytest.mark.slow
 def test_a_kill_in_any_exchange_costs_no_bit(agent):
-    spec = job(workers=3, entrypoint=BY_RANK, steps=16, hyperparameters={"batch_size": 16})
+    spec = job(
+        workers=3, entrypoint=f"{BY_RANK}Apart", steps=16, hyperparameters={"batch_size": 16}
+    )
     kills = [Kill(number % 3, step=2 * number, exchange=number) for number in range(1, 7)]
     assert play(agent, spec, *kills).digest == undisturbed(agent, spec).digest
 
