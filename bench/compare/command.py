@@ -34,8 +34,8 @@ STAGES = (
     real.LINK,
 )
 """The short ones first: the time that a stage leaves goes to those after it."""
-LIMIT_S = 1140.0
-"""Of all measuring. The last of the twenty minutes is for ending what runs."""
+LIMIT_S = 1740.0
+"""The time for all measuring. The last of thirty minutes is for ending what runs."""
 
 FULL = Scale(
     rounds=10,

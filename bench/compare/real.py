@@ -58,14 +58,14 @@ def _missing_for_finetune() -> str:
 FINETUNE = Stage(
     figures=(STEP, MEMORY, KILL),
     start=_start_finetune,
-    usual_s=270,
+    usual_s=450,
     needs=("distroml.runtime.script.in_place",),
     missing_here=_missing_for_finetune,
 )
 LINK = Stage(
     figures=tuple(LINKED.values()),
     start=_start_link,
-    usual_s=270,
+    usual_s=500,
     needs=("distroml.runtime.training.communication.backends.shared_memory",),
     missing_here=missing_for_namespaces,
 )
