@@ -21,7 +21,7 @@ ARGS ?=
 TORCH_BUILD ?=
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
-# A number: test-slow and test-deploy then run a tenth of their tests, and the next number another (tests/suite/rotation.py).
+# A number: test-slow and test-deploy then run a share of their tests, and the next number another (tests/suite/rotation.py).
 TURN ?=
 # For test-area: a name of tests/suite/areas.py, or a folder of tests.
 AREA ?=

@@ -1,7 +1,7 @@
-"""``--turn N`` keeps a tenth of the collected tests, so that the slow and the deploy tests fit into a build.
+"""``--turn N`` keeps a fortieth of the collected tests, so that the slow and the deploy tests fit into a build.
 
-Any ten consecutive numbers run every test. Files are dealt to the turns in the order of their paths, so each turn has some of
-every folder. A file stays together, since its tests may share a cluster.
+Any forty consecutive numbers run every test. Files are dealt to the turns in the order of their paths, and each turn gets at least
+one. A file stays together, since its tests may share a cluster.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 
 import pytest
 
-TURNS = 10
+TURNS = 40
 
 _IN_PLACE = "tests/runtime/script/in_place"
 _FRAMEWORKS = "tests/runtime/training/frameworks"
@@ -58,7 +58,9 @@ def pytest_collection_modifyitems(
 
 
 def share(tests: Sequence[str], turn: int) -> set[str]:
-    dealt = set(sorted({_unit(test) for test in tests})[turn % TURNS :: TURNS])
+    units = sorted({_unit(test) for test in tests})
+    turns = min(TURNS, len(units)) or 1
+    dealt = set(units[turn % turns :: turns])
     return {test for test in tests if _unit(test) in dealt or test.startswith(ALWAYS)}
 
 
