@@ -23,7 +23,7 @@ from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
 from distroml.spec.fields import Scope, Since
-from distroml.spec.frameworks.huggingface import HuggingFace
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 from distroml.spec.gpus import VISIBLE_GPUS
 from distroml.spec.health import Health as Health
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
@@ -725,7 +725,7 @@ def convert_spec(document: Any) -> JobSpec:
         spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
         if isinstance(document, dict) and "huggingface" in document:
-            from distroml.spec.frameworks.trainer_arguments import refuse_unsupported
+            from distroml.spec.frameworks.fine_tunes.unsupported import refuse_unsupported
 
             refuse_unsupported(document)
         raise wrong_field(error, document, JobSpec) from None

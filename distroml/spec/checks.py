@@ -184,7 +184,7 @@ def check(spec: JobSpec) -> None:
 def _check_framework(spec: JobSpec) -> None:
     """These checks are imported only for the jobs that need them, since every command imports this module."""
     if spec.framework == "huggingface" or spec.huggingface is not None:
-        from distroml.spec.frameworks.trainer_arguments import check_fine_tune
+        from distroml.spec.frameworks.fine_tunes.checks import check_fine_tune
 
         check_fine_tune(spec)
     elif spec.framework != "pytorch":

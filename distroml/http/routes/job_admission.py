@@ -35,7 +35,7 @@ from distroml.runtime.coordinator.scheduling.eligibility import (
 from distroml.runtime.integrations.trackers.permissions import check_target
 from distroml.spec import JobSpec, parse_spec, without_implied_one_node
 from distroml.spec.datasets import is_built_in
-from distroml.spec.frameworks.trainer_arguments import check_same_base
+from distroml.spec.frameworks.fine_tunes.model_checks import check_same_base
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.tracking import targets_of
 

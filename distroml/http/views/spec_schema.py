@@ -10,7 +10,7 @@ from typing import Any
 from distroml.spec import JobSpec
 from distroml.spec.checks import CHOICES
 from distroml.spec.fields import Scope, declarations
-from distroml.spec.frameworks import trainer_arguments
+from distroml.spec.frameworks.fine_tunes import checks as fine_tune_checks
 from distroml.spec.names import BUILT_IN
 
 _OPEN = {"model": CHOICES["model"], "dataset": BUILT_IN}
@@ -22,7 +22,7 @@ def annotate(components: dict[str, Any]) -> None:
     if JobSpec.__name__ not in components:
         return
     choices = CHOICES | {
-        f"huggingface.{path}": tuple(values) for path, values in trainer_arguments.CHOICES.items()
+        f"huggingface.{path}": tuple(values) for path, values in fine_tune_checks.CHOICES.items()
     }
     for field in declarations(JobSpec):
         schema = components[field.owner.__name__]["properties"][field.name]

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.errors import InvalidSpec
 from distroml.spec import Hyperparameters, JobSpec, parse_spec
-from distroml.spec.frameworks.trainer_arguments import check_same_base
+from distroml.spec.frameworks.fine_tunes.model_checks import check_same_base
 
 
 def parsed(args: Any = None, section: Any = None, **fields: Any) -> JobSpec:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import transformers
+from msgspec import convert, to_builtins
 from msgspec.structs import replace
 from torch import Tensor, nn
 
@@ -54,8 +55,14 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import InitFrom, JobSpec
 from distroml.spec.datasets import dataset_text
-from distroml.spec.frameworks.huggingface import CAUSAL, CLASSIFICATION, MASKED, SEQ2SEQ
-from distroml.spec.frameworks.trainer_arguments import ARGS
+from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.section import (
+    CAUSAL,
+    CLASSIFICATION,
+    MASKED,
+    SEQ2SEQ,
+    HuggingFace,
+)
 from distroml.spec.health import given_skips
 
 _TASKS: Final[dict[str, type[Task]]] = {
@@ -77,9 +84,9 @@ class HuggingFaceAdapter(FrameworkAdapter):
     _has_checked_base = False
 
     def init_distributed(self, plan: WorkerPlan) -> None:
-        spec = self.spec
-        assert spec.huggingface is not None
-        self._section = section = spec.huggingface
+        # After an installation over a running node, its workers decode the section without the newer fields.
+        self._section = section = convert(to_builtins(self.spec.huggingface), HuggingFace)
+        spec = replace(self.spec, huggingface=section)
         self.evaluation_batch = section.args.per_device_eval_batch_size
         self._source = found = source.fetch(section)
         if found.commit:

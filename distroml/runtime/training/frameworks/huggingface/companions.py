@@ -22,7 +22,7 @@ from torch import Tensor
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.frameworks.huggingface.source import FIELD, Source
-from distroml.spec.frameworks.huggingface import Arguments, HuggingFace
+from distroml.spec.frameworks.fine_tunes.section import Arguments, HuggingFace
 
 FORMAT: Final = 1
 ADAPTER_CONFIG: Final = "adapter_config.json"

@@ -22,7 +22,7 @@ from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.companions import ADAPTER_CONFIG
 from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
 from distroml.spec.frameworks.exports import Export
-from distroml.spec.frameworks.huggingface import HuggingFace
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 FILES: Final = "values/carried/companions/files"
 BASE: Final = "base"

@@ -13,8 +13,8 @@ from transformers.trainer_pt_utils import get_parameter_names
 
 from distroml.errors import InvalidSpec
 from distroml.spec import Hyperparameters
-from distroml.spec.frameworks.huggingface import Arguments
-from distroml.spec.frameworks.trainer_arguments import ARGS
+from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.section import Arguments
 
 _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
 """Trainer has these in a method, and importing it takes seconds."""

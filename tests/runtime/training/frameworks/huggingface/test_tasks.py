@@ -22,7 +22,7 @@ from distroml.runtime.training.frameworks.huggingface.adapter import HuggingFace
 from distroml.runtime.training.frameworks.huggingface.companions import unpacked
 from distroml.runtime.training.frameworks.huggingface.tasks import causal
 from distroml.spec import convert_spec
-from distroml.spec.frameworks.huggingface import HuggingFace
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 from tests.runtime.datasets.tasks.chat_models import PLAIN, said
 from tests.runtime.training.frameworks.huggingface import models
 

@@ -14,8 +14,9 @@ from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
-from distroml.spec.frameworks.huggingface import DEFAULT_MAX_LENGTH
-from distroml.spec.frameworks.trainer_arguments import ARGS, input_fields
+from distroml.spec.frameworks.fine_tunes.data_checks import input_fields
+from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.section import DEFAULT_MAX_LENGTH
 
 Sample = Mapping[str, Any]
 Batch = dict[str, Tensor]

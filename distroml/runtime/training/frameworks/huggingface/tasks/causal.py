@@ -28,7 +28,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
 from distroml.runtime.training.frameworks.huggingface.tasks.chats import Chats, Tokens, after_prompt
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
-from distroml.spec.frameworks.trainer_arguments import ARGS
+from distroml.spec.frameworks.fine_tunes.fields import ARGS
 
 POSITIONS: Final = "position_ids"
 SEPARATE_BY_POSITIONS: Final = frozenset(

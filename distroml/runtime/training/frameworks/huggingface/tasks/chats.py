@@ -12,8 +12,8 @@ from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat, chat
 from distroml.runtime.datasets.tasks.chats.packing import check_written
 from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.spec.frameworks.huggingface import HuggingFace
-from distroml.spec.frameworks.trainer_arguments import ARGS
+from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 Tokens = tuple[list[int], list[bool]]
 """Their ids, and for each whether it is learned."""

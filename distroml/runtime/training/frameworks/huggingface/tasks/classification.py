@@ -26,7 +26,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
 )
 from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for, refuse_one_hot
 from distroml.spec import JobSpec
-from distroml.spec.frameworks.trainer_arguments import MULTI, REGRESSION, SINGLE
+from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
 
 MAX_SCANNED: Final = 200_000
 """Samples that a worker reads at its start to find the classes."""

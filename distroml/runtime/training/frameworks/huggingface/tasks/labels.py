@@ -10,8 +10,8 @@ from typing import Any
 
 from distroml.runtime.datasets.schema.labels import shown
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.spec.frameworks.huggingface import MAX_LABELS, HuggingFace
-from distroml.spec.frameworks.trainer_arguments import MULTI, REGRESSION, SINGLE
+from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
+from distroml.spec.frameworks.fine_tunes.section import MAX_LABELS, HuggingFace
 
 
 @dataclass(frozen=True)

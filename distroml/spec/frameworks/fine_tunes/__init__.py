@@ -1,0 +1,1 @@
+"""The checks of a specification with ``framework: huggingface``. They do no I/O."""

@@ -1,0 +1,91 @@
+"""Checks of a fine-tune's task and data."""
+
+from __future__ import annotations
+
+import calendar
+import re
+from typing import TYPE_CHECKING, Final
+
+from distroml.spec.datasets import check_transform, is_built_in
+from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at
+from distroml.spec.frameworks.fine_tunes.section import (
+    CAUSAL,
+    CLASSIFICATION,
+    MASKED,
+    SEQ2SEQ,
+    HuggingFace,
+)
+
+if TYPE_CHECKING:
+    from distroml.spec import JobSpec
+
+SINGLE, MULTI = "single_label_classification", "multi_label_classification"
+REGRESSION: Final = "regression"
+_ONLY_FOR: Final = {
+    CAUSAL: (
+        "args.assistant_only_loss", "args.completion_only_loss", "args.chat_template_path", "args.eos_token", "chat_date",
+    ),
+    MASKED: ("args.mlm_probability",),
+    SEQ2SEQ: ("args.source_prefix", "args.max_target_length"),
+    CLASSIFICATION: ("labels", "problem_type"),
+}  # fmt: skip
+_DATASET_OPTIONS: Final = ("transform", "evaluate_on", "inputs", "targets")
+
+
+def check_task(section: HuggingFace) -> None:
+    usual = HuggingFace(model=section.model)
+    for task, paths in _ONLY_FOR.items():
+        for path in paths:
+            if task != section.task and value_at(section, path) != value_at(usual, path):
+                refuse(f"huggingface.{path}", f"is for the task {task}, not for {section.task}")
+    if len(set(section.labels)) != len(section.labels) or len(section.labels) == 1:
+        refuse("huggingface.labels", "must be two or more different names")
+    if section.labels and section.problem_type == REGRESSION:
+        refuse("huggingface.labels", "names classes, and a regression has none")
+    if not (section.args.chat_template_path or "/").startswith(("/", "~")):
+        refuse(
+            f"{ARGS}.chat_template_path",
+            "must be the absolute path of a Jinja file that all nodes have",
+        )
+    if section.chat_date and not _is_date(section.chat_date):
+        refuse("huggingface.chat_date", "must be a date like 2026-01-31")
+
+
+def _is_date(text: str) -> bool:
+    if not (found := re.fullmatch(r"([1-9]\d{3})-(0[1-9]|1[0-2])-(\d\d)", text, re.ASCII)):
+        return False
+    year, month, day = map(int, found.groups())
+    return 1 <= day <= calendar.monthrange(year, month)[1]
+
+
+def check_data(spec: JobSpec, section: HuggingFace) -> None:
+    options = spec.dataset_options
+    if is_built_in(spec.dataset):
+        refuse("dataset", "must name a registered dataset: distroml dataset add NAME PATH")
+    for name, value in options.items():
+        field = f"dataset_options.{name}"
+        if name not in _DATASET_OPTIONS:
+            refuse(field, f"is unknown; there are: {', '.join(_DATASET_OPTIONS)}")
+        if not isinstance(value, str):
+            refuse(field, f"must be a text, not {value!r}")
+    if transform := options.get("transform"):
+        check_transform(transform, "dataset_options.transform")
+    if "targets" in options and section.task in (CAUSAL, MASKED):
+        refuse("dataset_options.targets", f"is not for {section.task}, which predicts its input")
+    if "inputs" in options and section.args.dataset_text_field not in (None, options["inputs"]):
+        refuse(
+            f"{ARGS}.dataset_text_field",
+            "differs from dataset_options.inputs; leave one of the two out",
+        )
+    most = 2 if section.task == CLASSIFICATION else 1
+    if len(input_fields(spec)) > most:
+        refuse(
+            "dataset_options.inputs", f"names more fields than the {most} that {section.task} reads"
+        )
+
+
+def input_fields(spec: JobSpec) -> tuple[str, ...]:
+    """The fields of a sample that the job names as the model's input."""
+    assert spec.huggingface is not None
+    named = spec.dataset_options.get("inputs") or spec.huggingface.args.dataset_text_field or ""
+    return tuple(one.strip() for one in str(named).split(",") if one.strip())

@@ -1,0 +1,27 @@
+"""Reading the fields of a fine-tune by their dotted paths, and refusing them by name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import reduce
+from typing import Any, Final, NoReturn
+
+from distroml.errors import InvalidSpec
+
+ARGS: Final = "huggingface.args"
+
+
+def value_at(owner: Any, path: str) -> Any:
+    """None below a section that is None."""
+    names = filter(None, path.split("."))
+    return reduce(lambda one, name: None if one is None else getattr(one, name), names, owner)
+
+
+def written_at(document: Any, path: str) -> Any:
+    for name in filter(None, path.split(".")):
+        document = document.get(name) if isinstance(document, Mapping) else None
+    return document
+
+
+def refuse(field: str, why: str) -> NoReturn:
+    raise InvalidSpec(f"{field} {why}.", field=field)
