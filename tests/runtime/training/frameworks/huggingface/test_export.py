@@ -15,9 +15,9 @@ from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.export import export
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.spec.frameworks.exports import Export
-from tests.runtime.training.frameworks.huggingface.test_tasks import Start
-from tests.runtime.training.frameworks.huggingface.test_tasks import folders as folders
-from tests.runtime.training.frameworks.huggingface.test_tasks import start as start
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import Start
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import folders as folders
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import start as start
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")]
 

@@ -19,10 +19,10 @@ from distroml.runtime.training.frameworks.huggingface.export import export
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.spec import InitFrom
 from tests.runtime.training.frameworks.huggingface import models
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import Start
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import folders as folders
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import start as start
 from tests.runtime.training.frameworks.huggingface.test_export import SAMPLES, changed
-from tests.runtime.training.frameworks.huggingface.test_tasks import Start
-from tests.runtime.training.frameworks.huggingface.test_tasks import folders as folders
-from tests.runtime.training.frameworks.huggingface.test_tasks import start as start
 
 pytestmark = pytest.mark.frameworks
 

@@ -13,9 +13,9 @@ import pytest
 from distroml.runtime.control.worker_side import data_waits
 from distroml.runtime.training.frameworks.huggingface import progress
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
-from tests.runtime.training.frameworks.huggingface.test_tasks import CHAT, Start
-from tests.runtime.training.frameworks.huggingface.test_tasks import folders as folders
-from tests.runtime.training.frameworks.huggingface.test_tasks import start as start
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import CHAT, Start
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import folders as folders
+from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import start as start
 
 pytestmark = pytest.mark.frameworks
 
