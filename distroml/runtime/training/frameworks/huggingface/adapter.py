@@ -46,6 +46,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.causal import Causal
 from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
+from distroml.runtime.training.frameworks.huggingface.tasks.tokenizer import load_tokenizer
 from distroml.runtime.training.state.initialization.initial_weights import (
     FirstWeights,
     first_weights_of,
@@ -93,7 +94,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
             say(f"huggingface: {section.model} at revision {found.commit}")
         self.spec = replace(spec, init_from=spec.init_from or InitFrom(file=str(found.folder)))
         config = models.load_config(section, found.folder)
-        self.companions = Companions(section, found, models.load_tokenizer(section, found.folder))
+        self.companions = Companions(section, found, load_tokenizer(section, found.folder))
         self._dataset = dataset = transformed(pinned_dataset(plan), spec)
         with self._naming_the_dataset():
             self._task = task = _TASKS[section.task](spec, config, self.companions, dataset)
