@@ -34,17 +34,19 @@ CONTAINER_TOOLS := aardvark-dns buildah catatonit curl iptables mmdebstrap netav
 CLOUD_TOOLS := terraform=1.15 tflint=0.62 $(addprefix terraform-provider-,aws=6.46 azurerm=4.74 google=7.33 random=3.9 tls=4.3)
 # Without their own requirements: the environment has the others, and torchtitan asks for what only GPUs need.
 SHARDING_PACKAGES := deepspeed==0.20.4 torchtitan==0.2.2 docstring_parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 pillow==13.0.0 py-cpuinfo==9.0.0 typeguard==4.7.0 tyro==1.0.17
+OPTIMIZER_PACKAGES := apollo-torch==1.0.3 galore-torch==1.0 grokadamw==0.1.2 schedulefree==1.4.1 torch-optimi==0.3.3 torchao==0.18.0
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 DOCS_STAMP := $(VENV)/.docs-installed
 EXTRAS_STAMP := $(VENV)/extras/.installed
 SHARDING_STAMP := $(VENV)/sharding/.installed
+OPTIMIZERS_STAMP := $(VENV)/optimizers/.installed
 TOOLS_STAMP := $(VENV)/tools/.installed
 ECS_STAMP := $(VENV)/ecs/node_modules/.package-lock.json
 NPM_STAMP := dashboard/node_modules/.package-lock.json
 FOR_INTEGRATION := $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compiler stacks
-FOR_SLOW := $(FOR_INTEGRATION) $(EXTRAS_STAMP) $(SHARDING_STAMP) etcd
+FOR_SLOW := $(FOR_INTEGRATION) $(EXTRAS_STAMP) $(SHARDING_STAMP) $(OPTIMIZERS_STAMP) etcd
 NPM := npm --silent --prefix dashboard
 BUILT_DASHBOARD := distroml/http/dashboard
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
@@ -286,6 +288,11 @@ $(FRAMEWORKS_STAMP): $(STAMP) | $(DOCS_STAMP)
 $(SHARDING_STAMP): $(FRAMEWORKS_STAMP)
 	@echo "Installing DeepSpeed and torchtitan for tests into $(@D) ..."
 	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --upgrade --target $(@D) $(SHARDING_PACKAGES)
+	@touch $@
+
+$(OPTIMIZERS_STAMP): $(FRAMEWORKS_STAMP)
+	@echo "Installing the optimizers that Transformers supports for tests into $(@D) ..."
+	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --upgrade --target $(@D) $(OPTIMIZER_PACKAGES)
 	@touch $@
 
 # An environment of their own on top of the first, since TensorBoard and Transformers would import them in every test.

@@ -22,6 +22,7 @@ from distroml.errors import NotBuilt
 from distroml.spec import JobSpec
 from distroml.spec.datasets import is_free_text
 from distroml.spec.fields import declarations, structs_in
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 from distroml.spec.store_urls import is_for_datasets_only
 from distroml.spec.strategies import DECOUPLED
 
@@ -154,6 +155,7 @@ class Feature:
     """Every leader gives scripts to a node that lacks torch, and keeps adapters away from it."""
     EXCLUSIONS: Final = 17
     """What a job finds closes a host or a GPU to nobody else, and ends by itself."""
+    FINE_TUNE_OPTIMIZERS: Final = 17
     FAST_SHARDED_SUMS: Final = 17
     """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
     JOINT_CHECKPOINTS: Final = 17
@@ -571,6 +573,8 @@ def _needs(spec: JobSpec) -> list[_Need]:
         needs.append(_Need("environment", Feature.ADAPTER_ENVIRONMENTS))
     if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):
         needs.append(_Need("distributed.reduction", Feature.FAST_SHARDED_SUMS, is_value=True))
+    if spec.huggingface is not None and spec.huggingface.args.optim not in TORCH_OPTIMIZERS:
+        needs.append(_Need("huggingface.args.optim", Feature.FINE_TUNE_OPTIMIZERS, is_value=True))
     if spec.distributed.kind in DECOUPLED:
         given = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
         needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in given)

@@ -13,7 +13,7 @@ import msgspec
 from distroml.spec.frameworks.fine_tunes.checks import check_choices
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at, written_at
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import (
-    OPTIMIZERS,
+    optimizer_family,
 )
 from distroml.spec.frameworks.fine_tunes.section import (
     CAUSAL,
@@ -78,7 +78,7 @@ def _counterparts(spec: JobSpec, section: HuggingFace) -> list[_Counterpart]:
         ("hyperparameters.batch_size", *given("per_device_train_batch_size", lambda n: n * passes), 8 * passes),
         ("hyperparameters.epochs", *given("num_train_epochs", int), 3),
         ("hyperparameters.lr", *given("learning_rate"), rate),
-        ("hyperparameters.optimizer", *given("optim", OPTIMIZERS.get), "adamw"),
+        ("hyperparameters.optimizer", *given("optim", optimizer_family), "adamw"),
         ("hyperparameters.weight_decay", *given("weight_decay")),
         ("hyperparameters.clip_norm", *given("max_grad_norm", lambda norm: norm or None), 1.0),
         ("hyperparameters.drop_last", *given("dataloader_drop_last")),

@@ -13,20 +13,20 @@ from distroml.model.layout.footprint import ModelSize
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
 from distroml.runtime.training.state.initialization.initial_weights import CUT_THE_MODEL
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 
 ADAM_SLOTS = 2
 
 
 def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
     """Assume that all weights which ask for gradients get some, and that an adapter's own optimizer is like Adam."""
-    knobs, weights = adapter.spec.hyperparameters, list(model.parameters())
-    is_sgd = knobs.optimizer == "sgd" and not _has_own_optimizer(adapter)
+    weights = list(model.parameters())
     layers = [_bytes_of(unit.parameters()) for unit in default_units(model)]
     return ModelSize(
         weight_bytes=_bytes_of(weights),
         trained_bytes=_bytes_of(weight for weight in weights if weight.requires_grad),
         layer_bytes=max([0, *layers, *(weight.nbytes for weight in weights)]),
-        optimizer_slots=int(knobs.momentum > 0) if is_sgd else ADAM_SLOTS,
+        optimizer_slots=_optimizer_slots(adapter),
     )
 
 
@@ -46,6 +46,14 @@ def certain_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
     )
     trained_bytes = _reached_bytes(model) if adapter.spec.huggingface is not None else 0
     return replace(likely, weight_bytes=weight_bytes, trained_bytes=trained_bytes)
+
+
+def _optimizer_slots(adapter: FrameworkAdapter) -> int:
+    knobs, section = adapter.spec.hyperparameters, adapter.spec.huggingface
+    if section is not None and section.args.optim not in TORCH_OPTIMIZERS:
+        return 0  # its state may be factored, quantized or paged out
+    is_sgd = knobs.optimizer == "sgd" and not _has_own_optimizer(adapter)
+    return int(knobs.momentum > 0) if is_sgd else ADAM_SLOTS
 
 
 def _has_own_optimizer(adapter: FrameworkAdapter) -> bool:

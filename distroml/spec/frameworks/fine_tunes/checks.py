@@ -20,7 +20,6 @@ from distroml.spec.frameworks.fine_tunes.model_checks import (
     check_strategy,
 )
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import (
-    OPTIMIZERS,
     SCHEDULES_WITHOUT_OPTIONS,
     check_optimization,
 )
@@ -40,7 +39,6 @@ CHOICES: Final[dict[str, Collection[str]]] = {
     "dtype": ("float32", "bfloat16"),
     "problem_type": (SINGLE, MULTI, REGRESSION),
     "lora.bias": ("none", "all", "lora_only"),
-    "args.optim": OPTIMIZERS,
     "args.eval_strategy": ("no", "epoch", "steps"),
     "args.lr_scheduler_type": (
         *SCHEDULES_WITHOUT_OPTIONS, "cosine", "cosine_with_restarts", "cosine_with_min_lr", "cosine_warmup_with_min_lr", "polynomial",

@@ -9,6 +9,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from distroml.spec.fields import Since
+
 MAX_LABELS = 65_536
 DEFAULT_MAX_LENGTH = 1024
 CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION = "causal_lm", "masked_lm", "seq2seq", "classification"
@@ -47,7 +49,8 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
     ] = {}
     warmup_steps: Annotated[_Amount, _about("below 1: a share of all steps")] = 0.0
     optim: Annotated[
-        str | None, _about("adamw_torch_fused, adamw_torch or sgd; null: the first")
+        str | None,
+        _about("an optimizer of Transformers, such as adamw_8bit; null: adamw_torch_fused"),
     ] = None
     weight_decay: Annotated[_Amount | None, _about("spares biases and norms; null: 0")] = None
     adam_beta1: Annotated[_Fraction, _about("decay of the gradients' average")] = 0.9
@@ -94,6 +97,16 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
     ] = ""
     max_target_length: Annotated[
         _Count | None, _about("seq2seq: tokens to which a target is cut; null: max_length")
+    ] = None
+    optim_args: Annotated[
+        _Text | None, _about("further options of optim, such as 'rank=64, scale=0.25'"), Since(17)
+    ] = None
+    optim_target_modules: Annotated[
+        _Names | _Text | None,
+        _about(
+            "the layers that GaLore or APOLLO projects: names, a regular expression, or all-linear"
+        ),
+        Since(17),
     ] = None
 
 

@@ -29,13 +29,13 @@ from distroml.runtime.training.batches.min_batch import least_samples
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.frameworks.huggingface import (
     frozen_base,
-    optimization,
     progress,
     source,
 )
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.interruption import checking_between_layers
+from distroml.runtime.training.frameworks.huggingface.optimizers import optimization, schedule_free
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     TRIED_SAMPLES,
     Batch,
@@ -264,7 +264,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
         return self._task.measure(outputs, batch)
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
-        metrics = super().evaluate(state, dist)
+        with schedule_free.averaged_weights(state.optimizer):
+            metrics = super().evaluate(state, dist)
         if metrics and self._task.predicts_tokens:
             metrics["perplexity"] = math.exp(min(metrics["eval_loss"], _MAX_EXPONENT))
         return metrics

@@ -12,8 +12,10 @@ from transformers.optimization import get_scheduler
 from transformers.trainer_pt_utils import get_parameter_names
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.training.frameworks.huggingface.optimizers import factory
 from distroml.spec import Hyperparameters
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 from distroml.spec.frameworks.fine_tunes.section import Arguments
 
 _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
@@ -21,6 +23,7 @@ _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)
 
 
 def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> Optimizer:
+    """Build the job's optimizer. Biases and the weights of norms do not decay."""
     decayed = set(get_parameter_names(model, [nn.LayerNorm], _NOT_DECAYED))
     trained = [(name, one) for name, one in model.named_parameters() if one.requires_grad]
     groups = [
@@ -28,6 +31,12 @@ def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> 
         for decays in (True, False)
         if (members := [one for name, one in trained if (name in decayed) == decays])
     ]
+    if args.optim not in TORCH_OPTIMIZERS or args.optim_args or args.optim_target_modules:
+        optimizer = factory.build(model, groups, knobs, args)
+        if hasattr(optimizer, "train"):  # schedule-free optimizers begin in evaluation mode
+            optimizer.train()
+        return optimizer
+    # The factory would build the same, but importing it adds seconds to each recovery.
     if knobs.optimizer == "sgd":
         return torch.optim.SGD(groups, knobs.lr, momentum=knobs.momentum)
     kind = torch.optim.Adam if knobs.optimizer == "adam" else torch.optim.AdamW
@@ -36,7 +45,7 @@ def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> 
 
 
 def schedule_for(optimizer: Optimizer, args: Arguments, steps: int) -> Any:
-    """Raises InvalidSpec if ``lr_scheduler_kwargs`` do not fit."""
+    """Build the schedule for a run of so many steps. Raises InvalidSpec if ``lr_scheduler_kwargs`` do not fit."""
     warmup = args.warmup_steps
     count = int(warmup) if warmup >= 1 else math.ceil(steps * warmup)
     try:
