@@ -38,6 +38,8 @@ CHOICES: Final[dict[str, Collection[str]]] = {
     "task": (CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION),
     "dtype": ("float32", "bfloat16"),
     "problem_type": (SINGLE, MULTI, REGRESSION),
+    "quantization_config.bnb_4bit_quant_type": ("fp4", "nf4"),
+    "quantization_config.bnb_4bit_compute_dtype": ("float32", "bfloat16", "float16"),
     "lora.bias": ("none", "all", "lora_only"),
     "args.eval_strategy": ("no", "epoch", "steps"),
     "args.lr_scheduler_type": (

@@ -18,6 +18,7 @@ CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION = "causal_lm", "masked_lm", "seq2seq", "
 _Text = Annotated[str, Meta(min_length=1, max_length=4096)]
 _Names = Annotated[tuple[_Text, ...], Meta(max_length=256)]
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+_Index = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Fraction = Annotated[float, Meta(ge=0.0, lt=1.0)]
 _Amount = Annotated[float, Meta(ge=0.0, le=1e9)]
 
@@ -127,6 +128,42 @@ class Lora(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=Tr
     bias: Annotated[str, _about("biases that are trained: none, all or lora_only")] = "none"
     use_rslora: Annotated[bool, _about("scale by lora_alpha / sqrt(r)")] = False
     use_dora: Annotated[bool, _about("learn magnitudes apart from directions")] = False
+    target_parameters: Annotated[
+        _Names | None, _about("weights that are no layers, such as those of experts"), Since(17)
+    ] = None
+    layers_to_transform: Annotated[
+        Annotated[tuple[_Index, ...], Meta(min_length=1, max_length=1024)] | _Index | None,
+        _about("numbers of the layers that get a LoRA; null: all"),
+        Since(17),
+    ] = None
+    layers_pattern: Annotated[
+        _Names | _Text | None, _about("the name of the list of those layers"), Since(17)
+    ] = None
+    rank_pattern: Annotated[
+        Annotated[dict[_Text, _Count], Meta(max_length=256)] | None,
+        _about("another r for modules whose names end with these regular expressions"),
+        Since(17),
+    ] = None
+    alpha_pattern: Annotated[
+        Annotated[dict[_Text, _Amount], Meta(max_length=256)] | None,
+        _about("likewise another lora_alpha"),
+        Since(17),
+    ] = None
+    init_lora_weights: Annotated[bool | _Text, _about("true or gaussian"), Since(17)] = True
+
+
+class Quantization(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """As in BitsAndBytesConfig."""
+
+    load_in_4bit: Annotated[bool, _about("keep the frozen linear layers in 4 bits")] = False
+    load_in_8bit: Annotated[bool, _about("keep them in 8 bits")] = False
+    bnb_4bit_quant_type: Annotated[str, _about("fp4 or nf4")] = "fp4"
+    bnb_4bit_use_double_quant: Annotated[bool, _about("quantize the scales too")] = False
+    bnb_4bit_compute_dtype: Annotated[str, _about("float32, bfloat16 or float16")] = "float32"
+    llm_int8_threshold: Annotated[_Amount, _about("larger activations are not quantized")] = 6.0
+    llm_int8_skip_modules: Annotated[
+        _Names | None, _about("are not quantized, also with 4 bits; null: the head")
+    ] = None
 
 
 class HuggingFace(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
@@ -159,6 +196,12 @@ class HuggingFace(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     chat_date: Annotated[
         _Text | None, _about("causal_lm: today for a chat template that asks, such as 2026-01-31")
     ] = None
+    attn_implementation: Annotated[
+        _Text | None,
+        _about("eager, sdpa, flash_attention_2, ...; null: the choice of Transformers"),
+        Since(17),
+    ] = None
+    quantization_config: Annotated[Quantization | None, Since(17)] = None
 
     @property
     def is_folder(self) -> bool:

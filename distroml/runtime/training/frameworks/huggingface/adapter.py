@@ -27,13 +27,7 @@ from distroml.runtime.training.adapter.job_data import pinned_dataset, transform
 from distroml.runtime.training.batches.indexed import schedule_of
 from distroml.runtime.training.batches.min_batch import least_samples
 from distroml.runtime.training.batches.registered import Registered
-from distroml.runtime.training.frameworks.huggingface import (
-    frozen_base,
-    progress,
-    source,
-)
 from distroml.runtime.training.frameworks.huggingface import model as models
-from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.interruption import checking_between_layers
 from distroml.runtime.training.frameworks.huggingface.optimizers import optimization, schedule_free
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
@@ -47,6 +41,8 @@ from distroml.runtime.training.frameworks.huggingface.tasks.classification impor
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
 from distroml.runtime.training.frameworks.huggingface.tasks.tokenizer import load_tokenizer
+from distroml.runtime.training.frameworks.huggingface.weights import frozen_base, progress, source
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
 from distroml.runtime.training.state.initialization.initial_weights import (
     FirstWeights,
     first_weights_of,

@@ -17,9 +17,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from distroml.errors import InvalidRequest, InvalidSpec
-from distroml.runtime.training.frameworks.huggingface import companions, frozen_base, source
 from distroml.runtime.training.frameworks.huggingface import model as models
-from distroml.runtime.training.frameworks.huggingface.companions import ADAPTER_CONFIG
+from distroml.runtime.training.frameworks.huggingface.weights import companions, frozen_base, source
+from distroml.runtime.training.frameworks.huggingface.weights.companions import ADAPTER_CONFIG
 from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
 from distroml.spec.frameworks.exports import Export
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace

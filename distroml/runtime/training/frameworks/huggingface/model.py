@@ -16,7 +16,7 @@ from torch import nn
 
 from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidSpec
-from distroml.runtime.training.frameworks.huggingface.source import refusal
+from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
 from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
 from distroml.spec.frameworks.fine_tunes.section import (
     CAUSAL,
@@ -160,6 +160,7 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
     fields: dict[str, Any] = {
         name: list(value) if isinstance(value, tuple) else value
         for name, value in msgspec.structs.asdict(lora).items()
+        if value is not None
     }
     fields["modules_to_save"] = saved or None
     return peft.LoraConfig(**fields, task_type=_KINDS[section.task].peft_task)

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from distroml.errors import InvalidSpec
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.runtime.training.frameworks.huggingface.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import input_fields

@@ -15,7 +15,6 @@ from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.tasks.chats.messages import USUAL_FIELDS
 from distroml.runtime.datasets.tasks.chats.packing import WITH_STRUCTS
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
     Batch,
@@ -26,6 +25,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     text_of,
 )
 from distroml.runtime.training.frameworks.huggingface.tasks.chats import Chats, Tokens, after_prompt
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.fields import ARGS

@@ -13,7 +13,6 @@ from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.schema.labels import shown
-from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
     TRIED_SAMPLES,
@@ -25,6 +24,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     text_of,
 )
 from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for, refuse_one_hot
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
 

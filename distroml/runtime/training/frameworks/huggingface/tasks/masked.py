@@ -7,8 +7,6 @@ from typing import Any
 from transformers import DataCollatorForLanguageModeling
 
 from distroml.runtime.datasets.reading.dataset import Dataset
-from distroml.runtime.training.frameworks.huggingface.companions import Companions
-from distroml.runtime.training.frameworks.huggingface.source import refusal
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
     Batch,
@@ -17,6 +15,8 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     Task,
     text_of,
 )
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
 from distroml.spec import JobSpec
 
 _SPECIAL = "special_tokens_mask"

@@ -8,7 +8,7 @@ from typing import Any
 import transformers
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.training.frameworks.huggingface.source import refusal
+from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
 from distroml.spec.frameworks.fine_tunes.section import CAUSAL, SEQ2SEQ, HuggingFace
 
 

@@ -17,10 +17,10 @@ from huggingface_hub import constants
 from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.control.worker_side import data_waits
 from distroml.runtime.training.frameworks.huggingface import adapter as adapters
-from distroml.runtime.training.frameworks.huggingface import progress, source
 from distroml.runtime.training.frameworks.huggingface.adapter import HuggingFaceAdapter
-from distroml.runtime.training.frameworks.huggingface.companions import unpacked
 from distroml.runtime.training.frameworks.huggingface.tasks import causal
+from distroml.runtime.training.frameworks.huggingface.weights import progress, source
+from distroml.runtime.training.frameworks.huggingface.weights.companions import unpacked
 from distroml.spec import convert_spec
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 from tests.runtime.datasets.tasks.chat_models import PLAIN, said

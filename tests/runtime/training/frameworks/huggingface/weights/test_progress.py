@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from distroml.runtime.control.worker_side import data_waits
-from distroml.runtime.training.frameworks.huggingface import progress
+from distroml.runtime.training.frameworks.huggingface.weights import progress
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import CHAT, Start
 from tests.runtime.training.frameworks.huggingface.tasks.test_tasks import folders as folders

@@ -6,7 +6,6 @@ still tokenizes as the others do.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import tempfile
 from collections.abc import Iterable, Mapping
@@ -16,13 +15,13 @@ from typing import Any, Final
 import msgspec
 import torch
 import transformers
-from msgspec.structs import replace
 from torch import Tensor
 
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.training.frameworks.huggingface.source import FIELD, Source
-from distroml.spec.frameworks.fine_tunes.section import Arguments, HuggingFace
+from distroml.runtime.training.frameworks.huggingface.weights.settings import settings_sha256
+from distroml.runtime.training.frameworks.huggingface.weights.source import FIELD, Source
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 FORMAT: Final = 1
 ADAPTER_CONFIG: Final = "adapter_config.json"
@@ -39,15 +38,7 @@ class Companions:
         self.problem: InvalidSpec | None = None
         """Why this worker must not train with the state that it was given. The runtime would only log an exception."""
         self._section, self._source = section, source
-        args = section.args
-        special = Arguments(
-            eos_token=args.eos_token,
-            pad_token=args.pad_token,
-            chat_template_path=args.chat_template_path,
-        )
-        self._settings = hashlib.sha256(
-            msgspec.json.encode(replace(section, args=special))
-        ).hexdigest()
+        self._settings = settings_sha256(section)
         self._origin = {"commit": source.commit, "config_sha256": source.config_sha256}
         if section.lora is not None:
             self._origin[_WEIGHTS] = source.weights_sha256

@@ -14,7 +14,7 @@ import pytest
 from huggingface_hub import constants
 
 from distroml.errors import DistroMLError, InvalidSpec
-from distroml.runtime.training.frameworks.huggingface import source
+from distroml.runtime.training.frameworks.huggingface.weights import source
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 COMMIT = "ab" * 20

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 
 from distroml.errors import InvalidRequest, InvalidSpec
-from distroml.runtime.training.frameworks.huggingface import companions
 from distroml.runtime.training.frameworks.huggingface.export import export
+from distroml.runtime.training.frameworks.huggingface.weights import companions
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.spec import InitFrom
 from tests.runtime.training.frameworks.huggingface import models
