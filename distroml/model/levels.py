@@ -60,7 +60,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "pools that replace and adopt hosts, the confirmation of a restore, "
     "records of loose files, hosts that are set aside for one job or user, health checks that have failed, a restart after failed attempts at a "
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
-    "fast sums and param_dtype for sharded models, "
+    "fast sums and param_dtype for sharded models, more settings of fine-tunes, "
     "nodes without torch, jobs that wait for their store, the fourth arithmetic of adapters, and strict jobs",
 }
 
@@ -156,6 +156,7 @@ class Feature:
     EXCLUSIONS: Final = 17
     """What a job finds closes a host or a GPU to nobody else, and ends by itself."""
     FINE_TUNE_OPTIMIZERS: Final = 17
+    """A fine-tune can have any optimizer of Transformers."""
     FAST_SHARDED_SUMS: Final = 17
     """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
     JOINT_CHECKPOINTS: Final = 17

@@ -83,3 +83,5 @@ hashes_state_once: Final = _since(4)
 """Each part of a sharded state is hashed by one rank. The digest is the same, but all ranks must exchange alike."""
 exchanges_by_layer: Final = _since(4)
 """``fsdp`` and ``zero`` exchange whole layers between accelerators, and beside the computation between CPUs. The bits are the same."""
+skips_unlearned_logits: Final = _since(4)
+"""A fine-tune computes logits only where there is a label, which rounds differently."""

@@ -25,12 +25,18 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     text_of,
 )
 from distroml.runtime.training.frameworks.huggingface.tasks.chats import Chats, Tokens, after_prompt
+from distroml.runtime.training.frameworks.huggingface.tasks.learned_positions import (
+    learned_positions,
+    logits_only_at,
+)
 from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
 
 POSITIONS: Final = "position_ids"
+LEARNED: Final = "learned_positions"
 SEPARATE_BY_POSITIONS: Final = frozenset(
     (
         "llama",
@@ -184,6 +190,14 @@ class CausalTask(Task):
         return row
 
     def joined(self, rows: list[Row]) -> Batch:
+        batch = self._padded_documents(rows)
+        # Here the labels are still on the host, so counting them waits for no GPU.
+        positions = learned_positions(batch[LABELS])
+        if positions is not None and arithmetic_flags.skips_unlearned_logits():
+            batch[LEARNED] = positions
+        return batch
+
+    def _padded_documents(self, rows: list[Row]) -> Batch:
         has_alibi = getattr(self.config, "alibi", False)  # such a Falcon has no use for positions
         separates = self.config.model_type in SEPARATE_BY_POSITIONS and not has_alibi
         if separates and all(POSITIONS in row for row in rows):
@@ -192,14 +206,16 @@ class CausalTask(Task):
         return super().joined([document for row in rows for document in _documents(row)])
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
-        inputs = {name: one for name, one in batch.items() if name != LABELS}
+        inputs = {name: one for name, one in batch.items() if name not in (LABELS, LEARNED)}
         more = {"output_router_logits": True} if self._router_weight else {}
-        return model(**inputs, **more, use_cache=False)
+        with logits_only_at(batch.get(LEARNED), model, batch[LABELS]):
+            return model(**inputs, **more, use_cache=False)
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        loss = functional.cross_entropy(
-            outputs.logits.float().flatten(0, 1), batch[LABELS].flatten()
-        )
+        logits, labels = outputs.logits.float().flatten(0, 1), batch[LABELS].flatten()
+        if len(logits) < len(labels):
+            labels = labels[batch[LEARNED].flatten()]
+        loss = functional.cross_entropy(logits, labels)
         return loss + self._router_weight * outputs.aux_loss if self._router_weight else loss
 
     def stop_tokens(self, sample: Sample) -> list[int]:
