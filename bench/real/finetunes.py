@@ -31,7 +31,7 @@ class Finetune:
 
     def __init__(self, cluster: LocalCluster, folder: Path, layers: int) -> None:
         self._cluster, self._folder, self._runs = cluster, folder, 0
-        self._model = str(_model_folder(layers, folder / "model"))
+        self._model = str(model_folder(layers, folder / "model"))
         self._data, draw = folder / "tokens.jsonl", random.Random(0)
         rows = (draw.choices(range(WORDS), k=TOKENS) for _ in range(SAMPLES))
         lines = (json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows)
@@ -95,7 +95,7 @@ class Finetune:
         return run, [f"--model={self._model}", f"--data={self._data}", f"--stamps={run.stamps}"]
 
 
-def _model_folder(layers: int, folder: Path) -> Path:
+def model_folder(layers: int, folder: Path) -> Path:
     """Copy the pretrained model with only its first layers. From a folder, no start waits for the hub."""
     from huggingface_hub import snapshot_download
     from safetensors.torch import load_file, save_file

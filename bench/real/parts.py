@@ -11,12 +11,14 @@ from msgspec import Struct
 from bench import torchft
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
-from bench.real import link
+from bench.processes import Broken
+from bench.real import link, trainers
 from bench.real.finetunes import ALL_LAYERS, Finetune
 from bench.strategies.workload import in_turn
 from bench.table import Aim, Better, Row, compare
 
 IN_PLACE, HUGGINGFACE, TORCHRUN = "--in-place", "framework: huggingface", "torchrun"
+TRAINERS = {"causal_lm": ("SmolLM2", "SFTTrainer"), "classification": ("DistilBERT", "Trainer")}
 SAVE_EVERY = 10
 """The steps between torchrun's saves, near Young's optimum for a kill every two minutes."""
 LINK_AIMS = {
@@ -118,6 +120,28 @@ async def goodput(bench: Bench[Scale]) -> list[Row]:
     return [rate.row(way, peer) for way in ours for peer in peers]
 
 
+async def like_trainers(bench: Bench[Scale]) -> list[Row]:
+    """Measure a step beside SFTTrainer and Trainer. Fails if the losses differ, or if a kill changes the result."""
+    scale, rows = bench.scale, []
+    async with cluster_at(bench.directory) as cluster:
+        for task, (model, peer) in TRAINERS.items():
+            step = Series(bench.say, f"a step of {model}", "s")
+            workload = trainers.Workload(
+                cluster, bench.directory / task, task, scale.layers, scale.steps
+            )
+            ways = {HUGGINGFACE: partial(workload.as_job), peer: partial(workload.by_trainer)}
+            for number in range(scale.rounds):
+                outcomes = {way: await ways[way]() for way in in_turn(list(ways), number)}
+                for way, outcome in outcomes.items():
+                    step.add(way, outcome.step_s)
+                difference = trainers.loss_difference(outcomes[HUGGINGFACE], outcomes[peer])
+            if (await workload.as_job(kills=True)).digest != outcomes[HUGGINGFACE].digest:
+                raise Broken(f"a kill changed the result of {model}")
+            bench.say(f"{model}: losses differ by {difference:.1e} at most; a kill changed no bit")
+            rows.append(step.row(HUGGINGFACE, peer, 1.0))
+    return rows
+
+
 async def slow_link(bench: Bench[Scale]) -> list[Row]:
     """Measure a step between hosts, beside torch's DDP and FSDP2 as plain scripts on the same nodes."""
     width, steps = bench.scale.link_width, bench.scale.link_steps
@@ -133,7 +157,12 @@ async def slow_link(bench: Bench[Scale]) -> list[Row]:
 
 
 OPTIONS = frozenset({"rounds"})
-PARTS: dict[str, Part[Scale]] = {"kill": kill, "goodput": goodput, "link": slow_link}
+PARTS: dict[str, Part[Scale]] = {
+    "kill": kill,
+    "goodput": goodput,
+    "trainers": like_trainers,
+    "link": slow_link,
+}
 
 
 async def run(

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from bench import launchers
+from bench.real import parts
 from bench.real.timing import VICTIM_RANK, Run
 
 MINUTE_S, NEW_PID = 60, 2**30
@@ -45,3 +46,14 @@ async def test_a_repeated_step_ends_only_a_cold_start(run, must_be_new, minutes)
 async def test_goodput_counts_new_steps_from_a_kill_halfway_between_two_saves(run):
     measuring = run.goodput(window_s=0, save_every=4)
     assert await measured(run, measuring, killed_after=6, then=(9,)) == pytest.approx(3)
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
+@pytest.mark.timeout(1800)
+async def test_pretrained_models_have_their_trainers_losses_and_the_same_bits_after_a_kill(
+    tmp_path,
+):
+    rows, failures = await parts.run(True, tmp_path, print, only=("trainers",))
+    assert not failures
+    assert [row.peer_name for row in rows] == ["SFTTrainer", "Trainer"]
