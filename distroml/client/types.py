@@ -382,6 +382,9 @@ class CheckpointList(TypedDict):
     save_request: NotRequired[int]
     saved_request: NotRequired[int]
     verified_step: NotRequired[int | None]
+    best_step: NotRequired[int | None]
+    best_by: NotRequired[str]
+    export_best: NotRequired[bool]
 
 
 class ComingLevel(TypedDict):

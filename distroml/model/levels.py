@@ -22,7 +22,6 @@ from distroml.errors import NotBuilt
 from distroml.spec import JobSpec
 from distroml.spec.datasets import is_free_text
 from distroml.spec.fields import declarations, structs_in
-from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 from distroml.spec.store_urls import is_for_datasets_only
 from distroml.spec.strategies import DECOUPLED
 
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from distroml.model.commands import AnyCommand
     from distroml.model.datasets.dataset import Parsing
     from distroml.model.datasets.task_jobs import Preparation
+    from distroml.spec.frameworks.fine_tunes.section import Arguments
 
 FIRST: Final = 1
 NEWEST: Final = 17
@@ -60,7 +60,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "pools that replace and adopt hosts, the confirmation of a restore, "
     "records of loose files, hosts that are set aside for one job or user, health checks that have failed, a restart after failed attempts at a "
     "recovery in place, pins of datasets that are opened by path, container images, a job's own Python, environments of adapters, "
-    "fast sums and param_dtype for sharded models, more settings of fine-tunes, "
+    "fast sums and param_dtype for sharded models, more settings of fine-tunes, exports of the best checkpoint, "
     "nodes without torch, jobs that wait for their store, the fourth arithmetic of adapters, and strict jobs",
 }
 
@@ -159,6 +159,10 @@ class Feature:
     """A fine-tune can have any optimizer of Transformers."""
     FAST_SHARDED_SUMS: Final = 17
     """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
+    FRACTIONAL_SCHEDULES: Final = 17
+    """A fine-tune can train for a fraction of an epoch, and evaluate and save at shares of its steps."""
+    BEST_CHECKPOINTS: Final = 17
+    """A job that has too many checkpoints does not lose its best one."""
     JOINT_CHECKPOINTS: Final = 17
     """After a restart, only the node of rank 0 gets all shards of a script's distributed checkpoints."""
 
@@ -574,12 +578,25 @@ def _needs(spec: JobSpec) -> list[_Need]:
         needs.append(_Need("environment", Feature.ADAPTER_ENVIRONMENTS))
     if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):
         needs.append(_Need("distributed.reduction", Feature.FAST_SHARDED_SUMS, is_value=True))
-    if spec.huggingface is not None and spec.huggingface.args.optim not in TORCH_OPTIMIZERS:
-        needs.append(_Need("huggingface.args.optim", Feature.FINE_TUNE_OPTIMIZERS, is_value=True))
+    if spec.huggingface is not None:
+        needs += _needs_of_fine_tune(spec.huggingface.args)
     if spec.distributed.kind in DECOUPLED:
         given = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
         needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in given)
     return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
+
+
+def _needs_of_fine_tune(args: Arguments) -> Iterator[_Need]:
+    """Yield the newer values of a fine-tune's older arguments."""
+    # Imported here, since most commands have no need of them.
+    from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
+    from distroml.spec.frameworks.fine_tunes.schedule import is_fraction
+
+    if args.optim not in TORCH_OPTIMIZERS:
+        yield _Need("huggingface.args.optim", Feature.FINE_TUNE_OPTIMIZERS, is_value=True)
+    for name in ("num_train_epochs", "eval_steps", "save_steps"):
+        if is_fraction(getattr(args, name)):
+            yield _Need(f"huggingface.args.{name}", Feature.FRACTIONAL_SCHEDULES, is_value=True)
 
 
 def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:

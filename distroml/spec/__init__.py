@@ -290,6 +290,22 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(description="write only tensors that have changed since an earlier checkpoint"),
     ] = False
     compression: Annotated[str, Meta(description="none or zstd")] = "none"
+    export_best: Annotated[
+        bool,
+        Meta(
+            description="keep the best checkpoint, and export that by default instead of the newest"
+        ),
+        Since(17),
+    ] = False
+
+    @property
+    def best_count(self) -> int:
+        """How many of the best checkpoints are kept."""
+        return max(self.keep_best, int(self.export_best))
+
+    def sort_key(self, value: float, step: int) -> tuple[float, int]:
+        """Return a key that sorts the best value of ``best_metric`` first, and of equal ones the earliest."""
+        return -value if self.best_is == "max" else value, step
 
 
 class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):

@@ -43,6 +43,7 @@ class Api:
         self.events: list[dict[str, Any]] = [STATE, METRIC]
         self.end = True
         self.saved_request = 1
+        self.checkpoint_page: dict[str, Any] = {}
         self.problem = ""
         self.lines = LINES
 
@@ -91,7 +92,11 @@ class Api:
                 lines = [line for line in self.lines if wanted in (None, str(line["rank"]))]
                 return web.json_response({"job_id": one["job_id"], "lines": lines})
             case "GET", ["checkpoints"]:
-                page = {"job_id": one["job_id"], "checkpoints": [_CHECKPOINT]}
+                page = {
+                    "job_id": one["job_id"],
+                    "checkpoints": [_CHECKPOINT],
+                    **self.checkpoint_page,
+                }
                 return web.json_response({**page, "saved_request": self.saved_request})
             case "POST", ["checkpoint"]:
                 asked = {"job_id": one["job_id"], "save_request": 1, "saved_request": 0}

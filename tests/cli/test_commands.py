@@ -267,6 +267,43 @@ class TestExport:
         assert cli("checkpoint", "export", "job-1", "-o", target, "--force", "--url", url).code == 0
         assert list(tmp_path.iterdir()) == [target], "litter"
 
+    @pytest.mark.parametrize(
+        ("steps", "best", "is_asked_for", "said"),
+        [
+            ((5, 9), 5, True, "best checkpoint: step 5 has the lowest eval_loss"),
+            ((2, 5), 2, False, "lowest eval_loss, add --step 2"),
+            ((2, 5), None, True, "none has a finite value"),
+        ],
+    )
+    def test_it_says_whether_it_takes_the_best_or_the_newest(
+        self,
+        cli: Cli,
+        serve: Serve,
+        tmp_path: Path,
+        steps: tuple[int, int],
+        best: int | None,
+        is_asked_for: bool,
+        said: str,
+    ) -> None:
+        api = Api(ONE)
+        api.checkpoint_page = {
+            "checkpoints": [{"step": step, "status": "COMMITTED"} for step in steps],
+            "best_step": best,
+            "best_by": "lowest eval_loss",
+            "export_best": is_asked_for,
+        }
+        result = cli(
+            "checkpoint",
+            "export",
+            "job-1",
+            "-o",
+            tmp_path / "a.safetensors",
+            "--url",
+            serve(api).url,
+        )
+        assert "step 5 of job" in result.out
+        assert said in result.err
+
     def test_a_file_of_torch_save_holds_weights_only(
         self, cli: Cli, url: str, tmp_path: Path
     ) -> None:

@@ -792,6 +792,13 @@ class TestRetirement:
         assert log(full).outcome.error == "conflict"
         assert log.job().newest_checkpoint().step == 30
 
+    def test_the_best_does_not_make_room(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(checkpoints, "MAX_CHECKPOINTS", 2)
+        log = running(Log(), checkpointing=Checkpointing(keep_best=1))
+        for step in (10, 20, 30):
+            log.ok(commit(step, metric=float(step)))
+        assert [saved.step for saved in log.job().checkpoints] == [10, 30]
+
 
 class TestRemovedCheckpoints:
     def test_any_but_the_needed_ones_may_be_removed(self) -> None:

@@ -85,6 +85,8 @@ def show_checkpoints(page: types.CheckpointList) -> None:
         empty=_NONE,
         right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "METRIC"),
     )
+    if (step := page.get("best_step")) is not None:
+        say(f"Step {step} is the best checkpoint: it has the {page['best_by']}.")
     if (step := page.get("verified_step")) is not None:
         say(f"Step {step} is the last verified state: a failed audit goes back to it.")
 
@@ -233,7 +235,8 @@ def export(
     Args:
         output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True). For the frameworks huggingface and jax
             also a folder, and for tensorflow FILE.keras.
-        step: the checkpoint's step; default: the newest committed one.
+        step: the checkpoint's step; default: the newest committed one, or the best if the job has load_best_model_at_end or
+            checkpointing.export_best.
         all: include the optimizer's tensors, under names that begin with 'optimizer.'.
         dtype: of the weights in a folder for from_pretrained; default: the one that they were trained in.
         merge: add a LoRA to its base, and write the whole model instead of the adapter.
@@ -272,7 +275,7 @@ def _export_model(
     async def find(client: AsyncClient, job: str, at: int) -> tuple[str, int, Json]:
         return job, at, (await client.job(job))["spec"]
 
-    job, at, spec = ctx.run(_with_step(reference, step, find))
+    job, at, spec = ctx.run(_with_step(reference, step, find, _step_to_export))
     framework = spec.get("framework", "pytorch")
     write = exporting.exporter_for(framework, output, list(options))
     exporting.check_replaceable(output, force=force)
@@ -300,7 +303,7 @@ def _export_weights(
         return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
 
     try:
-        made = ctx.run(_with_step(reference, step, fetch))
+        made = ctx.run(_with_step(reference, step, fetch, _step_to_export))
         if fetched is not output:
             _convert(fetched, output)
             made["size_bytes"] = output.stat().st_size
@@ -472,22 +475,42 @@ def rm(
     return 0
 
 
+def _newest_step(job_id: str, page: types.CheckpointList) -> int:
+    steps = [row["step"] for row in page["checkpoints"] if row["status"] == "COMMITTED"]
+    if not steps:
+        raise NotFound(f"Job {job_id} has no committed checkpoint.")
+    return max(steps)
+
+
+def _step_to_export(job_id: str, page: types.CheckpointList) -> int:
+    """Choose between the best checkpoint and the newest as the job has asked, and tell the user which it is."""
+    newest, best, by = _newest_step(job_id, page), page.get("best_step"), page.get("best_by")
+    if page.get("export_best") and best is not None:
+        other = "" if best == newest else f" For the newest, add --step {newest}."
+        note(f"Exporting the best checkpoint: step {best} has the {by}.{other}")
+        return best
+    if page.get("export_best"):
+        note(
+            f"Exporting the newest checkpoint: the job asks for the {by}, but none has a finite value of it."
+        )
+    elif best not in (None, newest):
+        note(f"Exporting the newest checkpoint. For the one with the {by}, add --step {best}.")
+    return newest
+
+
 def _with_step(
     reference: str,
     step: int | None,
     action: Callable[[AsyncClient, str, int], Awaitable[_T]],
+    default: Callable[[str, types.CheckpointList], int] = _newest_step,
 ) -> Callable[[AsyncClient], Awaitable[_T]]:
-    """Run ``action`` on the checkpoint that was named, by default the newest committed one."""
+    """Run ``action`` on the checkpoint that was named, or else on the one that ``default`` chooses."""
 
     async def work(client: AsyncClient) -> _T:
         job_id, _ = await find_file_owner(client, reference)
         if step is not None:
             return await action(client, job_id, step)
-        rows = (await client.checkpoints(job_id))["checkpoints"]
-        steps = [row["step"] for row in rows if row["status"] == "COMMITTED"]
-        if not steps:
-            raise NotFound(f"Job {job_id} has no committed checkpoint.")
-        return await action(client, job_id, max(steps))
+        return await action(client, job_id, default(job_id, await client.checkpoints(job_id)))
 
     return work
 

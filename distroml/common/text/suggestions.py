@@ -86,6 +86,8 @@ def field_types(kind: type[Struct], parent: str = "") -> Iterator[tuple[str, typ
         plain = [part for part in _parts(field.type) if part in (bool, int, float, str)]
         if len(plain) == 1:
             yield path, plain[0]
+        elif plain == [int, float]:
+            yield path, float
 
 
 @functools.cache

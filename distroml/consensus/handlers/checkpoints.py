@@ -27,6 +27,8 @@ from distroml.consensus.protected_checkpoints import indispensable, leaving, ref
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import ASSIGNED, Checkpoint, CheckpointStatus, Event, Job, JobStatus
 from distroml.model import commands as c
+from distroml.model.jobs.saved import best_steps
+from distroml.model.levels import Feature
 
 S = JobStatus
 _TRAINING = (S.RUNNING, S.CHECKPOINTING)
@@ -130,7 +132,9 @@ def _bounded(state: ClusterState, job: Job) -> tuple[tuple[Checkpoint, ...], lis
     evicted."""
     left, dropped = job.checkpoints, []
     while len(left) > MAX_CHECKPOINTS:
-        stays = indispensable(state, replace(job, checkpoints=left))
+        stays = set(indispensable(state, replace(job, checkpoints=left)))
+        if state.level >= Feature.BEST_CHECKPOINTS:
+            stays.update(best_steps(left, job.spec.checkpointing)[:1])
         needed = referred(left)
         oldest = next((o for o in left if o.step not in stays and o.directory not in needed), None)
         if oldest is None:

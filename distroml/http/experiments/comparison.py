@@ -85,7 +85,7 @@ def direction_of(name: str, specs: Iterable[JobSpec]) -> Direction:
     for spec in specs:
         if spec.early_stopping and spec.early_stopping.metric == name:
             return "max" if spec.early_stopping.best_is == "max" else "min"
-        if spec.checkpointing.keep_best and spec.checkpointing.best_metric == name:
+        if spec.checkpointing.best_count and spec.checkpointing.best_metric == name:
             return "max" if spec.checkpointing.best_is == "max" else "min"
     return "max" if _HIGHER_IS_BETTER.search(name) and not _LOWER_IS_BETTER.search(name) else "min"
 

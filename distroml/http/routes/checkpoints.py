@@ -50,6 +50,7 @@ from distroml.http.views import jobs as job_views
 from distroml.model import Checkpoint, Job
 from distroml.model.accounts import Role
 from distroml.model.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckpoint
+from distroml.model.jobs.saved import best_steps
 from distroml.runtime.checkpoint.inspection import Found
 from distroml.runtime.checkpoint.ownership import destination, owners_of
 from distroml.spec import Checkpointing, JobSpec, Name
@@ -122,7 +123,7 @@ async def get_checkpoints(call: Call, query: Read) -> web.StreamResponse:
 
 async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
     """The checkpoints of a job of the cluster or the archive."""
-    diverged = await _diverged_metrics(job, read)
+    diverged, policy = await _diverged_metrics(job, read), job.spec.checkpointing
     return json_response(
         views.CheckpointList(
             job_id=job.job_id,
@@ -130,6 +131,9 @@ async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
             save_request=job.save_request,
             saved_request=job.saved_request,
             verified_step=job_views.verified_step(job),
+            best_step=next(iter(best_steps(job.checkpoints, policy)), None),
+            best_by=f"{'highest' if policy.best_is == 'max' else 'lowest'} {policy.best_metric}",
+            export_best=policy.export_best,
         )
     )
 

@@ -60,6 +60,15 @@ class CheckpointList(Struct, frozen=True, kw_only=True):
         int, Meta(description="the newest of these requests that a committed checkpoint satisfied")
     ] = 0
     verified_step: VerifiedStep = None
+    best_step: Annotated[
+        int | None, Meta(description="of the checkpoint that is kept as the best; null: none is")
+    ] = None
+    best_by: Annotated[
+        str, Meta(description="what makes a checkpoint the best, such as 'lowest eval_loss'")
+    ] = ""
+    export_best: Annotated[bool, Meta(description="as in the spec's checkpointing.export_best")] = (
+        False
+    )
 
 
 class SaveRequestView(Struct, frozen=True, kw_only=True):

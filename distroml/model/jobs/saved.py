@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import StrEnum
 
 from msgspec import Struct
+
+from distroml.spec import Checkpointing
 
 STORE_WAIT_S = 6 * 3600.0
 """How long a run that has done its work waits for its result to be stored. Then it fails, which frees its slots."""
@@ -39,7 +42,7 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     refers_to: tuple[str, ...] = ()
     """Directories of earlier checkpoints in whose files some of its tensors are (delta)."""
     metric: float | None = None
-    """Its value of the spec's ``checkpointing.best_metric``, where that was reported by then."""
+    """Its value of the spec's ``checkpointing.best_metric``, unless that is unknown or was evaluated at another step."""
     save_request: int = 0
     """The newest request for a checkpoint (``Job.save_request``) that its ranks had agreed on by then."""
     finite: bool | None = None
@@ -48,6 +51,18 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """The first step up to its own whose loss was NaN or infinite."""
     audited: bool = False
     """Whether its ranks were auditing steps as often as the job's specification says."""
+
+
+def best_steps(checkpoints: Iterable[Checkpoint], policy: Checkpointing) -> list[int]:
+    """Return the steps that the policy keeps for their metric, the best first. Corrupt and non-finite checkpoints do not count."""
+    ranked = sorted(
+        policy.sort_key(saved.metric, saved.step)
+        for saved in checkpoints
+        if saved.status is CheckpointStatus.COMMITTED
+        and saved.finite is not False
+        and saved.metric is not None
+    )
+    return [step for _, step in ranked[: policy.best_count]]
 
 
 class Basis(StrEnum):

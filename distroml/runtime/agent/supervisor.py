@@ -54,6 +54,8 @@ from distroml.runtime.control.rendezvous_keys import KeyExchange, have_joined
 from distroml.runtime.control.sockets import socket_path
 from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
 from distroml.runtime.workspace.workdir.service import FolderService
+from distroml.spec import JobSpec
+from distroml.spec.frameworks.fine_tunes.schedule import saves_milestones
 
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
@@ -333,7 +335,7 @@ class Supervisor:
             self._tell(local, job, join, keys)
         else:
             self._awaited.add((job.run_id, join.generation))
-        if job.spec.checkpointing.delta or job.spec.health.on_divergence is not None:
+        if _needs_commits(job.spec):
             local.send_committed(job.newest_checkpoint())
         if job.is_to_end:
             local.send_stop()
@@ -504,3 +506,11 @@ class Supervisor:
                 {job.run_id for job in self._state.jobs.values()},
                 {worker for worker, local in self._workers.items() if local.alive},
             )
+
+
+def _needs_commits(spec: JobSpec) -> bool:
+    """Return whether a job's workers must hear of commits, since they refer to checkpoints or wait for them."""
+    saving = spec.checkpointing
+    return bool(
+        saving.delta or saving.best_count or spec.health.on_divergence or saves_milestones(spec)
+    )

@@ -21,6 +21,7 @@ from distroml.runtime.checkpoint.format.manifest import (
     LATEST_FILE,
     MANIFEST_FILE,
     MAX_MANIFEST_BYTES,
+    MEASURED_VALUE,
     METRICS_VALUE,
     NOT_FINITE_VALUE,
     Manifest,
@@ -159,7 +160,10 @@ def recover(
 
 
 def metric_of(manifest: Manifest, name: str) -> float | None:
-    """The newest value of a metric in the saved state; None if it is missing or not a number."""
+    """The newest value of a metric in the saved state; None if it is missing, not a number, or of another step's evaluation."""
+    measured_at = manifest.values.get(MEASURED_VALUE)
+    if isinstance(measured_at, dict) and measured_at.get(name, manifest.step) != manifest.step:
+        return None
     metrics = manifest.values.get(METRICS_VALUE)
     value = metrics.get(name) if isinstance(metrics, dict) else None
     if isinstance(value, bool) or not isinstance(value, int | float):

@@ -47,6 +47,7 @@ from distroml.runtime.worker.batch_sources import open_source, resume
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.recovery import StateRecovery
 from distroml.runtime.worker.sharded_recovery import ShardedRecovery
+from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""
@@ -145,9 +146,7 @@ class Membership:
         seed_build(self._spec.seed, "set_up")
         self._prepared.set_up(self._dist)
         source = open_source(self._prepared, self._dist)
-        self._total_steps = self._spec.steps
-        if self._total_steps is None and source.batches_per_epoch is not None:
-            self._total_steps = self._spec.hyperparameters.epochs * source.batches_per_epoch
+        self._total_steps = total_steps(self._spec, source.batches_per_epoch)
         run = self._settle(source)
         self._attach(run)
         self._tell(WorkerPhase.TRAINING)

@@ -5,16 +5,19 @@ The stored specification has both, in agreement, so that the rest of the system 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from distroml.spec.frameworks.fine_tunes.checks import check_choices
+from distroml.spec.frameworks.fine_tunes.evaluation_checks import evaluation_metric
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at, written_at
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import (
     optimizer_family,
 )
+from distroml.spec.frameworks.fine_tunes.schedule import is_fraction
 from distroml.spec.frameworks.fine_tunes.section import (
     CAUSAL,
     Arguments,
@@ -47,8 +50,10 @@ def with_arguments_applied(spec: JobSpec, document: Mapping[str, Any]) -> JobSpe
     """
     assert spec.huggingface is not None
     check_choices(spec.huggingface)
-    applied = spec
-    for field, argument, value, default in _counterparts(spec, spec.huggingface):
+    section = _with_whole_intervals(spec.huggingface)
+    applied = msgspec.structs.replace(spec, huggingface=section)
+    counterparts = _counterparts(spec, section) + _best_model_counterparts(spec, section, document)
+    for field, argument, value, default in counterparts:
         is_chosen, own = _is_chosen(spec, document, field), value_at(spec, field)
         if value is not msgspec.UNSET and is_chosen and own != value:
             refuse(
@@ -68,15 +73,13 @@ def _counterparts(spec: JobSpec, section: HuggingFace) -> list[_Counterpart]:
         value = getattr(args, name)
         return name, unset if value is None else make(value)
 
-    if args.num_train_epochs is not None and not args.num_train_epochs.is_integer():
-        refuse(f"{ARGS}.num_train_epochs", "must be a whole number; for less, use max_steps")
     parts = args.gradient_accumulation_steps or spec.hyperparameters.accumulate
     passes = spec.resources.workers * parts
     rate = 2e-5 if section.task == CAUSAL else 5e-5
     rows: list[tuple[Any, ...]] = [
         ("hyperparameters.accumulate", *given("gradient_accumulation_steps")),
         ("hyperparameters.batch_size", *given("per_device_train_batch_size", lambda n: n * passes), 8 * passes),
-        ("hyperparameters.epochs", *given("num_train_epochs", int), 3),
+        ("hyperparameters.epochs", *given("num_train_epochs", math.ceil), 3),
         ("hyperparameters.lr", *given("learning_rate"), rate),
         ("hyperparameters.optimizer", *given("optim", optimizer_family), "adamw"),
         ("hyperparameters.weight_decay", *given("weight_decay")),
@@ -84,12 +87,49 @@ def _counterparts(spec: JobSpec, section: HuggingFace) -> list[_Counterpart]:
         ("hyperparameters.drop_last", *given("dataloader_drop_last")),
         ("steps", *given("max_steps", lambda steps: None if steps == -1 else steps)),
         ("seed", *given("seed")),
-        ("evaluate_every_n_steps", *given("eval_steps")),
-        ("checkpointing.every_n_steps", *given("save_steps")),
+        ("evaluate_every_n_steps", *given("eval_steps", _whole_steps)),
+        ("checkpointing.every_n_steps", *given("save_steps", _whole_steps)),
         ("checkpointing.keep_last", *given("save_total_limit")),
+        ("checkpointing.export_best", *given("load_best_model_at_end")),
         ("precision", *_precision(args, spec.precision)),
     ]  # fmt: skip
     return [_Counterpart(*row) for row in rows]
+
+
+def _best_model_counterparts(
+    spec: JobSpec, section: HuggingFace, document: Mapping[str, Any]
+) -> list[_Counterpart]:
+    """Return the fields that rank checkpoints. Early stopping follows them, as in Trainer, unless it names its own metric."""
+    args, argument, field = section.args, "metric_for_best_model", "checkpointing.best_metric"
+    if not args.keeps_best:
+        return []
+    if args.metric_for_best_model:
+        metric = evaluation_metric(section, args.metric_for_best_model, f"{ARGS}.{argument}")
+    else:
+        metric = evaluation_metric(section, spec.checkpointing.best_metric, field)
+    is_greater = metric == "accuracy" if args.greater_is_better is None else args.greater_is_better
+    direction = "max" if is_greater else "min"
+    counterparts = [
+        _Counterpart("checkpointing.keep_best", argument, spec.checkpointing.keep_best or 1),
+        _Counterpart(field, argument, metric),
+        _Counterpart("checkpointing.best_is", "greater_is_better", direction),
+    ]
+    if spec.early_stopping is not None and written_at(document, "early_stopping.metric") is None:
+        counterparts.append(_Counterpart("early_stopping.metric", argument, metric))
+        counterparts.append(_Counterpart("early_stopping.best_is", "greater_is_better", direction))
+    return counterparts
+
+
+def _whole_steps(interval: float) -> int | msgspec.UnsetType:
+    """Return an interval as an integer. A share of the run sets no field, since only workers know the number of steps."""
+    return msgspec.UNSET if is_fraction(interval) else int(interval)
+
+
+def _with_whole_intervals(section: HuggingFace) -> HuggingFace:
+    """Turn intervals such as 500.0 into integers, which is all that nodes of earlier releases can decode."""
+    given = {name: getattr(section.args, name) for name in ("eval_steps", "save_steps")}
+    whole = {name: int(steps) for name, steps in given.items() if steps and not is_fraction(steps)}
+    return msgspec.structs.replace(section, args=msgspec.structs.replace(section.args, **whole))
 
 
 def _precision(args: Arguments, own: str) -> tuple[str, Any]:
@@ -107,7 +147,8 @@ def _is_chosen(spec: JobSpec, document: Mapping[str, Any], field: str) -> bool:
     section, written = value_at(spec, parent), written_at(document, parent) or {}
     if name not in written:
         return False
-    is_filled_in = len(written) == len(section.__struct_fields__)
+    # Clients of earlier releases do not know export_best.
+    is_filled_in = written.keys() >= set(section.__struct_fields__) - {"export_best"}
     if is_filled_in and parent == "hyperparameters":
         return bool(section != type(section)())
     return not is_filled_in or getattr(section, name) != getattr(type(section)(), name)

@@ -38,7 +38,8 @@ _OVERLOADED_LATER = {"CheckpointManager.save_async"}
 
 NOT_FOR_USERS = {
     "Batches": "taken_by",
-    "Dataset": "first_ids members transforms",
+    "Checkpointing": "best_count sort_key",
+    "Dataset": "first_ids ids_at members transforms",
     "DistroMLError": "title",
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
     "is_concluded is_halfway least_samples roll_back shards waited_s count_units counted describe_part rounds_alike "

@@ -64,6 +64,9 @@ class Batches:
     def values(self) -> dict[str, Any]:
         return {}
 
+    def position(self, step: int, shards: int) -> None:
+        return None
+
     def at(self, step: int, dist: Dist) -> list[LocalBatch]:
         cursor = self.cursor(step)
         return shards_of(step, dist, cursor, ends=cursor.batch == self.batches_per_epoch - 1)
@@ -105,6 +108,7 @@ class Rank:
         self.run = Run(adapter.new_state())
         self._builder = adapter  # a test may replace it, but it owns what is known of the model
         self.link = Link()
+        self.checkpointer: Any = None
         self.training: Training | None = None
 
     def live(self, group: RankGroup, total_steps: int | None) -> Training:
@@ -117,7 +121,7 @@ class Rank:
             source=self.source,
             dist=dist,
             link=cast(Any, self.link),
-            checkpointer=None,
+            checkpointer=self.checkpointer,
             total_steps=total_steps,
             flags=lambda: 0,
         )

@@ -63,7 +63,7 @@ def test_a_field_that_is_written_counts_even_with_its_default_value() -> None:
         ({"args": {"bf16": True, "fp16": True}}, "args.fp16", "both"),
         ({"args": {"learning_rate": 0}}, "args.learning_rate", "> 0"),
         ({"args": {"max_steps": 0}}, "args.max_steps", ">= 1"),
-        ({"args": {"num_train_epochs": 1.5}}, "args.num_train_epochs", "max_steps"),
+        ({"args": {"num_train_epochs": 0}}, "args.num_train_epochs", ">= 1"),
         ({"args": {"learning_rat": 0.1}}, "args.learning_rat", "learning_rate"),
         ({"args": {"output_dir": "out"}}, "args.output_dir", "checkpoint export"),
         ({"args": {"packing": True}}, "args.packing", "prepare"),

@@ -12,6 +12,7 @@ from distroml.consensus.protected_checkpoints import indispensable, leaving
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job
 from distroml.model.jobs.health import is_verified
+from distroml.model.jobs.saved import best_steps
 from distroml.spec import Checkpointing
 from distroml.spec.health import audit_interval
 
@@ -19,9 +20,7 @@ from distroml.spec.health import audit_interval
 def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[int]:
     """Steps of the checkpoints that the policy keeps: the newest, the periodic ones, and the best.
 
-    The newer one wins a tie; one without the metric, or that is not finite, is never among the best. A corrupt one is kept
-    for as long as it would be among the newest: people may want to look at it, and it takes
-    nobody's place.
+    A corrupt one is kept for as long as it would be among the newest: people may want to look at it, and it takes nobody's place.
 
     Args:
         checkpoints: by step.
@@ -30,10 +29,7 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
     newest = {one.step for one in complete[-policy.keep_last :]}
     every = policy.keep_every_n_steps
     multiples = {one.step for one in complete if every and one.step % every == 0}
-    sign = 1 if policy.best_is == "max" else -1
-    finite = (one for one in complete if one.finite is not False)
-    measured = [(sign * one.metric, one.step) for one in finite if one.metric is not None]
-    best = {step for _, step in sorted(measured, reverse=True)[: policy.keep_best]}
+    best = set(best_steps(checkpoints, policy))
     oldest = min(newest, default=0)
     broken = {
         one.step
@@ -41,7 +37,8 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
         if one.status is CheckpointStatus.CORRUPT and one.step >= oldest
     }
     # The state holds only this many; if there are too many periodic ones, the oldest are dropped.
-    return frozenset(sorted(newest | multiples | best | broken)[-MAX_CHECKPOINTS:])
+    wanted = sorted(newest | multiples | best | broken, key=lambda step: (step in best, step))
+    return frozenset(wanted[-MAX_CHECKPOINTS:])
 
 
 def kept_for_audits(job: Job) -> frozenset[int]:
@@ -79,6 +76,6 @@ def describe_policy(policy: Checkpointing) -> str:
     parts = [f"the last {policy.keep_last} checkpoints"]
     if policy.keep_every_n_steps:
         parts.append(f"those of every {policy.keep_every_n_steps} steps")
-    if policy.keep_best:
-        parts.append(f"the {policy.keep_best} with the {policy.best_is}imum {policy.best_metric}")
+    if policy.best_count:
+        parts.append(f"the {policy.best_count} with the {policy.best_is}imum {policy.best_metric}")
     return f"the job keeps {' and '.join(parts)}"

@@ -159,13 +159,17 @@ class Dataset:
         wanted, count = np.asarray(ids, dtype=np.int64), len(self)
         if len(outside := wanted[(wanted < -count) | (wanted >= count)]):
             raise IndexError(f"{self!r} has no sample {outside[0]}")
-        wanted = wanted % count
+        wanted = self.ids_at(wanted % count)
         if self._access is None or self._access.pid != os.getpid():
             self._access = _RandomAccess(self)
         samples = self._access.read(wanted)
         return self.transforms.apply(
             samples, self.seed, [self._epoch] * len(samples), wanted.tolist()
         )
+
+    def ids_at(self, indices: Numbers) -> Numbers:
+        """Return the ids of the samples at these indices. The two differ only in a part of a split."""
+        return indices
 
     def __iter__(self) -> Iterator[Any]:
         return (self[number] for number in range(len(self)))

@@ -124,7 +124,7 @@ class Checkpointer:
             backend=spec.backend,
         )
         own = join.checkpoint
-        if own is not None and not own.directory.startswith(f"{self._plan.job_id}/"):
+        if own is not None and not self._is_own(own):
             own = None  # another job's: this run has yet to save that step
         self._newest = self._committed = own.step if own else None
 
@@ -223,13 +223,12 @@ class Checkpointer:
         Args:
             retry_check: if given, a store that fails is tried again, until this raises or ``FINAL_WAIT_S`` are over.
         """
-        assert self._identity is not None
-        own, ends_s = (self._identity.generation, step), time.monotonic() + FINAL_WAIT_S
+        ends_s = time.monotonic() + FINAL_WAIT_S
         self._writer.wait()
         for failures in itertools.count(1):
             self.save(blob, step, cursor, save_request, pieces, is_finite)
             self._writer.wait()
-            if self._writer.durable == own or step == self._committed:
+            if self.is_durable(step):
                 return step
             problem = self._writer.store_problem
             if retry_check is None or not problem or time.monotonic() >= ends_s:
@@ -242,12 +241,23 @@ class Checkpointer:
                 time.sleep(COMMIT_POLL_S)
         return None
 
+    def is_durable(self, step: int) -> bool:
+        """Return whether this rank's shard of ``step``, the latest that it has saved, is in the store."""
+        assert self._identity is not None
+        return self._writer.durable == (self._identity.generation, step) or step == self._committed
+
+    def is_committed(self, step: int) -> bool:
+        """Return whether the log has this job's checkpoint of ``step``, or a later one."""
+        known = self._known()
+        return known is not None and self._is_own(known) and known.step >= step
+
+    def _is_own(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.directory.startswith(f"{self._plan.job_id}/")
+
     def wait_for_commit(self, step: int, check: Callable[[], None]) -> None:
         """Until the log has the checkpoint of ``step``, ``check`` raises, or ``COMMIT_WAIT_S`` are over."""
         deadline_s = time.monotonic() + COMMIT_WAIT_S
-        while (
-            (known := self._known()) is None or known.step < step
-        ) and time.monotonic() < deadline_s:
+        while not self.is_committed(step) and time.monotonic() < deadline_s:
             check()
             time.sleep(COMMIT_POLL_S)
 

@@ -1,9 +1,13 @@
-"""What follows from an evaluation: whether the run ends, and what its log warns of."""
+"""What follows from an evaluation: whether the run ends, whether it is among the best, and what its log warns of."""
 
 from __future__ import annotations
 
+import math
+
+from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.training.loop import early_stopping
+from distroml.runtime.training.loop import best_checkpoints, early_stopping
+from distroml.runtime.training.loop.best_checkpoints import Score
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
@@ -28,14 +32,27 @@ def judge(
     return stopping, ended or reason or ""
 
 
-def warn_without_best_metric(spec: JobSpec, reported: dict[str, float], step: int) -> None:
-    """A missing one is not an error, since a later step may still report it."""
-    saving = spec.checkpointing
-    if saving.keep_best and saving.best_metric not in reported:
-        say(
-            f"checkpointing.best_metric is {saving.best_metric!r}, which the job has not reported by step "
-            f"{step}, so no checkpoint is kept as the best. It reports: {', '.join(sorted(reported)) or 'nothing'}."
+def best_after(spec: JobSpec, run: Run, dist: Dist, found: dict[str, float]) -> tuple[Score, ...]:
+    """Return the run's best evaluations after this one. All ranks follow rank 0, whose values a checkpoint records.
+
+    Raises:
+        InvalidSpec: a fine-tune lacks the metric that its arguments name, as when its labels make it a regression.
+    """
+    policy = spec.checkpointing
+    if spec.huggingface and spec.huggingface.args.keeps_best and policy.best_metric not in found:
+        field = "huggingface.args.metric_for_best_model"
+        raise InvalidSpec(
+            f"{field} is {policy.best_metric!r}, but the evaluation has only: {', '.join(sorted(found))}.",
+            field=field,
         )
+    (value,) = dist.all_gather([found.get(policy.best_metric, math.nan)])[0]
+    return best_checkpoints.with_score(run.course.best, Score(run.state.step, value), policy)
+
+
+def warn_of_best_metric(spec: JobSpec, reported: dict[str, float], step: int) -> None:
+    """Log a doubtful choice of the best checkpoint. A missing metric is not an error, since a later step may report it."""
+    if advice := best_checkpoints.advice(spec.checkpointing, reported, step):
+        say(advice)
 
 
 def warn_of_loss(step: int | None) -> None:

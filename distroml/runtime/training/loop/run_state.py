@@ -17,6 +17,7 @@ from distroml.model import PlatformUse
 from distroml.runtime.checkpoint.format.data_position import POSITION_VALUE, DataPosition
 from distroml.runtime.checkpoint.format.manifest import (
     LEDGER_VALUE,
+    MEASURED_VALUE,
     METRICS_VALUE,
     NOT_FINITE_VALUE,
     VALUES_PREFIX,
@@ -26,6 +27,7 @@ from distroml.runtime.control.worker_side.user_code import run_values
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
 from distroml.runtime.training.health.divergence.record import SpikeRecord
 from distroml.runtime.training.health.holders.record import HolderRecord
+from distroml.runtime.training.loop.best_checkpoints import Score
 from distroml.runtime.training.loop.early_stopping import Progress
 from distroml.runtime.training.loop.finiteness import LossRecord
 from distroml.runtime.training.state.changes.observed.record import Variables
@@ -45,6 +47,8 @@ GRADIENT_PREFIX = f"{VALUES_PREFIX}gradients/"
 """Prefix of the names of gradients that no optimizer has used yet."""
 VARIABLES_TENSOR = f"{VALUES_PREFIX}variables"
 """Name of the bytes of ``Variables.dump``."""
+IN_ANOTHER_JOB = -1
+"""In place of the step at which a metric was measured. The job of ``init_from`` may have had other data."""
 MAX_KEPT_METRICS = 4 * MAX_METRIC_NAMES
 """Names of which the newest value is kept; it is part of each checkpoint, and user code may make new ones in each step."""
 MAX_KEPT_RECORDS = 2048
@@ -90,6 +94,8 @@ class RunControl(msgspec.Struct, omit_defaults=True):
     skips: Ranges = ()
     """The steps that it has skipped, and those that it is to skip because of a spike."""
     spikes: SpikeRecord | None = None
+    best: tuple[Score, ...] = ()
+    """The evaluations whose checkpoints are kept as the best."""
 
 
 @dataclass
@@ -112,6 +118,8 @@ class Run:
     """This process's own ``holders.trace``, which no blob has."""
     variables: Variables = field(default_factory=Variables)
     """What the user's code changes outside of the state."""
+    measured_at: dict[str, int] = field(default_factory=dict)
+    """The step of each metric that must not rank the checkpoint of another step."""
 
     def __post_init__(self) -> None:
         modes.begin_to_train(self.state.model)
@@ -128,6 +136,8 @@ class Run:
         kept = first_of(older, MAX_KEPT_METRICS - len(values))
         newest = {**self.metrics, **values}
         self.metrics = {name: newest[name] for name in newest if name in values or name in kept}
+        if self.measured_at:
+            self.measured_at = {name: at for name, at in self.measured_at.items() if name in kept}
 
     def take(
         self,
@@ -146,6 +156,7 @@ class Run:
         # JSON has no NaN: a checkpoint holds null in its place
         saved = blob.values.get(METRICS_VALUE, {})
         self.metrics = {n: math.nan if value is None else value for n, value in saved.items()}
+        self.measured_at = dict(blob.values.get(MEASURED_VALUE, {}))
         self.ledger = blob.values.get(LEDGER_VALUE, EMPTY_LEDGER)
         self.evaluated = blob.values.get(EVALUATED_VALUE, -1)
         more = blob.values.get(RUN_VALUE, {})
@@ -162,6 +173,7 @@ class Run:
         course = self.course
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
         course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
+        course.best, self.measured_at = (), dict.fromkeys(self.metrics, IN_ANOTHER_JOB)
         course.holders = HolderRecord()
         course.spikes = course.spikes and course.spikes.in_another_job()
         course.audits_ended = False
@@ -201,6 +213,8 @@ class Run:
         }
         if self.course.losses.first_step is not None:
             own[NOT_FINITE_VALUE] = self.course.losses.first_step
+        if self.measured_at:
+            own[MEASURED_VALUE] = self.measured_at
         if position is not None:
             own[POSITION_VALUE] = msgspec.to_builtins(position)
         return StateBlob(blob.tensors | waiting, {**blob.values, **own})

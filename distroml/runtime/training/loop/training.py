@@ -24,6 +24,7 @@ from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.batches.ledger import advance
+from distroml.runtime.training.checkpointing.awaited_save import AwaitedSave
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.device import gpu_uuid
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -32,12 +33,14 @@ from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.health.fingerprint import verifying
 from distroml.runtime.training.health.way_back import has_own_step
 from distroml.runtime.training.loop import lr_scheduling
+from distroml.runtime.training.loop.best_checkpoints import saves_best
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
+    best_after,
     judge,
     stop_reason,
+    warn_of_best_metric,
     warn_of_loss,
-    warn_without_best_metric,
 )
 from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
 from distroml.runtime.training.loop.learning_rate import lr_metric
@@ -64,6 +67,7 @@ from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn, take_stop
+from distroml.spec.frameworks.fine_tunes import schedule
 from distroml.spec.health import given_skips
 
 _OWN_FLAGS = VARIABLE_FLAGS | HOLDS_METRICS | EXPECTS_METRICS
@@ -116,12 +120,16 @@ class Training:
     _has_evaluated: bool = False
     _reads_registered: bool = False
     _has_stepped: bool = False
-    _dropped_passes: int = 0
+    _signs_of_life: int = 0
     _variables: VariableSync | None = None
     """None for the runtime's own adapters."""
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
+        spec, batches = self.adapter.spec, self.source.batches_per_epoch
+        self._evaluations = schedule.evaluation_frequency(spec, batches)
+        self._saves = schedule.save_frequency(spec, batches)
+        self._saves_best, self._saves_milestones = saves_best(spec), schedule.saves_milestones(spec)
         may_differ = self.dist.world_size > 1 and has_own_step(self.adapter)
         self._metrics = MetricExchange(
             self.dist, may_differ=may_differ and arithmetic_flags.agrees_on_metrics()
@@ -201,7 +209,7 @@ class Training:
             self.total_steps,
             self._meter.added_to(self.clock.timing()),
             evaluating,
-            signs_of_life=self._dropped_passes,
+            signs_of_life=self._signs_of_life,
             gpu=gpu_uuid(self.dist.device),
             not_finite_step=self.run.course.losses.first_step,
             state_risk=self.run.variables.risk,
@@ -271,7 +279,7 @@ class Training:
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
         """As often as the checks ask for it; each of them bounds that."""
         self.dist.before_update = partial(_before_update, self.checks, self._variables)
-        self.dist.on_drop, self.dist.way_back = self._note_dropped_pass, None
+        self.dist.on_drop, self.dist.way_back = self._give_sign_of_life, None
         while True:
             self.strategy.refresh(self.state)
             for check in self.checks:
@@ -282,9 +290,9 @@ class Training:
                 return self.strategy.take_step(self.state, self.dist, parts, flags, self._ready)
             self.dist.drop_step()
 
-    def _note_dropped_pass(self) -> None:
-        """A step that takes several passes does not hang."""
-        self._dropped_passes += 1
+    def _give_sign_of_life(self) -> None:
+        """Report that the rank does not hang, although it repeats a pass or waits for a checkpoint."""
+        self._signs_of_life += 1
         self.link.progress(self.position())
 
     def before_handing_on(self) -> None:
@@ -491,6 +499,9 @@ class Training:
     def _has_reached(self, every_n_steps: int) -> bool:
         return self.state.step // every_n_steps > self._met_before // every_n_steps
 
+    def _is_due(self, frequency: schedule.Frequency) -> bool:
+        return frequency.is_due(self._met_before, self.state.step)
+
     def _follow_up(self, flags: int, save_request: int, *, busy: bool, any_busy: bool) -> None:
         """Do what is due after a step that all ranks have completed."""
         began_s = time.perf_counter()
@@ -502,11 +513,13 @@ class Training:
             check.between_steps()
         if self._alignment_is_due():
             self._align()
+        evaluates = self._evaluation_is_due()
+        may_save = self._save_is_due(asked=asked) or (evaluates and self._saves_best)
         with (
             self._taking_long() if self.strategy.kept else nullcontext()
         ):  # it may renew its copies
-            self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
-        if self._evaluation_is_due():
+            self.strategy.after_step(self.run, lasting=ends or may_save)
+        if evaluates:
             self._evaluate()
         self.handled_request = max(self.handled_request, save_request)
         if not flags and not self._is_over:
@@ -569,11 +582,11 @@ class Training:
             self._save_if_due(busy=self.busy, any_busy=self.any_busy)
 
     def _evaluation_is_due(self) -> bool:
-        step, every = self.state.step, self.adapter.spec.evaluate_every_n_steps
+        step = self.state.step
         if self._is_over:
             return True
-        if every is not None:
-            return self._has_reached(every)
+        if self._evaluations is not None:
+            return self._is_due(self._evaluations)
         if self.source.batches_per_epoch:
             return self.source.cursor(step).batch < step - self._met_before
         return self.run.course.epoch_step > self._met_before
@@ -592,16 +605,19 @@ class Training:
             returned, stop = take_stop(self.strategy.evaluate(self.state, self.dist))
             found = as_metrics(returned, "evaluate")
             stopping, ended = judge(spec, run, self.dist, found, stop=stop)
+            values = first_of(found, MAX_METRIC_NAMES)
+            best = best_after(spec, run, self.dist, values) if self._saves_best else ()
         if lr_scheduling.places(self.state.scheduler) != before:
             self._leave_scheduler(step)
-        run.evaluated, run.course.stopping = step, stopping
+        run.evaluated, run.course.stopping, run.course.best = step, stopping, best
         run.course.ended = run.course.ended or ended
-        values = first_of(found, MAX_METRIC_NAMES)
         if self.dist.rank == 0 and (self._is_over or not self._has_evaluated):
-            warn_without_best_metric(spec, run.metrics | values, step)
+            warn_of_best_metric(spec, run.metrics | values, step)
         self._has_evaluated = True
         if values:
             run.note(values)
+            if self._saves_best:
+                run.measured_at = run.measured_at | dict.fromkeys(values, step)
             self._report_metrics(MetricRecord(step, self.state.epoch, time.time(), values))
         else:
             self.link.progress(self.position())
@@ -609,27 +625,45 @@ class Training:
             self._variables.after_evaluation()
 
     def _save_is_due(self, *, asked: bool) -> bool:
-        every = self.adapter.spec.checkpointing.every_n_steps
-        return self.checkpointer is not None and (asked or self._has_reached(every))
+        return self.checkpointer is not None and (asked or self._is_due(self._saves))
+
+    def _save_is_required(self) -> bool:
+        """Return whether this step's checkpoint is a result of the job, which no later one can replace."""
+        if self._saves_best and any(
+            score.step == self.state.step for score in self.run.course.best
+        ):
+            return True
+        return self._saves_milestones and self._is_due(self._saves)
 
     def _save_if_due(self, *, busy: bool, any_busy: bool, asked: bool = False) -> None:
-        """Save this step if due. If a rank is still busy, the checkpoint could not be completed, so
-        none saves and that rank reports it."""
-        step = self.state.step
-        if self.checkpointer is None or not self._save_is_due(asked=asked):
+        """Save this step if due. Unless it is required, it is left out while a rank is still busy, which that rank reports."""
+        step, checkpointer, is_required = (
+            self.state.step,
+            self.checkpointer,
+            self._save_is_required(),
+        )
+        if checkpointer is None or not (is_required or self._save_is_due(asked=asked)):
             return
         if self.replicas.drift:
             # Also if none is saved: the speed of a disk must not change the result.
             self._align()
-        if not any_busy:
-            self.before_handing_on()
-            self.strategy.before_saving(self.state)
-            blob, cursor = self._to_save(), self.source.cursor(step)
-            pieces = self.strategy.owned(self.state)
-            is_finite = self._copy_check()
-            self.checkpointer.save(blob, step, cursor, self.handled_request, pieces, is_finite)
+        if is_required:
+            awaited = AwaitedSave(
+                checkpointer, self.dist.group, self.dist.all_gather, self._give_sign_of_life
+            )
+            awaited.run(step, partial(self._begin_save, checkpointer))
+        elif not any_busy:
+            self._begin_save(checkpointer)
         elif busy:
-            self.checkpointer.leave_out(step)
+            checkpointer.leave_out(step)
+
+    def _begin_save(self, checkpointer: Checkpointer) -> None:
+        step = self.state.step
+        self.before_handing_on()
+        self.strategy.before_saving(self.state)
+        blob, cursor = self._to_save(), self.source.cursor(step)
+        pieces = self.strategy.owned(self.state)
+        checkpointer.save(blob, step, cursor, self.handled_request, pieces, self._copy_check())
 
     def _copy_check(self) -> Callable[[TensorBytes], bool]:
         """For the thread that writes a shard: whether a tensor is finite. It raises if the copy is not what was compared."""

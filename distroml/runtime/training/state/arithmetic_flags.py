@@ -65,6 +65,8 @@ rewinds_schedulers: Final = _since(4)
 """A scheduler that is stepped before ``dist.backward`` moves once in a step, not once in each micro-batch."""
 agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
+saves_best_evaluations: Final = _since(4)
+"""With ``keep_best``, ranks save after each of the best evaluations. The result is the same, but all must exchange alike."""
 overlaps_mesh_exchanges: Final = _since(4)
 """A mesh receives activations and sums gradients while it computes. The result is the same, but all ranks must exchange alike."""
 copies_during_rounds: Final = _since(4)

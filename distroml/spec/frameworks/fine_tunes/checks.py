@@ -42,6 +42,7 @@ CHOICES: Final[dict[str, Collection[str]]] = {
     "quantization_config.bnb_4bit_compute_dtype": ("float32", "bfloat16", "float16"),
     "lora.bias": ("none", "all", "lora_only"),
     "args.eval_strategy": ("no", "epoch", "steps"),
+    "args.save_strategy": ("no", "epoch", "steps", "best"),
     "args.lr_scheduler_type": (
         *SCHEDULES_WITHOUT_OPTIONS, "cosine", "cosine_with_restarts", "cosine_with_min_lr", "cosine_warmup_with_min_lr", "polynomial",
         "inverse_sqrt", "warmup_stable_decay",

@@ -20,6 +20,7 @@ _Names = Annotated[tuple[_Text, ...], Meta(max_length=256)]
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 _Index = Annotated[int, Meta(ge=0, le=1_000_000)]
 _Fraction = Annotated[float, Meta(ge=0.0, lt=1.0)]
+_Interval = _Count | Annotated[float, Meta(gt=0.0, le=1e9)]
 _Amount = Annotated[float, Meta(ge=0.0, le=1e9)]
 
 
@@ -36,7 +37,7 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
     gradient_accumulation_steps: Annotated[
         _Count | None, _about("how often it does so in a step; null: 1")
     ] = None
-    num_train_epochs: Annotated[_Amount | None, _about("a whole number; null: 3")] = None
+    num_train_epochs: Annotated[_Amount | None, _about("may be a fraction; null: 3")] = None
     max_steps: Annotated[
         Annotated[int, Meta(ge=-1)] | None, _about("total steps; null or -1: epochs decide")
     ] = None
@@ -69,9 +70,13 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
     eval_strategy: Annotated[
         str | None, _about("no, epoch or steps; null: as evaluate_on and eval_steps imply")
     ] = None
-    eval_steps: Annotated[_Count | None, _about("sets evaluate_every_n_steps")] = None
+    eval_steps: Annotated[
+        _Interval | None, _about("sets evaluate_every_n_steps; below 1: a share of all steps")
+    ] = None
     per_device_eval_batch_size: Annotated[_Count, _about("held-out samples at a time")] = 8
-    save_steps: Annotated[_Count | None, _about("sets checkpointing.every_n_steps")] = None
+    save_steps: Annotated[
+        _Interval | None, _about("sets checkpointing.every_n_steps; below 1: a share of all steps")
+    ] = None
     save_total_limit: Annotated[_Count | None, _about("sets checkpointing.keep_last")] = None
     max_length: Annotated[
         _Count | None, _about("tokens to which a sample is cut; null: as many as the model takes")
@@ -109,6 +114,47 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
         ),
         Since(17),
     ] = None
+    warmup_ratio: Annotated[
+        float, Meta(ge=0.0, le=1.0, description="share of all steps that warm up"), Since(17)
+    ] = 0.0
+    val_set_size: Annotated[
+        _Amount,
+        _about("samples of the dataset that are held out for evaluation; below 1: their share"),
+        Since(17),
+    ] = 0.0
+    evals_per_epoch: Annotated[
+        _Count | None, _about("evenly spaced, instead of eval_steps"), Since(17)
+    ] = None
+    saves_per_epoch: Annotated[
+        _Count | None, _about("evenly spaced, instead of save_steps"), Since(17)
+    ] = None
+    save_strategy: Annotated[
+        str | None,
+        _about("steps, epoch, best or no; the final state is always saved; null: steps"),
+        Since(17),
+    ] = None
+    load_best_model_at_end: Annotated[
+        bool | None,
+        _about("keep the checkpoint that evaluates best, and export it by default"),
+        Since(17),
+    ] = None
+    metric_for_best_model: Annotated[
+        _Text | None,
+        _about("loss, perplexity or accuracy, with or without eval_; null: loss"),
+        Since(17),
+    ] = None
+    greater_is_better: Annotated[
+        bool | None, _about("of that metric; null: true for accuracy"), Since(17)
+    ] = None
+
+    @property
+    def keeps_best(self) -> bool:
+        """Whether they ask to keep the checkpoint that evaluates best."""
+        return bool(
+            self.load_best_model_at_end
+            or self.metric_for_best_model
+            or self.save_strategy == "best"
+        )
 
 
 class Lora(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):

@@ -37,6 +37,8 @@ def measured(*values: float | None) -> list[Checkpoint]:
         (Checkpointing(keep_last=2), {40, 50}),
         (Checkpointing(keep_last=9), {10, 20, 30, 40, 50}),
         (Checkpointing(keep_last=1, keep_every_n_steps=20), {20, 40, 50}),
+        (Checkpointing(keep_last=1, keep_best=1), {20, 50}),
+        (Checkpointing(keep_last=1, export_best=True), {20, 50}),
         (Checkpointing(keep_last=1, keep_best=2), {20, 30, 50}),
         (Checkpointing(keep_last=1, keep_best=2, best_is="max"), {40, 10, 50}),
     ],

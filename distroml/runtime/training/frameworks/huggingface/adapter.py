@@ -6,6 +6,7 @@ The model is built on the meta device and gets its weights as by ``init_from.fil
 from __future__ import annotations
 
 import copy
+import dataclasses
 import math
 import weakref
 from collections.abc import Callable, Iterator
@@ -21,6 +22,8 @@ from distroml.common.step_ranges import count, until
 from distroml.errors import InvalidDataset
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.reading import holdout
+from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.adapter.job_data import pinned_dataset, transformed
@@ -52,7 +55,8 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import InitFrom, JobSpec
 from distroml.spec.datasets import dataset_text
-from distroml.spec.frameworks.fine_tunes.fields import ARGS
+from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
+from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 from distroml.spec.frameworks.fine_tunes.section import (
     CAUSAL,
     CLASSIFICATION,
@@ -92,6 +96,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
         config = models.load_config(section, found.folder)
         self.companions = Companions(section, found, load_tokenizer(section, found.folder))
         self._dataset = dataset = transformed(pinned_dataset(plan), spec)
+        self._training_data, self._held_out = _split(dataset, section.args.val_set_size)
         with self._naming_the_dataset():
             self._task = task = _TASKS[section.task](spec, config, self.companions, dataset)
             tried = dataset[:TRIED_SAMPLES]
@@ -114,7 +119,12 @@ class HuggingFaceAdapter(FrameworkAdapter):
     # --- data --------------------------------------------------------------------------------------------------
 
     def build_dataset(self, spec: JobSpec) -> Registered:
-        return Registered(self._dataset, collate=self.collate)
+        return Registered(self._training_data, collate=self.collate)
+
+    def build_holdout(self, spec: JobSpec) -> Registered | None:
+        if self._held_out is None:
+            return None
+        return dataclasses.replace(self.build_dataset(spec), dataset=self._held_out)
 
     def collate(self, samples: list[Sample]) -> Batch:
         task = self._task
@@ -192,9 +202,10 @@ class HuggingFaceAdapter(FrameworkAdapter):
     def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
         knobs = spec.hyperparameters
         epoch = schedule_of(
-            len(self._dataset), knobs.batch_size, knobs.drop_last, self._least_samples
+            len(self._training_data), knobs.batch_size, knobs.drop_last, self._least_samples
         )
-        steps = spec.steps or knobs.epochs * epoch.batches_per_epoch
+        steps = total_steps(spec, epoch.batches_per_epoch)
+        assert steps is not None
         return optimization.schedule_for(optimizer, self._section.args, steps)
 
     # --- steps -------------------------------------------------------------------------------------------------
@@ -265,3 +276,15 @@ class HuggingFaceAdapter(FrameworkAdapter):
         if metrics and self._task.predicts_tokens:
             metrics["perplexity"] = math.exp(min(metrics["eval_loss"], _MAX_EXPONENT))
         return metrics
+
+
+def _split(dataset: Dataset, size: float) -> tuple[Dataset, Dataset | None]:
+    """Return the samples to train on, and those that ``val_set_size`` holds out."""
+    if not size:
+        return dataset, None
+    try:
+        trained, held = holdout.split(dataset, size)
+    except InvalidDataset as error:
+        refuse(f"{ARGS}.val_set_size", f"is too large. {error.detail} Lower it")
+    say(f"huggingface: {len(held):,} samples are held out, and {len(trained):,} are trained on")
+    return trained, held

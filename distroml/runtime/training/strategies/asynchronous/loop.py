@@ -81,7 +81,7 @@ class DecoupledTraining(Training):
             # Those to come are of the job of init_from. Ranks of level 15 may be among these, and cannot skip.
             course.skips = step_ranges.until(course.skips, self.state.step)
         self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
-        self._solo.on_drop = self._note_dropped_pass
+        self._solo.on_drop = self._give_sign_of_life
         try:
             for check in self.checks:
                 if isinstance(check, DecoupledChecks):

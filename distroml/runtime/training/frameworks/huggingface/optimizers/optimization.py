@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any, Final
 
 import torch
@@ -16,6 +15,7 @@ from distroml.runtime.training.frameworks.huggingface.optimizers import factory
 from distroml.spec import Hyperparameters
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
+from distroml.spec.frameworks.fine_tunes.schedule import warmup_steps
 from distroml.spec.frameworks.fine_tunes.section import Arguments
 
 _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
@@ -46,8 +46,7 @@ def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> 
 
 def schedule_for(optimizer: Optimizer, args: Arguments, steps: int) -> Any:
     """Build the schedule for a run of so many steps. Raises InvalidSpec if ``lr_scheduler_kwargs`` do not fit."""
-    warmup = args.warmup_steps
-    count = int(warmup) if warmup >= 1 else math.ceil(steps * warmup)
+    count = warmup_steps(args, steps)
     try:
         return get_scheduler(
             args.lr_scheduler_type, optimizer, count, steps, dict(args.lr_scheduler_kwargs)

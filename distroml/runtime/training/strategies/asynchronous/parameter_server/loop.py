@@ -153,12 +153,12 @@ class ServerTraining(DecoupledTraining):
         return next(iter(batches.values())).batch_samples
 
     def _meets_after(self, tentative: Tentative) -> bool:
-        every = self.adapter.spec.evaluate_every_n_steps
+        every = self._evaluations
         return (
             not self._has_stepped  # what follows a generation's first step reads the pieces
             or self._is_last(tentative)
             or tentative.step + 1 in self._skips
-            or (tentative.ends_epoch if every is None else self._has_reached(every))
+            or (tentative.ends_epoch if every is None else self._is_due(every))
             or self._save_is_due(asked=False)
             or self._alignment_is_due()
             or any(check.wants_meeting(tentative.step) for check in self.checks)

@@ -1,0 +1,132 @@
+"""Splits a dataset into samples to train on and samples to evaluate on, without reading or copying any.
+
+To hold out k samples, a dataset is cut into k equal stretches, and a hash picks one sample of each. So a sorted file is represented
+evenly, and the choice depends only on the two counts: not on a seed, the workers or the job. It is part of every result, and
+must never change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from itertools import accumulate, pairwise
+
+import numpy as np
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.order.keyed import Numbers, hashed, key_of
+from distroml.runtime.datasets.order.lanes import LaneOrder, Located
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.reading.member import Member
+
+_METHOD = "holdout/1"
+
+
+def split(dataset: Dataset, size: float) -> tuple[Dataset, Dataset]:
+    """Return the training part and the held-out part of a dataset. The members of a mix contribute by their sizes.
+
+    Args:
+        size: the number of samples to hold out, or below 1 their share, which is rounded up.
+
+    Raises:
+        InvalidDataset: a member would have no sample left to train on.
+    """
+    count = int(size) if size >= 1 else math.ceil(Fraction(str(size)) * len(dataset))
+    sizes = [member.index.extent.samples for member in dataset.members]
+    borders = [before * count // len(dataset) for before in accumulate(sizes, initial=0)]
+    held = []
+    for member, samples, (begin, end) in zip(
+        dataset.members, sizes, pairwise(borders), strict=True
+    ):
+        if end - begin >= samples:
+            raise InvalidDataset(
+                f"Holding out {count:,} samples leaves none of the {samples:,} of {member.name} to train on."
+            )
+        held.append(spread_ids(end - begin, samples))
+    return _Part(dataset, held, is_held_out=False), _Part(dataset, held, is_held_out=True)
+
+
+def spread_ids(count: int, samples: int) -> Numbers:
+    """Return ``count`` ascending ids, one from each of as many equal stretches of ``range(samples)``."""
+    numbers, stretches = np.arange(count + 1), max(1, count)
+    length, extra = divmod(samples, stretches)
+    borders = numbers * length + numbers * extra // stretches
+    offsets = hashed(numbers[:-1], key_of(_METHOD)) % np.diff(borders).astype(np.uint64)
+    return borders[:-1] + offsets.astype(np.int64)
+
+
+class _Selection:
+    """The held-out ids of a dataset, or all the others, numbered from 0. Only the held-out ones take memory."""
+
+    def __init__(self, held: Numbers, *, is_held_out: bool) -> None:
+        self._held, self._is_held_out = held, is_held_out
+        self._others_before = held - np.arange(len(held))
+
+    def ids(self, numbers: Numbers) -> Numbers:
+        """Return the id of the selected sample with each of these numbers."""
+        if self._is_held_out:
+            return self._held[numbers]
+        return numbers + np.searchsorted(self._others_before, numbers, "right")
+
+    def count_before(self, ids: Numbers) -> Numbers:
+        """Return how many selected samples precede each of these ids."""
+        held = np.searchsorted(self._held, ids)
+        return held if self._is_held_out else ids - held
+
+
+class _SelectedOrder(LaneOrder):
+    """The order of a dataset whose chunks have only the selected samples, so each rank still keeps to its own files."""
+
+    def __init__(self, member: Member, selection: _Selection, seed: int) -> None:
+        index = member.index
+        rows = np.diff(selection.count_before(index.ids.before(np.arange(len(index.ids) + 1))))
+        self._selection, self._chunks = selection, np.flatnonzero(rows)
+        files = index.chunks["file"][self._chunks]
+        super().__init__(
+            rows[self._chunks], files, len(index.names), index.digest, seed, member.chosen_lanes
+        )
+
+    def locate(self, epoch: int, positions: Numbers) -> Located:
+        numbers, chunks, reach = super().locate(epoch, positions)
+        return Located(self._selection.ids(numbers), self._chunks[chunks], reach)
+
+    def chunks_of_shard(self, shard: int, shards: int) -> Numbers:
+        return self._chunks[super().chunks_of_shard(shard, shards)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _SelectedMember(Member):
+    selection: _Selection
+
+    def order(self, seed: int) -> LaneOrder:
+        return _SelectedOrder(self, self.selection, seed)
+
+
+class _Part(Dataset):
+    """One side of a split. Transforms and checkpoints see the ids that its samples have in the whole dataset."""
+
+    def __init__(self, whole: Dataset, held: Sequence[Numbers], *, is_held_out: bool) -> None:
+        vars(self).update(vars(whole))
+        ids = np.concatenate(
+            [first + own for first, own in zip(whole.first_ids[:-1], held, strict=True)]
+        )
+        self._selection = _Selection(ids, is_held_out=is_held_out)
+        self._count = len(ids) if is_held_out else len(whole) - len(ids)
+        self._identity = f"{whole.digest} {_METHOD} {len(ids)} {is_held_out}"
+        self.members = tuple(
+            _SelectedMember(**vars(member), selection=_Selection(own, is_held_out=is_held_out))
+            for member, own in zip(whole.members, held, strict=True)
+        )
+
+    @property
+    def digest(self) -> str:
+        return hashlib.sha256(self._identity.encode()).hexdigest()
+
+    def __len__(self) -> int:
+        return self._count
+
+    def ids_at(self, indices: Numbers) -> Numbers:
+        return self._selection.ids(indices)
