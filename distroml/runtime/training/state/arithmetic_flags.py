@@ -79,6 +79,8 @@ cuts_for_devices: Final = _since(4)
 """Gradients on accelerators go in few aligned messages, and those of ``reduction: fast`` in all-reduces. All ranks must cut alike."""
 starts_together: Final = _since(4)
 """Ranks share the initialization of a large model, and meet after long work. The result is the same, but all must exchange alike."""
+keeps_base_files: Final = _since(4)
+"""The state of a fine-tune also has those files of its pretrained model that only an export needs. The weights are the same."""
 stripes_transfers: Final = _since(4)
 """All survivors send a share of a large state at once. The result is the same, but all ranks must exchange alike."""
 hashes_state_once: Final = _since(4)

@@ -6,14 +6,21 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.suggestions import MAX_SHOWN
-from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
+from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at
 from distroml.spec.frameworks.fine_tunes.section import (
     HuggingFace,
+    Lora,
+    Quantization,
 )
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
+QUANTIZATION: Final = "huggingface.quantization_config"
+QUANTIZED_FORM: Final = (
+    "load_in_4bit", "load_in_8bit", "bnb_4bit_quant_type", "bnb_4bit_use_double_quant", "llm_int8_skip_modules",
+)  # fmt: skip
+"""The settings that decide what the stored tensors mean. The others only affect how layers compute."""
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*\Z")
 
 
@@ -52,6 +59,67 @@ def check_model(spec: JobSpec, section: HuggingFace) -> None:
         refuse(
             f"huggingface.config.{name}", "follows from huggingface.dtype, labels and problem_type"
         )
+    if section.attn_implementation is not None:
+        _check_attention(spec, section.attn_implementation)
+    if section.lora is not None:
+        _check_lora(section.lora)
+    if section.quantization_config is not None:
+        _check_quantization(section.quantization_config)
+        check_quantized_training(spec, section)
+
+
+def _check_attention(spec: JobSpec, name: str) -> None:
+    """Which names exist is up to the Transformers of the nodes."""
+    field = "huggingface.attn_implementation"
+    if "paged" in name:
+        refuse(field, "cannot be paged, which is only for generating")
+    if ("flash" in name or name == "flex_attention") and spec.backend != "nccl":
+        refuse(
+            field,
+            f"is {name[:MAX_SHOWN]}, which trains only on GPUs. Use sdpa, or set resources.gpus_per_worker",
+        )
+    if "flash" in name and spec.precision not in ("bf16", "fp16"):
+        refuse(field, f"is {name[:MAX_SHOWN]}, which needs {ARGS}.bf16 or fp16")
+
+
+def _check_lora(lora: Lora) -> None:
+    if lora.init_lora_weights not in (True, "gaussian"):
+        refuse("huggingface.lora.init_lora_weights", "must be true or gaussian")
+    if lora.layers_to_transform is None:
+        if lora.layers_pattern is not None:
+            refuse("huggingface.lora.layers_pattern", "needs layers_to_transform")
+    elif isinstance(lora.target_modules, str):
+        refuse("huggingface.lora.layers_to_transform", "needs target_modules as a list of names")
+    for field in ("rank_pattern", "alpha_pattern", "layers_pattern"):
+        patterns = getattr(lora, field) or ()
+        for pattern in [patterns] if isinstance(patterns, str) else patterns:
+            try:
+                re.compile(f"({pattern})")
+            except (re.error, OverflowError, RecursionError):
+                refuse(
+                    f"huggingface.lora.{field}",
+                    f"has {pattern[:MAX_SHOWN]!r}, which is no regular expression",
+                )
+
+
+def _check_quantization(config: Quantization) -> None:
+    if config.load_in_4bit == config.load_in_8bit:
+        refuse(QUANTIZATION, "needs either load_in_4bit or load_in_8bit")
+    unused, needed = ("llm_int8_threshold", 8) if config.load_in_4bit else ("bnb_4bit_", 4)
+    for name in config.__struct_fields__:
+        if name.startswith(unused) and getattr(config, name) != getattr(Quantization(), name):
+            refuse(f"{QUANTIZATION}.{name}", f"is for load_in_{needed}bit")
+
+
+def check_quantized_training(spec: JobSpec, section: HuggingFace) -> None:
+    """Raise InvalidSpec if the job cannot train on a base that is quantized, be it by the job or in its files."""
+    if section.lora is None:
+        refuse(
+            "huggingface.lora",
+            "is missing: the base is quantized, so its own weights cannot be trained",
+        )
+    if getattr(spec, "param_dtype", None):  # a worker of d87c5ace lacks the field
+        refuse("param_dtype", "would round the scales of a quantized base; leave it out")
 
 
 def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
@@ -71,6 +139,12 @@ def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
         refuse(
             "huggingface.model", f"must be {base}, whose weights the job of init_from has. {advice}"
         )
+    for name in QUANTIZED_FORM:
+        if value_at(own.quantization_config, name) != value_at(theirs.quantization_config, name):
+            refuse(
+                f"{QUANTIZATION}.{name}",
+                f"must be as in the job of init_from, whose frozen weights this one takes over. {advice}",
+            )
 
 
 def check_strategy(spec: JobSpec, section: HuggingFace) -> None:

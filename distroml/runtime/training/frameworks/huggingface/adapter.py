@@ -11,6 +11,7 @@ import math
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import transformers
@@ -44,7 +45,12 @@ from distroml.runtime.training.frameworks.huggingface.tasks.classification impor
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
 from distroml.runtime.training.frameworks.huggingface.tasks.tokenizer import load_tokenizer
-from distroml.runtime.training.frameworks.huggingface.weights import frozen_base, progress, source
+from distroml.runtime.training.frameworks.huggingface.weights import (
+    frozen_base,
+    progress,
+    quantization,
+    source,
+)
 from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
 from distroml.runtime.training.state.initialization.initial_weights import (
     FirstWeights,
@@ -94,6 +100,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
             say(f"huggingface: {section.model} at revision {found.commit}")
         self.spec = replace(spec, init_from=spec.init_from or InitFrom(file=str(found.folder)))
         config = models.load_config(section, found.folder)
+        stored = models.stored_quantization(config)
+        self._quantization = quantization.config_for(spec, section, stored)
         self.companions = Companions(section, found, load_tokenizer(section, found.folder))
         self._dataset = dataset = transformed(pinned_dataset(plan), spec)
         self._training_data, self._held_out = _split(dataset, section.args.val_set_size)
@@ -143,7 +151,9 @@ class HuggingFaceAdapter(FrameworkAdapter):
     def build_model(self, spec: JobSpec) -> nn.Module:
         self._report_reading(lambda first: first.derived is None)  # until new_state ends
         section, args, folder = self._section, self._section.args, self._source.folder
-        model = models.empty_model(section, self._task.config)
+        model = models.model_to_train(
+            section, self._task.config, is_deterministic=spec.resources.deterministic_kernels
+        )
         untie(model, str(folder))  # before a LoRA is added, and also for init_from.job
         models.declare_pad_token(section, model, self.companions.tokenizer.pad_token_id)
         config, generation, lora = copy.deepcopy(model.config), self._generation_config(model), None
@@ -153,17 +163,32 @@ class HuggingFaceAdapter(FrameworkAdapter):
             if not model.supports_gradient_checkpointing:
                 raise source.refusal(section, f"does not support {ARGS}.activation_checkpointing")
             models.enable_checkpointing(model)
+        files = {} if self._quantization is None else self._quantize(model)
         if section.lora is not None:
             model = models.with_lora(
                 model, models.lora_config(section, section.lora, model, new_in(model, str(folder)))
             )
+            models.check_targets(section.lora, model)
             lora = copy.deepcopy(model.active_peft_config)
             lora.base_model_name_or_path, lora.revision = section.model, self._source.commit
             lora.inference_mode = True
-        self.companions.record(config, generation, lora)
+        if stored := models.stored_quantization(self._task.config):
+            config.quantization_config = stored  # an adapter's base is loaded with this config
+        is_part = type(config) is not type(self._task.config)
+        self.companions.record(config, generation, lora, files, is_part=is_part)
         self._least_samples = least_samples(model)
         built: nn.Module = model.train()
         return built
+
+    def _quantize(self, model: nn.Module) -> dict[str, bytes]:
+        """Give the model its quantized layers, and return the file that describes them."""
+        section, config, chosen = self._section, self._quantization, None
+        if not models.stored_quantization(self._task.config):
+            scratch = models.empty_model(section, self._task.config)
+            chosen = quantization.chosen_by_transformers(scratch, config)
+        is_trained = partial(models.is_trained_whole, section)
+        contents = quantization.quantize(model, config, self._source.folder, chosen, is_trained)
+        return {quantization.CONFIG_FILE: contents}
 
     def _report_reading(self, lasts: Callable[[FirstWeights], bool]) -> None:
         # Weakly, since a worker that builds its model again first frees this one.

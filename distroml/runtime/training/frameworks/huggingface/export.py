@@ -1,8 +1,9 @@
-"""A checkpoint as a folder that ``from_pretrained`` loads. It needs neither the hub nor the model that the job began with."""
+"""A checkpoint as a folder that ``from_pretrained`` loads, with the class and the files of the model that the job began with."""
 
 from __future__ import annotations
 
 import copy
+import json
 import tempfile
 import warnings
 from collections import Counter
@@ -13,18 +14,27 @@ from typing import Any, Final
 import peft
 import torch
 import transformers
+from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from distroml.errors import InvalidRequest, InvalidSpec
 from distroml.runtime.training.frameworks.huggingface import model as models
-from distroml.runtime.training.frameworks.huggingface.weights import companions, frozen_base, source
+from distroml.runtime.training.frameworks.huggingface.weights import (
+    base_files,
+    companions,
+    frozen_base,
+    multimodal,
+    quantization,
+    source,
+)
 from distroml.runtime.training.frameworks.huggingface.weights.companions import ADAPTER_CONFIG
+from distroml.runtime.training.frameworks.huggingface.weights.origin import Origin
 from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
+from distroml.runtime.training.state.values.plain_values import from_plain
 from distroml.spec.frameworks.exports import Export
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
-FILES: Final = "values/carried/companions/files"
 BASE: Final = "base"
 """Beside an adapter, the folder with the model's config.json. In the adapter's own, it would be taken for a whole model."""
 _CONFIG: Final = "config.json"
@@ -45,24 +55,66 @@ def export(request: Export) -> None:
 
 def _export(request: Export, section: HuggingFace) -> None:
     tensors = load_file(request.weights)
-    files = companions.unpacked(tensors[FILES])
+    with safe_open(request.weights, "pt") as file:
+        state = from_plain(json.loads(file.metadata()["values"])["carried"]["companions"], tensors)
+    files, originals = base_files.split(companions.unpacked(state["files"]))
+    weights = {name: tensor for name, tensor in tensors.items() if not name.startswith("values/")}
+    config, lora = _configurations(files)
+    origin = Origin(section, state, originals, may_be_part=multimodal.may_be_part(config))
+    has_own_template = section.args.chat_template_path is not None
+    files = base_files.completed(files, origin.files, has_own_template=has_own_template)
+
+    if _CONFIG in origin.files:
+        config = multimodal.config_around(config, origin.files[_CONFIG])
+    model = models.empty_model(section, config)
+    outer = multimodal.around(model, config)
+    if is_quantized := quantization.CONFIG_FILE in files:
+        quantization.quantize_like_checkpoint(model, files[quantization.CONFIG_FILE], weights)
+    if lora is not None:
+        model = models.with_lora(model, copy.deepcopy(lora))
+    frozen = frozen_base.frozen_names(model)
+    _assign(model, weights)
+    if lora is not None and not request.merge:
+        _check_base(section, model, frozen)
+        _write_adapter(
+            model, outer, files, request.output, getattr(torch, request.dtype or "float32")
+        )
+        return
+    if is_quantized:
+        # The sum is not quantized again, which would round most of the LoRA away.
+        plain = models.with_lora(models.empty_model(section, config), lora)
+        _assign(plain, quantization.dequantized(model, weights))
+        model = plain
+    if lora is not None:
+        model = _merged(model)
+    model, unused = (model, {}) if outer is None else _put_into(outer, model, origin)
+    _write_whole(
+        model, unused, files, request.output, getattr(torch, request.dtype or section.dtype)
+    )
+
+
+def _configurations(files: Mapping[str, bytes]) -> tuple[Any, Any]:
+    """Return the configuration of the trained model, and that of its LoRA or None."""
     with tempfile.TemporaryDirectory() as scratch:
         companions.write(files, Path(scratch))
-        model = models.empty_model(
-            section, transformers.AutoConfig.from_pretrained(scratch, trust_remote_code=False)
-        )
-        if section.lora is not None:
-            lora = peft.LoraConfig.from_pretrained(scratch)
-            lora.inference_mode = False  # so that it shows what was trained
-            model = models.with_lora(model, lora)
-    frozen = frozen_base.frozen_names(model)
-    _assign(model, {name: one for name, one in tensors.items() if not name.startswith("values/")})
-    if section.lora is not None and not request.merge:
-        _check_base(section, model, frozen)
-        _write_adapter(model, files, request.output, getattr(torch, request.dtype or "float32"))
-    else:
-        whole = model if section.lora is None else _merged(model)
-        _write_whole(whole, files, request.output, getattr(torch, request.dtype or section.dtype))
+        config = transformers.AutoConfig.from_pretrained(scratch, trust_remote_code=False)
+        if ADAPTER_CONFIG not in files:
+            return config, None
+        lora = peft.LoraConfig.from_pretrained(scratch)
+    lora.inference_mode = False  # so that it shows what was trained
+    return config, lora
+
+
+def _put_into(
+    outer: multimodal.Multimodal, trained: Any, origin: Origin
+) -> tuple[Any, dict[str, Tensor]]:
+    """Return the multimodal model with the trained language model in it, and the base's tensors that Transformers does not use."""
+    if (folder := origin.weights_folder()) is None:
+        return trained, {}
+    others, unused = outer.other_weights(folder)
+    own = {outer.renamed(name): tensor for name, tensor in trained.state_dict().items()}
+    _assign(outer.model, others | own)
+    return outer.model, unused
 
 
 def _check_base(section: HuggingFace, model: Any, frozen: list[str]) -> None:
@@ -123,7 +175,13 @@ def _merged(model: Any) -> Any:
     return merged
 
 
-def _write_whole(model: Any, files: Mapping[str, bytes], output: Path, dtype: torch.dtype) -> None:
+def _write_whole(
+    model: Any,
+    unused: Mapping[str, Tensor],
+    files: Mapping[str, bytes],
+    output: Path,
+    dtype: torch.dtype,
+) -> None:
     for parameter in model.parameters():
         parameter.data = _cast(parameter.data, dtype)
     _declare_ties(model)
@@ -131,8 +189,11 @@ def _write_whole(model: Any, files: Mapping[str, bytes], output: Path, dtype: to
         _refuse_lost_ties(model)
     else:
         _part_from_lost_sources(model)
-    model.save_pretrained(output)
-    companions.write(files, output, without=(_CONFIG, ADAPTER_CONFIG))
+    # It names code in the base's repository, which was not trained and which the export lacks.
+    vars(model.config).pop("auto_map", None)
+    more = {name: _cast(tensor, dtype) for name, tensor in unused.items()}
+    model.save_pretrained(output, state_dict=model.state_dict() | more)
+    companions.write(files, output, without=(_CONFIG, ADAPTER_CONFIG, quantization.CONFIG_FILE))
 
 
 def _declare_ties(model: Any) -> None:
@@ -144,7 +205,7 @@ def _declare_ties(model: Any) -> None:
         or config.is_encoder_decoder
     ):
         return
-    config.tie_word_embeddings = False
+    config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
     seen: set[Tensor] = set()
     # Now nothing is tied when it is loaded, not even BERT's two biases, so the file needs each.
     for name, parameter in list(model.named_parameters(remove_duplicate=False)):
@@ -181,9 +242,21 @@ def _refuse_lost_ties(model: Any) -> None:
 
 
 def _write_adapter(
-    model: Any, files: Mapping[str, bytes], output: Path, dtype: torch.dtype
+    model: Any,
+    outer: multimodal.Multimodal | None,
+    files: Mapping[str, bytes],
+    output: Path,
+    dtype: torch.dtype,
 ) -> None:
     trained = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+    if outer is not None:
+        trained = outer.adapter_weights(trained)
+        settings = json.loads(files[ADAPTER_CONFIG]) | outer.adapter_settings(model)
+        files = {
+            **files,
+            ADAPTER_CONFIG: companions.adapter_json(settings).encode(),
+            _CONFIG: outer.config.to_json_string().encode(),
+        }
     companions.write(files, output, without=(_CONFIG,))
     companions.write({_CONFIG: files[_CONFIG]}, output / BASE)
     tensors = {name: _cast(one, dtype).clone() for name, one in trained.items()}

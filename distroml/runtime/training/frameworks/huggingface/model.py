@@ -1,10 +1,12 @@
-"""The model of a task, without weights: its configuration and its LoRA."""
+"""The model of a task, without weights: its configuration, its attention and its LoRA."""
 
 from __future__ import annotations
 
 import copy
+import os
+import re
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -51,6 +53,8 @@ _HEADS: Final = ("classifier", "score")
 _SLICED: Final = ("colwise", "rowwise")
 _BIDIRECTIONAL: Final = ("xlnet", "bert-generation")
 """Encoders of which Transformers has no masked model."""
+_CAUSAL_ON_TEXT: Final = ("llava", "mistral3", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
+"""Multimodal models of which Transformers has no causal model, and which are one without pictures. Not all others are."""
 
 
 def load_config(section: HuggingFace, folder: Path) -> Any:
@@ -67,8 +71,6 @@ def load_config(section: HuggingFace, folder: Path) -> Any:
             field = f"huggingface.config.{name}"
             advice = meant(name, tuple(own.to_dict()))
             raise InvalidSpec(f"{field} is no setting of {own.model_type}{advice}.", field=field)
-    if getattr(own, "quantization_config", None):
-        raise refusal(section, "is quantized; name the model that it was made from")
     config = transformers.AutoConfig.from_pretrained(
         folder, trust_remote_code=False, **section.config
     )
@@ -85,6 +87,8 @@ def _tasks_of(config: Any) -> list[str]:
     known = [
         task for task, kind in _KINDS.items() if type(config) in getattr(transformers, kind.mapping)
     ]
+    if config.model_type in _CAUSAL_ON_TEXT and CAUSAL not in known:
+        known.append(CAUSAL)
     # Transformers also builds a causal model of these: an encoder that sees what it is to predict, or half a model.
     sees_all = MASKED in known or config.model_type in _BIDIRECTIONAL
     is_encoder = sees_all and not getattr(config, "is_decoder", False)
@@ -92,18 +96,47 @@ def _tasks_of(config: Any) -> list[str]:
     return [task for task in known if task != unfit]
 
 
-def empty_model(section: HuggingFace, config: Any) -> Any:
-    """On the meta device, in training mode, with its own copy of ``config``."""
+def empty_model(section: HuggingFace, config: Any, **options: Any) -> Any:
+    """On the meta device, in training mode, not quantized, and with its own copy of ``config``."""
     auto_class = getattr(transformers, _KINDS[section.task].auto_class)
-    config, dtype = copy.deepcopy(config), getattr(torch, section.dtype)
+    if section.task == CAUSAL and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        auto_class = transformers.AutoModelForImageTextToText
+    config, options["dtype"] = copy.deepcopy(config), getattr(torch, section.dtype)
+    for part in (config, getattr(config, "text_config", config)):
+        if stored_quantization(part):
+            del part.quantization_config
     if not is_version_4():
         with torch.device("meta"):
-            return auto_class.from_config(config, dtype=dtype)
+            return auto_class.from_config(config, **options)
     # There only constructors compute buffers, such as rotary frequencies, so these need memory from the start.
     with accelerate.init_empty_weights(include_buffers=False):
-        model = auto_class.from_config(config, dtype=dtype)
+        model = auto_class.from_config(config, **options)
     model.tie_weights()
     return model
+
+
+def stored_quantization(config: Any) -> dict[str, Any] | None:
+    """Return how the model's files are quantized, if they are."""
+    return getattr(config, "quantization_config", None)
+
+
+def model_to_train(section: HuggingFace, config: Any, *, is_deterministic: bool) -> Any:
+    """Return an ``empty_model`` with the job's attention. Raises InvalidSpec if the model or this node lacks that."""
+    if section.attn_implementation is None:
+        return empty_model(section, config)
+    if is_deterministic:
+        os.environ["FLASH_ATTENTION_DETERMINISTIC"] = "1"  # its kernels do not ask torch
+    try:
+        return empty_model(section, config, attn_implementation=section.attn_implementation)
+    except (ValueError, ImportError, KeyError) as error:
+        raise _wrong("attn_implementation", str(error).rstrip(".")) from None
+
+
+def is_trained_whole(section: HuggingFace, module: str, more: Iterable[str] = ()) -> bool:
+    """Say whether PEFT trains a copy of this module or of one around it, if ``more`` are added to ``modules_to_save``."""
+    saved = section.lora.modules_to_save if section.lora else ()
+    ends = (*saved, *more, *(_HEADS if section.task == CLASSIFICATION else ()))
+    return any(f"{end}." in f"{module}." for end in ends)
 
 
 def enable_checkpointing(model: Any) -> None:
@@ -146,24 +179,58 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
                 raise _wrong(f"lora.{field}", f"{section.model} has no module '{end}'{advice}")
     saved = list(lora.modules_to_save)
     _refuse_shared_embedding(section, model, saved)
-    covering = (*saved, *(_HEADS if section.task == CLASSIFICATION else ()))
     # Buffers and fixed tables, such as Marian's positions, come out the same whenever the model is built.
     learned = {
         name for name, one in model.named_parameters(remove_duplicate=False) if one.requires_grad
     }
     for module in sorted({name.rpartition(".")[0] for name in learned.intersection(new)}):
-        parts = module.split(".")
-        around = (".".join(parts[:count]) for count in range(1, len(parts) + 1))
-        if not any(name.endswith(covering) for name in around):
+        if not is_trained_whole(section, module, saved):
             saved.append(module)
-            covering += (module,)
     fields: dict[str, Any] = {
-        name: list(value) if isinstance(value, tuple) else value
+        name: list(value) if isinstance(value, tuple) else copy.copy(value)
         for name, value in msgspec.structs.asdict(lora).items()
         if value is not None
     }
     fields["modules_to_save"] = saved or None
     return peft.LoraConfig(**fields, task_type=_KINDS[section.task].peft_task)
+
+
+def check_targets(lora: Lora, tuned: Any) -> None:
+    """Raise InvalidSpec for a setting that has had no effect on a PEFT model, or not the one that it states."""
+    parameters = tuned.targeted_parameter_names
+    targets = [*tuned.targeted_module_names, *parameters]
+    for end in lora.target_parameters or ():
+        if not any(f".{name}".endswith(f".{end}") for name in parameters):
+            raise _wrong(
+                "lora.target_parameters", f"the model has no parameter '{end}' that takes a LoRA"
+            )
+    for field in ("rank_pattern", "alpha_pattern"):
+        _check_pattern(f"lora.{field}", getattr(lora, field) or {}, targets)
+    if (layers := lora.layers_to_transform) is not None:
+        wanted = {layers} if isinstance(layers, int) else set(layers)
+        numbers = {name: set(map(int, re.findall(r"\.(\d+)(?=\.)", name))) for name in targets}
+        for layer in sorted(wanted.difference(*numbers.values())):
+            raise _wrong(
+                "lora.layers_to_transform", f"the model has no layer {layer} with a target"
+            )
+        for name, own in numbers.items():
+            if own and own.isdisjoint(wanted):
+                raise _wrong(
+                    "lora.layers_to_transform",
+                    f"PEFT does not apply it to {name}; name the targets in full instead",
+                )
+
+
+def _check_pattern(field: str, pattern: Mapping[str, float], targets: list[str]) -> None:
+    """PEFT takes the first key that matches, but adapter_config.json sorts the keys. So their order must not matter."""
+    firsts: dict[str, str] = {}
+    for key, value in pattern.items():
+        matched = [name for name in targets if re.fullmatch(rf"(.*\.)?({key})", name)]
+        if not matched:
+            raise _wrong(field, f"'{key}' matches nothing that has a LoRA")
+        for name in matched:
+            if pattern[firsts.setdefault(name, key)] != value:
+                raise _wrong(field, f"both '{firsts[name]}' and '{key}' match {name}")
 
 
 def _refuse_shared_embedding(section: HuggingFace, model: nn.Module, saved: list[str]) -> None:

@@ -20,6 +20,7 @@ from distroml.runtime.control.worker_side import start_progress
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
+from distroml.runtime.training.state.initialization.pretrained.encoded import WEIGHT, EncodedLayer
 from distroml.runtime.training.state.initialization.pretrained.hugging_face import (
     Computed,
     like,
@@ -265,14 +266,25 @@ def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[st
             "Load the base in build_model, before get_peft_model, and leave init_from out",
         )
 
+    def parts(weight: str) -> dict[str, str]:
+        prefix = weight.removesuffix(WEIGHT)
+        holder = outline.modules.get(prefix)
+        leaves = holder.encoded_names if isinstance(holder, EncodedLayer) else (WEIGHT,)
+        return {leaf: prefix + leaf for leaf in leaves}
+
     def norm(layer: Any, weight: str) -> Tensor:
-        base = made(values[weight]).to(outline.own[weight].dtype)
-        return layer.get_weight_norm(base, torch.zeros(1), 0.0)
+        holder = outline.modules.get(weight.removesuffix(WEIGHT))
+        tensors = {
+            leaf: made(values[name]).to(outline.own[name].dtype)
+            for leaf, name in parts(weight).items()
+        }
+        base = holder.decode(tensors) if isinstance(holder, EncodedLayer) else tensors[WEIGHT]
+        return layer.get_weight_norm(base, torch.zeros(1, device=base.device), 0.0)
 
     return {
         name: Computed(outline.own[name], partial(norm, layer, weight))
         for name, weight, layer in lora.magnitudes(outline.modules)
-        if name not in values and weight in values
+        if name not in values and all(part in values for part in parts(weight).values())
     }
 
 

@@ -105,6 +105,67 @@ def xlnet(folder: Path) -> Path:
     return _with_tokenizer(folder, "$A </s>", None)
 
 
+def gpt2(folder: Path) -> Path:
+    """Its linear layers keep their weights transposed."""
+    config = transformers.GPT2Config(
+        vocab_size=VOCABULARY, n_embd=64, n_layer=1, n_head=2, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, bos_token_id=1,
+        eos_token_id=2,
+    )  # fmt: skip
+    _drawn(transformers.GPT2LMHeadModel, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "<s> $A", None)
+
+
+def multimodal(folder: Path, model_type: str, *, is_tied: bool = False) -> Path:
+    """A language model within one that also sees pictures."""
+    sizes = _ENCODER | {"hidden_size": 64, "intermediate_size": 64}
+    text: dict[str, Any] = sizes | {
+        "vocab_size": VOCABULARY,
+        "num_key_value_heads": 2,
+        "head_dim": 32,
+        "pad_token_id": 0,
+    }
+    vision: dict[str, Any] = sizes | {"image_size": 8, "patch_size": 4}
+    if model_type.startswith("qwen"):
+        vision |= {
+            "depth": 1,
+            "num_heads": 2,
+            "embed_dim": 16,
+            "out_hidden_size": 64,
+            "num_position_embeddings": 16,
+        }
+    if "_vl" in model_type:
+        text["rope_scaling"] = {"rope_type": "default", "mrope_section": [4, 6, 6]}
+    if "moe" in model_type:
+        text |= {
+            "num_experts": 2,
+            "num_experts_per_tok": 1,
+            "moe_intermediate_size": 8,
+            "shared_expert_intermediate_size": 8,
+        }
+    if model_type.startswith("qwen3_5"):
+        text["layer_types"] = ["linear_attention", "full_attention"]
+        text |= {
+            "linear_key_head_dim": 32,
+            "linear_value_head_dim": 32,
+            "linear_num_key_heads": 2,
+            "linear_num_value_heads": 2,
+        }
+    if model_type in ("llama4", "mllama"):
+        text |= {"intermediate_size_mlp": 64, "num_local_experts": 2, "cross_attention_layers": [1]}
+        vision |= {
+            "vision_output_dim": 64,
+            "projector_input_dim": 64,
+            "projector_output_dim": 64,
+            "num_global_layers": 1,
+        }
+    ties = {"tie_word_embeddings": is_tied}
+    config = transformers.AutoConfig.for_model(
+        model_type, text_config=text | ties, vision_config=vision, **ties
+    )
+    _drawn(transformers.AutoModelForImageTextToText.from_config, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "<s> $A", MARKED)
+
+
 def _drawn(kind: Any, config: Any, seed: int = 0) -> Any:
     """Biases and norms too, so that it shows whether they decay."""
     torch.manual_seed(seed)

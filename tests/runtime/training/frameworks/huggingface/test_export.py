@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +29,13 @@ def changed(adapter: Any, tmp_path: Path, scale: float = 0.1) -> tuple[Any, Expo
     state = adapter.new_state()
     first_weights_of(adapter).load(state, adapter.spec.init_from.file)
     for parameter in state.model.parameters():
-        parameter.data += torch.randn_like(parameter) * scale * parameter.requires_grad
-    tensors = adapter.serialize_state(state).tensors
+        if parameter.is_floating_point():
+            parameter.data += torch.randn_like(parameter) * scale * parameter.requires_grad
+    blob = adapter.serialize_state(state)
     save_file(
-        {name.removeprefix("model."): one.clone() for name, one in tensors.items()},
+        {name.removeprefix("model."): one.clone() for name, one in blob.tensors.items()},
         tmp_path / "weights",
+        {"values": json.dumps(blob.values)},
     )
     return state.model.eval(), Export(adapter.spec, tmp_path / "weights", tmp_path / "output")
 

@@ -216,7 +216,9 @@ class CausalTask(Task):
         if len(logits) < len(labels):
             labels = labels[batch[LEARNED].flatten()]
         loss = functional.cross_entropy(logits, labels)
-        return loss + self._router_weight * outputs.aux_loss if self._router_weight else loss
+        # Llama 4 has a weight for this loss, but does not compute it.
+        auxiliary = getattr(outputs, "aux_loss", None) if self._router_weight else None
+        return loss if auxiliary is None else loss + self._router_weight * auxiliary
 
     def stop_tokens(self, sample: Sample) -> list[int]:
         field = self._field(sample)

@@ -19,8 +19,10 @@ from torch import Tensor
 
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.frameworks.huggingface.weights import base_files
 from distroml.runtime.training.frameworks.huggingface.weights.settings import settings_sha256
 from distroml.runtime.training.frameworks.huggingface.weights.source import FIELD, Source
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 FORMAT: Final = 1
@@ -44,8 +46,15 @@ class Companions:
             self._origin[_WEIGHTS] = source.weights_sha256
         self._packed = torch.empty(0, dtype=torch.uint8)
 
-    def record(self, config: Any, generation: Any, lora: Any) -> None:
-        """Save the tokenizer and these configurations, of which the last two may be None."""
+    def record(
+        self, config: Any, generation: Any, lora: Any, more: Mapping[str, bytes], *, is_part: bool
+    ) -> None:
+        """Save the tokenizer and these configurations, of which the last two may be None.
+
+        Args:
+            more: further files.
+            is_part: whether ``config`` is that of a language model within the pretrained one.
+        """
         with tempfile.TemporaryDirectory() as scratch:
             self.tokenizer.save_pretrained(scratch)
             paths = sorted(one for one in Path(scratch).rglob("*") if one.is_file())
@@ -53,12 +62,20 @@ class Companions:
         texts = (
             config.to_json_string(),
             generation and generation.to_json_string(),
-            # Its sets have another order in each process.
-            lora and json.dumps(lora.to_dict(), indent=2, sort_keys=True, default=sorted),
+            lora and adapter_json(lora.to_dict()),
         )
         files |= {
             name: text.encode() for name, text in zip(_OF_THE_MODEL, texts, strict=True) if text
         }
+        files |= more
+        if arithmetic_flags.keeps_base_files():
+            source = self._source
+            originals = base_files.read(source.folder)
+            originals = {name: data for name, data in originals.items() if name not in files}
+            if is_part:
+                originals[base_files.CONFIG] = (source.folder / base_files.CONFIG).read_bytes()
+                originals[base_files.WEIGHTS_DIGEST] = source.weights_sha256.encode()
+            files |= {base_files.PREFIX + name: data for name, data in originals.items()}
         self._keep(files)
 
     def state_dict(self) -> dict[str, Any]:
@@ -83,6 +100,9 @@ class Companions:
         self._origin["commit"] = state["commit"]
 
     def _adopt(self, files: dict[str, bytes]) -> None:
+        if base_files.split(files)[0] == base_files.split(unpacked(self._packed))[0]:
+            self._keep(files)  # as from a release that kept no originals
+            return
         with tempfile.TemporaryDirectory() as scratch:
             write(files, Path(scratch))
             self.tokenizer = transformers.AutoTokenizer.from_pretrained(
@@ -111,7 +131,7 @@ class Companions:
                     f"{field} must be {bias}: the job of init_from has trained those biases, and the adapter would lack them.",
                     field=field,
                 )
-            text = json.dumps(own | {"revision": commit}, indent=2, sort_keys=True)
+            text = adapter_json(own | {"revision": commit})
             self._keep(files | {ADAPTER_CONFIG: text.encode()})
         if has_changed:
             then = (
@@ -138,6 +158,11 @@ class Companions:
 
     def _keep(self, files: dict[str, bytes]) -> None:
         self._packed = torch.frombuffer(bytearray(msgspec.msgpack.encode(files)), dtype=torch.uint8)
+
+
+def adapter_json(settings: Mapping[str, Any]) -> str:
+    """Return the text of an adapter_config.json. Sets are sorted, since they have another order in each process."""
+    return json.dumps(settings, indent=2, sort_keys=True, default=sorted)
 
 
 def unpacked(packed: Tensor) -> dict[str, bytes]:

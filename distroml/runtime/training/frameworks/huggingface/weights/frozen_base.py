@@ -11,6 +11,10 @@ from typing import Final
 
 from torch import Tensor, nn
 
+from distroml.runtime.training.frameworks.huggingface.weights.quantized_layers import (
+    CHECKSUM,
+    QuantizedLinear,
+)
 from distroml.runtime.training.state.initialization.pretrained.hugging_face import made
 from distroml.runtime.training.state.initialization.pretrained.outline import Outline
 from distroml.runtime.training.state.initialization.pretrained.placing import placed
@@ -21,9 +25,24 @@ _REPLACED: Final = ".original_module."
 
 
 def frozen_names(model: nn.Module) -> list[str]:
-    """The parameters that an adapter takes from its base."""
-    named = model.named_parameters(remove_duplicate=False)
-    return [name for name, one in named if not one.requires_grad and _REPLACED not in name]
+    """The parameters that an adapter takes from its base. A quantized weight is represented by its checksum."""
+    quantized = {
+        f"{name}.{leaf}"
+        for name, layer in model.named_modules()
+        if isinstance(layer, QuantizedLinear)
+        for leaf in layer.encoded_names
+        if leaf != CHECKSUM
+    }
+    return [
+        name
+        for name, parameter in model.named_parameters(remove_duplicate=False)
+        if not parameter.requires_grad and _REPLACED not in name and name not in quantized
+    ]
+
+
+def name_in_base(name: str) -> str:
+    """Return the name that a frozen tensor has without the LoRA."""
+    return name.removeprefix("base_model.model.").replace(".base_layer.", ".")
 
 
 def first_difference(
@@ -40,5 +59,5 @@ def first_difference(
             own, theirs = weights[name], made(given[name])
             # By bytes, since NaN equals nothing.
             if own.shape != theirs.shape or not flat_bytes(own).equal(flat_bytes(theirs.to(own))):
-                return name.removeprefix("base_model.model.").replace(".base_layer.", ".")
+                return name_in_base(name).replace(CHECKSUM, "weight")
     return None

@@ -45,6 +45,11 @@ def fetch(section: HuggingFace) -> Source:
         DistroMLError: the hub cannot be reached, or the download exceeds the limit of a wait for data.
     """
     folder = Path(section.model).expanduser() if section.is_folder else _awaited_download(section)
+    return described(section, folder)
+
+
+def described(section: HuggingFace, folder: Path) -> Source:
+    """Identify the model in a folder. Raises InvalidSpec if it is incomplete."""
     if not folder.is_dir():
         raise refusal(section, "is no folder on this node; every node needs it")
     if not (folder / "config.json").is_file():
@@ -77,7 +82,7 @@ def _awaited_download(section: HuggingFace) -> Path:
 
     def work() -> None:
         try:
-            folder.set_result(_download(section))
+            folder.set_result(download(section))
         except Exception as error:
             folder.set_exception(error)
 
@@ -90,13 +95,14 @@ def _awaited_download(section: HuggingFace) -> Path:
     return folder.result()
 
 
-def _download(section: HuggingFace) -> Path:
+def download(section: HuggingFace, *, with_weights: bool = True) -> Path:
+    """Bring the model into the hub's cache, and return its folder there. Raises as ``fetch``."""
     disable_progress_bars()
     try:
         folder = Path(
             snapshot_download(section.model, revision=section.revision, allow_patterns=_TEXTS)
         )
-        for kind in _WEIGHTS:
+        for kind in _WEIGHTS if with_weights else ():
             # By its commit, since the branch may move between two requests.
             snapshot_download(section.model, revision=folder.name, allow_patterns=kind)
             if _files(folder, kind):

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
+from distroml.runtime.training.state.initialization.pretrained.encoded import WEIGHT, EncodedLayer
 from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
 from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED, module_table
 
@@ -103,6 +104,8 @@ class Outline:
         self.names |= {name: own for name, own in bare_names.items() if len(own) > 1}
         self.names = bare_names | self.names
         for prefix, module in self.modules.items():
+            if isinstance(module, EncodedLayer):
+                self.names |= {known + WEIGHT: [prefix + WEIGHT] for known in self._known[prefix]}
             found = None if is_instance(module, lora.LAYER) else lora.by_hand(below[prefix])
             if found is None:
                 continue

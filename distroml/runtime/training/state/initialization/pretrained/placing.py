@@ -18,6 +18,7 @@ from distroml.runtime.checkpoint.format.manifest import (
 )
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.initialization.pretrained import hugging_face
+from distroml.runtime.training.state.initialization.pretrained.encoded import WEIGHT, EncodedLayer
 from distroml.runtime.training.state.initialization.pretrained.outline import Outline, prefixes_of
 from distroml.runtime.training.state.initialization.pretrained.own_loader import has_memory
 from distroml.runtime.training.state.initialization.pretrained.reading import state_dicts
@@ -76,6 +77,7 @@ def _placings(
                 one = Placed([outline.prefixes[root]], key)
                 known = {root + name: origin for name, origin in names.items()}
                 _fill(one, outline, known, state, is_saved=is_saved)
+                _encode(one, outline)
                 yield one
 
 
@@ -163,6 +165,21 @@ def _fill(
         versions := getattr(state, MODULE_VERSIONS, None)
     ) and arithmetic_flags.loads_like_from_pretrained():
         setattr(into.values, MODULE_VERSIONS, _versions(outline.model, into.origins, versions))
+
+
+def _encode(given: Placed, outline: Outline) -> None:
+    """Replace the weight of each encoded layer by the tensors that the layer keeps."""
+    by_origin = {origin: name for name, origin in given.origins.items()}
+    for prefix, layer in outline.modules.items():
+        if isinstance(layer, EncodedLayer) and prefix + WEIGHT in given.values:
+            origin = given.origins[prefix + WEIGHT]
+            stored = {WEIGHT: given.values.pop(prefix + WEIGHT)}
+            for leaf in layer.stored_names:
+                # By the file's names, since only the weight has been renamed.
+                if name := by_origin.get(origin.removesuffix(WEIGHT) + leaf):
+                    stored[leaf] = given.values.pop(name)
+            for leaf, value in layer.encode(stored).items():
+                given.values[prefix + leaf], given.origins[prefix + leaf] = value, origin
 
 
 def _versions(

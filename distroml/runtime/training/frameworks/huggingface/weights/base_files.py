@@ -1,0 +1,67 @@
+"""The pretrained model's files that training does not use and its other users need, such as the settings of its image processor.
+
+Transformers 5 also saves a tokenizer without the files that it was made from, which converters such as llama.cpp's read.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+PREFIX: Final = "original/"
+"""Of their names among the files of a state."""
+CONFIG: Final = "config.json"
+WEIGHTS_DIGEST: Final = "weights.sha256"
+"""These two are kept for a multimodal model of which only the language model is trained, and are not exported."""
+MAX_FILE_BYTES: Final = 64 * 2**20
+"""A larger file is no vocabulary, whatever its name."""
+
+_SPECIAL_TOKENS: Final = "special_tokens_map.json"
+_PROCESSOR: Final = "processor_config.json"
+_PROCESSOR_TEMPLATE: Final = "chat_template.json"
+_PATTERNS: Final = (
+    f"*{_PROCESSOR}", "audio_tokenizer_config.json", _PROCESSOR_TEMPLATE, _SPECIAL_TOKENS, "added_tokens.json", "*.model",
+    "tokenizer.model.v*", "*.spm", "*.codes", "*.tiktoken", "tekken.json", "*vocab*.json", "vocab.txt", "merges.txt",
+)  # fmt: skip
+
+
+def read(folder: Path) -> dict[str, bytes]:
+    """Return the contents of those files that a model's folder has."""
+    paths = sorted({path for pattern in _PATTERNS for path in folder.glob(pattern)})
+    return {
+        path.name: path.read_bytes()
+        for path in paths
+        if path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
+    }
+
+
+def split(files: Mapping[str, bytes]) -> tuple[dict[str, bytes], dict[str, bytes]]:
+    """Separate the files of a state into those that the job has made and the originals."""
+    own = {name: data for name, data in files.items() if not name.startswith(PREFIX)}
+    originals = {name.removeprefix(PREFIX): files[name] for name in files if name not in own}
+    return own, originals
+
+
+def completed(
+    own: Mapping[str, bytes], originals: Mapping[str, bytes], *, has_own_template: bool
+) -> dict[str, bytes]:
+    """Add the originals to a job's files, without anything by which they would override its tokens or its chat template."""
+    added = {name: data for name, data in originals.items() if name != WEIGHTS_DIGEST}
+    # A processor prefers that file to the tokenizer's template, and refuses it beside additional ones.
+    if has_own_template or any(name.startswith("additional_chat_templates/") for name in own):
+        added.pop(_PROCESSOR_TEMPLATE, None)
+    if has_own_template and _PROCESSOR in added:
+        settings = json.loads(added[_PROCESSOR])
+        settings.pop("chat_template", None)
+        added[_PROCESSOR] = json.dumps(settings, indent=2).encode()
+    if _SPECIAL_TOKENS in added:
+        tokenizer = json.loads(own["tokenizer_config.json"])
+        tokens = {
+            name: tokenizer[name] for name in ("eos_token", "pad_token") if tokenizer.get(name)
+        }
+        added[_SPECIAL_TOKENS] = json.dumps(
+            json.loads(added[_SPECIAL_TOKENS]) | tokens, indent=2
+        ).encode()
+    return added | dict(own)

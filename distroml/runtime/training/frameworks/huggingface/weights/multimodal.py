@@ -1,0 +1,167 @@
+"""Puts a language model that was trained alone back into the multimodal model that it is a part of.
+
+Of models such as Qwen 3.5 and Llama 4, ``AutoModelForCausalLM`` builds only the language model, which saves a job the memory of
+the rest. But servers load the class that config.json names, and there the same modules have other names.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import transformers
+from peft.tuners.tuners_utils import check_target_module_exists
+from peft.utils.other import ModulesToSaveWrapper, get_pattern_key
+from torch import Tensor
+
+from distroml.runtime.training.frameworks.huggingface.weights import quantization
+from distroml.runtime.training.state.initialization.pretrained.hugging_face import made
+from distroml.runtime.training.state.initialization.pretrained.outline import Outline
+from distroml.runtime.training.state.initialization.pretrained.placing import placed
+
+_IN_ADAPTER: Final = "base_model.model."
+
+
+def may_be_part(config: Any) -> bool:
+    """Say whether a configuration looks as if it was taken out of that of a multimodal model."""
+    return "_text" in config.model_type and not config.architectures
+
+
+def config_around(text: Any, base_config: bytes) -> Any:
+    """Return the configuration in a config.json, with ``text`` for its language model; or ``text`` if that is no part of it."""
+    values = json.loads(base_config)
+    kind = transformers.CONFIG_MAPPING[values["model_type"]]
+    if isinstance(text, kind) or kind not in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
+        return text
+    config = kind.from_dict(values)
+    config.text_config = copy.deepcopy(text)  # with what the job has changed
+    vars(config.text_config).pop("quantization_config", None)
+    config.tie_word_embeddings = text.tie_word_embeddings
+    return config
+
+
+def around(language_model: Any, config: Any) -> Multimodal | None:
+    """Return the model of ``config``, or None if ``language_model`` is no part of that."""
+    if type(language_model.config) is type(config):
+        return None
+    with torch.device("meta"):
+        whole = transformers.AutoModelForImageTextToText.from_config(
+            copy.deepcopy(config), dtype=language_model.dtype
+        )
+    vars(whole.config).pop("quantization_config", None)
+    paths = {}
+    for name, child in language_model.named_children():
+        if child is language_model.get_output_embeddings():
+            found = [path for path, _ in whole.named_modules() if f".{path}".endswith(f".{name}")]
+        else:
+            found = [path for path, module in whole.named_modules() if type(module) is type(child)]
+        if not found:
+            return None
+        paths[name] = found[0]
+    return Multimodal(whole, config, paths)
+
+
+class Multimodal:
+    """A multimodal model on the meta device, and the place of its language model.
+
+    Args:
+        config: that with which the base is loaded; unlike that of ``model``, it says how the files are quantized.
+        paths: where ``model`` has each child of the language model.
+    """
+
+    def __init__(self, model: Any, config: Any, paths: Mapping[str, str]) -> None:
+        self.model, self.config, self._paths = model, config, paths
+
+    def renamed(self, name: str) -> str:
+        """Return the name that a module or tensor of the language model has in the whole one."""
+        child, dot, rest = name.partition(".")
+        return self._paths[child] + dot + rest
+
+    def other_weights(self, folder: Path) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Read the weights outside of the language model, and those that only servers use, as for speculative decoding."""
+        as_stored = self.model
+        if stored := getattr(self.config, "quantization_config", None):
+            as_stored = copy.deepcopy(self.model)
+            quantization.quantize_like_folder(as_stored, stored, folder)
+        outline, trained = Outline(as_stored), tuple(f"{path}." for path in self._paths.values())
+        given = placed(outline, folder)
+        others = {
+            name: made(value)
+            for name, value in given.values.items()
+            if not name.startswith(trained)
+        }
+        unused = {
+            given.origins[name]: others.pop(name)
+            for name in sorted(others.keys() - outline.own.keys())
+        }
+        return quantization.dequantized(as_stored, others), unused
+
+    def adapter_weights(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return an adapter's tensors under their names in both models.
+
+        Loaders skip a tensor whose name they do not know. With only one set of names, the adapter would load into the other class
+        too, and have no effect there.
+        """
+        return dict(tensors) | {
+            _IN_ADAPTER + self.renamed(name.removeprefix(_IN_ADAPTER)): tensor
+            for name, tensor in tensors.items()
+        }
+
+    def adapter_settings(self, tuned: Any) -> dict[str, Any]:
+        """Return the changes to a PEFT model's adapter_config.json after which it selects the same modules in both models."""
+        lora, modules = tuned.active_peft_config, tuned.targeted_module_names
+        parameters = tuned.targeted_parameter_names
+        changes: dict[str, Any] = {}
+        wanted = set(map(self.renamed, modules))
+        if self._targets(lora, changes) != wanted:
+            # Full names leave no room for patterns that match differently, but one may be the end of a name in the vision tower.
+            changes = dict.fromkeys(("exclude_modules", "layers_to_transform", "layers_pattern"))
+            changes["target_modules"] = self._in_both(modules)
+            changes["exclude_modules"] = sorted(self._targets(lora, changes) - wanted) or None
+        if parameters:
+            changes["target_parameters"] = self._in_both(parameters)
+        if lora.modules_to_save:
+            changes["modules_to_save"] = self._saved_modules(tuned.get_base_model())
+        for field in ("rank_pattern", "alpha_pattern"):
+            changes[field] = self._pattern(getattr(lora, field), [*modules, *parameters])
+        return changes
+
+    def _in_both(self, names: list[str]) -> list[str]:
+        return sorted({*names, *map(self.renamed, names)})
+
+    def _targets(self, lora: Any, changes: Mapping[str, Any]) -> set[str]:
+        """Return the modules of the whole model that PEFT gives a LoRA with these settings."""
+        changed = copy.copy(lora)
+        vars(changed).update(changes)
+        names = (name for name, _ in self.model.named_modules())
+        return {name for name in names if check_target_module_exists(changed, name)}
+
+    def _saved_modules(self, trained: Any) -> list[str]:
+        saved = [
+            name
+            for name, module in trained.named_modules()
+            if isinstance(module, ModulesToSaveWrapper)
+        ]
+        others = {name for name, _ in self.model.named_modules()} - set(map(self.renamed, saved))
+        # PEFT has no way to exclude a module from these, and fails for one that the adapter has no weights of.
+        return [
+            end for end in self._in_both(saved) if not any(name.endswith(end) for name in others)
+        ]
+
+    def _pattern(self, pattern: Mapping[str, float], names: Iterable[str]) -> dict[str, float]:
+        keys = {name: get_pattern_key(pattern, name) for name in names}
+        matched = {name: key for name, key in keys.items() if key in pattern}
+        if all(
+            get_pattern_key(pattern, self.renamed(name)) == key for name, key in matched.items()
+        ):
+            return dict(pattern)
+        return {
+            re.escape(either): pattern[key]
+            for name, key in matched.items()
+            for either in self._in_both([name])
+        }

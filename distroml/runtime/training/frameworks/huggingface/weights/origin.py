@@ -1,0 +1,93 @@
+"""What an export takes from the model that its job began with, because the checkpoint lacks it.
+
+That is the rest of a multimodal model whose language model was trained alone, and for a checkpoint of release d87c5ace the files
+of ``base_files``. Without that model the export still succeeds, with what the checkpoint has.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.frameworks.huggingface.weights import base_files, source
+from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+
+
+class Origin:
+    """The pretrained model of a checkpoint, as far as the exporting machine can get it.
+
+    Args:
+        state: that of the checkpoint's ``Companions``.
+        originals: the model's files that are in the checkpoint.
+        may_be_part: whether the trained model may be a part of the pretrained one. Only that is worth a download.
+    """
+
+    def __init__(
+        self,
+        section: HuggingFace,
+        state: Mapping[str, Any],
+        originals: Mapping[str, bytes],
+        *,
+        may_be_part: bool,
+    ) -> None:
+        self._state = state
+        self._section = replace(section, revision=state["commit"])
+        self.files = originals or self._read_files(may_be_part)
+        """Those of ``base_files``, from the checkpoint or else from the model."""
+
+    def weights_folder(self) -> Path | None:
+        """Return the model's folder, after a download if need be. Warns and returns None if that fails, or if it has changed."""
+        digest = self.files.get(base_files.WEIGHTS_DIGEST, b"").decode()
+        expected = self._state.get("weights_sha256", digest)
+        try:
+            folder = self._folder(with_weights=True)
+            found = source.described(self._section, folder).weights_sha256
+        except DistroMLError as error:
+            _warn(error)
+            return None
+        if expected and found != expected:
+            _warn(source.refusal(self._section, "has other weights than when the job began"))
+            return None
+        return folder
+
+    def _read_files(self, may_be_part: bool) -> dict[str, bytes]:
+        folder = source.at_hand(self._section, self._section.revision)
+        if folder is None or not self._has_same_config(folder):
+            if not may_be_part:
+                return {}
+            try:
+                folder = self._folder(with_weights=False)
+            except DistroMLError as error:
+                _warn(error)
+                return {}
+        return base_files.read(folder) | {
+            base_files.CONFIG: (folder / base_files.CONFIG).read_bytes()
+        }
+
+    def _folder(self, *, with_weights: bool) -> Path:
+        section = self._section
+        if section.is_folder:
+            folder = source.at_hand(section, None)
+        else:
+            folder = source.download(section, with_weights=with_weights)
+        if folder is None or not self._has_same_config(folder):
+            raise source.refusal(section, "is not on this machine as it was when the job began")
+        return folder
+
+    def _has_same_config(self, folder: Path) -> bool:
+        path = folder / base_files.CONFIG
+        expected: str = self._state["config_sha256"]
+        return path.is_file() and hashlib.sha256(path.read_bytes()).hexdigest() == expected
+
+
+def _warn(why: DistroMLError) -> None:
+    sys.stderr.write(
+        "Warning: this export is only for the language model, which AutoModelForCausalLM loads. For the class of its "
+        f"multimodal base, export again where that base is available. {why}\n"
+    )
