@@ -47,6 +47,8 @@ from distroml.runtime.worker.batch_sources import open_source, resume
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.recovery import StateRecovery
 from distroml.runtime.worker.sharded_recovery import ShardedRecovery
+from distroml.runtime.worker.startup.settings import ineffective
+from distroml.runtime.worker.startup.settings.record import SETTINGS_VALUE
 from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 
 UNKNOWN_STEPS = 0
@@ -145,9 +147,11 @@ class Membership:
         # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.
         seed_build(self._spec.seed, "set_up")
         self._prepared.set_up(self._dist)
+        self._prepared.note_settings()
         source = open_source(self._prepared, self._dist)
         self._total_steps = total_steps(self._spec, source.batches_per_epoch)
         run = self._settle(source)
+        self._warn_of_ineffective_fields(run)
         self._attach(run)
         self._tell(WorkerPhase.TRAINING)
         training = self._training(run, source)
@@ -156,7 +160,7 @@ class Membership:
             self._leave_together()
             return None
         asked = "worker was asked to stop" if flags else "worker trained to its last step"
-        say(training.ended_early or asked)
+        say(self._why_it_ended(training, stopped=bool(flags)) or asked)
         self._tell(WorkerPhase.FINISHING)
         moves = bool(flags & VACATE and not flags & STOP)
         if moves and training.checkpointer is None:
@@ -257,8 +261,9 @@ class Membership:
         prepared = self._prepared
         if prepared.checkpointer is None:
             store = prepared.stores.of(prepared.plan.store_for(self._spec.checkpointing.store))
+            record = {SETTINGS_VALUE: prepared.settings.encoded()} if prepared.settings else {}
             prepared.checkpointer = Checkpointer(
-                prepared.plan, store, self._link, prepared.committed
+                prepared.plan, store, self._link, prepared.committed, record
             )
         prepared.checkpointer.join(self._join)
         return prepared.checkpointer
@@ -301,7 +306,7 @@ class Membership:
             sample_digest=run.ledger,
             metrics=run.metrics,
             stopped=stopped,
-            ended_early=training.ended_early,
+            ended_early=self._why_it_ended(training, stopped=stopped),
             checkpoint_step=checkpoint_step,
             platforms=run.course.platforms,
             not_finite_step=run.course.losses.at_the_end,
@@ -309,6 +314,25 @@ class Membership:
         )
 
     # --- reporting----------------------------------------------------------------------------------------------
+
+    @property
+    def _first_step(self) -> int:
+        """The step at which this job began; 0 once it resumes from a checkpoint of its own."""
+        start = self._join.checkpoint
+        return 0 if start is None or self._settlement.is_own(start) else self._join.steps_done
+
+    def _warn_of_ineffective_fields(self, run: Run) -> None:
+        adapter, settings = self._prepared.adapter, self._prepared.settings
+        if self._group.rank == 0 and settings is not None and run.state.step == self._first_step:
+            for line in ineffective.warnings_for(self._spec, adapter, settings, self._total_steps):
+                say(line)
+
+    def _why_it_ended(self, training: Training, *, stopped: bool) -> str:
+        """Return the reason if the run has ended early or without any training; else an empty text."""
+        if training.ended_early or stopped:
+            return training.ended_early
+        step, skips = training.state.step, training.run.course.skips
+        return ineffective.why_nothing_is_trained(self._spec, self._first_step, step, skips)
 
     def _on_transfer(self, size_bytes: int) -> None:
         """While this count grows, the generation is not late, however large the state."""

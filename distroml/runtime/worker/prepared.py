@@ -36,7 +36,7 @@ from distroml.runtime.training.frameworks.arrays.compiling import compile_ahead
 from distroml.runtime.training.frameworks.loading import adapter_of
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.state import guesses
+from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.initial_weights import (
     OnBuilt,
     OtherWeights,
@@ -55,6 +55,8 @@ from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.training.strategies.registry import strategy_of
 from distroml.runtime.worker.startup.kernels import choose_math_kernels
 from distroml.runtime.worker.startup.landing_memory import LandingMemory
+from distroml.runtime.worker.startup.settings.continuation import Beginning
+from distroml.runtime.worker.startup.settings.record import Settings, settings_of
 
 DATA = "data"
 """The word that seeds whatever builds data."""
@@ -91,6 +93,10 @@ class Prepared:
     outline: dict[str, Tensor] = field(default_factory=dict)
     """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
     landing: LandingMemory = field(default_factory=LandingMemory)
+    settings: Settings | None = None
+    """What ``fresh`` was built with; None before ``set_up``, and for a job of an earlier arithmetic."""
+    beginning: Beginning | None = None
+    """Set with ``settings`` if the job continues another one."""
     is_spent: bool = False
     """Whether the run goes back further than this process can undo its training: then the process prepares once more."""
 
@@ -133,6 +139,14 @@ class Prepared:
             around = derived.first_set_up() if self.run is None else derived.later_set_up()
         with around:
             self.adapter.set_up(dist)
+
+    def note_settings(self) -> None:
+        """Record what was built, after the first ``set_up`` and before any state is loaded into it."""
+        if self.settings is None and arithmetic_flags.applies_changed_settings():
+            self.settings = settings_of(self.plan.spec, self.adapter, self.fresh)
+            start = self.plan.spec.init_from
+            if start is not None and start.job is not None and not start.weights_only:
+                self.beginning = Beginning.of(self.settings, self.strategy, self.fresh)
 
 
 def prepare(

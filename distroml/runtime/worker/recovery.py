@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from distroml.model import Checkpoint
 from distroml.model.layout.pieces import COMMON
-from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
+from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX, Manifest
 from distroml.runtime.checkpoint.format.shard_file import SHARDED_FORMAT
 from distroml.runtime.control.messages import Join, MetricRecord
 from distroml.runtime.control.worker_side.console import say
@@ -29,7 +29,6 @@ from distroml.runtime.training.checkpointing.checkpointer import (
     check_same_model,
     model_of,
     read_checkpoint,
-    read_weights,
 )
 from distroml.runtime.training.checkpointing.former_names import renamed
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -58,13 +57,16 @@ from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.recovery.variables import VARIABLE_FLAGS
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
-from distroml.runtime.training.state.serialization import model_sha256
+from distroml.runtime.training.state.serialization import model_sha256, with_model
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 from distroml.runtime.training.step.dist import BUSY
 from distroml.runtime.training.strategies.sharding.pieces import saved_names
 from distroml.runtime.worker.first_checkpoint import supplied
 from distroml.runtime.worker.prepared import Prepared
+from distroml.runtime.worker.startup.settings import notices
+from distroml.runtime.worker.startup.settings.continuation import Continuation
+from distroml.runtime.worker.startup.settings.record import adapter_values, settings_in
 
 
 class StateRecovery:
@@ -265,26 +267,49 @@ class StateRecovery:
 
     def _take_from(self, checkpoint: Checkpoint) -> None:
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
-        if self._join.weights_only:
-            strategy, fresh = self._prepared.strategy, self._prepared.fresh
-            blob = self._adopted(read_weights(store, checkpoint, Run(fresh).blob(strategy)))
-            self._begin_run().take(strategy, blob, 0)
-            return
+        strategy = self._prepared.strategy
         manifest, blob = read_checkpoint(store, checkpoint)
         if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
             for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
                 del blob.tensors[name]
-        is_own = self.is_own(checkpoint)
-        if is_own:
+        if self.is_own(checkpoint) and not self._join.weights_only:
             check_unchanged(blob.values, manifest.step)
+            self._begin_run().take(strategy, blob, manifest.step)
+            return
+        blob, fresh = self._adopted(blob), Run(self._prepared.fresh).blob(strategy)
+        check_same_model(model_of(blob), model_of(fresh), checkpoint, self._suspects(manifest))
+        if self._join.weights_only:
+            self._begin_run().take(strategy, with_model(fresh, blob), 0)
+        elif (continuation := self._continuation(blob)) is not None:
+            self._begin_run().take(strategy, continuation.blob, manifest.step)
+            continuation.apply(strategy, self._begin_run())
         else:
-            blob = self._adopted(blob)
-            own = model_of(Run(self._prepared.fresh).blob(self._prepared.strategy))
-            check_same_model(model_of(blob), own, checkpoint)
-        run = self._begin_run()
-        run.take(self._prepared.strategy, blob, manifest.step)
-        if not is_own:
-            run.begin_anew()
+            self._begin_run().take(strategy, blob, manifest.step)
+        self._begin_after(manifest)
+
+    def _continuation(self, saved: StateBlob) -> Continuation | None:
+        """Plan how this job's settings get into another job's state; None if it takes the state as it is."""
+        beginning = self._prepared.beginning
+        return None if beginning is None else Continuation(beginning, saved, self._say_once)
+
+    def _suspects(self, manifest: Manifest) -> str:
+        now = self._prepared.settings
+        return "" if now is None else notices.suspects(settings_in(manifest.values), now)
+
+    def _begin_after(self, manifest: Manifest) -> None:
+        """Make the run that was loaded from another job this job's, and log how the two differ."""
+        prepared, run = self._prepared, self._begin_run()
+        run.begin_anew()
+        before, now = settings_in(manifest.values), prepared.settings
+        if before is not None and now is not None:
+            restored = adapter_values(prepared.adapter, run.state) if now.values else {}
+            changes = notices.of_fields(before, now, continues=not self._join.weights_only)
+            for line in (*changes, *notices.of_kept_values(before, now, restored)):
+                self._say_once(line)
+
+    def _say_once(self, line: str) -> None:
+        if self._group.rank == 0:
+            say(line)
 
     def _adopted(self, blob: StateBlob) -> StateBlob:
         """What was read of another job's checkpoint, for this job's model.

@@ -36,6 +36,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.worker.recovery import StateRecovery
 from distroml.runtime.worker.startup.initial_pieces import initial_pieces
+from distroml.runtime.worker.startup.settings.continuation import Continuation
 
 MAX_NAMED_RANKS = 8
 
@@ -87,7 +88,12 @@ class ShardedRecovery(StateRecovery):
         live = strategy.give(run.state) if run is not None and run.state.step == step else {}
         return strategy.kept.get(step, {}) | live
 
-    def _take(self, common: Arrived | None, pieces: Mapping[int, StateBlob]) -> None:
+    def _take(
+        self,
+        common: Arrived | None,
+        pieces: Mapping[int, StateBlob],
+        continuation: Continuation | None = None,
+    ) -> None:
         """Take over the common part, if it is another, and this rank's pieces of the new layout; let go of all others.
 
         Raises:
@@ -99,6 +105,8 @@ class ShardedRecovery(StateRecovery):
         restored = contents_of(common.blob) if common else set()
         if common is not None:
             run.take(strategy, *common)
+        if continuation is not None:  # first, since servers copy the optimizers with their pieces
+            continuation.apply(strategy, run)
         strategy.kept.clear()
         mine = self._layout.held_by(self._group.rank)
         strategy.take(run.state, {piece: pieces[piece] for piece in mine})
@@ -215,30 +223,39 @@ class ShardedRecovery(StateRecovery):
         is_own = self.is_own(checkpoint)
         if not is_own:
             theirs = model_of(StateBlob(shapes_of(manifest), {}))
-            check_same_model(theirs, prepared.outline, checkpoint)
+            check_same_model(theirs, prepared.outline, checkpoint, self._suspects(manifest))
         self._free_memory(keeps_pieces=False)
-        pieces = {
-            piece: read_regions(
-                store, checkpoint, manifest, partial(self._region_of, piece, is_own)
-            )
-            for piece in (COMMON, *self._layout.held_by(self._group.rank))
-        }
-        if not is_own:
-            pieces = {piece: self._adopted(one) for piece, one in pieces.items()}
-        common, step = pieces.pop(COMMON), manifest.step
+
+        def read(piece: int, continuation: Continuation | None = None) -> StateBlob:
+            region_of = partial(self._region_of, piece, is_own, continuation)
+            blob = read_regions(store, checkpoint, manifest, region_of)
+            return blob if is_own else self._adopted(blob)
+
+        common, step = read(COMMON), manifest.step
+        continuation = None if is_own else self._continuation(common)
+        pieces = {at: read(at, continuation) for at in self._layout.held_by(self._group.rank)}
         if weights_only:
             common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
         elif is_own:
             check_unchanged(common.values, step)
+        elif continuation is not None:
+            common = continuation.blob
         pieces = {piece: StateBlob(one.tensors, {}, one.regions) for piece, one in pieces.items()}
-        self._take(Arrived(common, step, []), pieces)
+        self._take(Arrived(common, step, []), pieces, continuation)
         if not is_own:
-            self._begin_run().begin_anew()
+            self._begin_after(manifest)
 
     def _region_of(
-        self, piece: int, is_own: bool, name: str, shape: tuple[int, ...]
+        self,
+        piece: int,
+        is_own: bool,
+        continuation: Continuation | None,
+        name: str,
+        shape: tuple[int, ...],
     ) -> Region | None:
         name = name if is_own else present_name(name)
+        if continuation is not None and not continuation.needs(name):
+            return None
         if self._join.weights_only and piece != COMMON and not name.startswith(MODEL_PREFIX):
             return None
         return self._prepared.strategy.region_of(piece, name, shape)

@@ -136,6 +136,8 @@ class AgentStub:
         self.mending: Callable[[], object] = lambda: None
         """Called before a worker that has read broken bytes is told to read again."""
         self.arithmetic = NEWEST_ARITHMETIC
+        self.job_id = "job"
+        """Of the workers that are spawned from now on."""
         self._release = release
         self._runs = 0
         self._serial = 0
@@ -204,7 +206,7 @@ class AgentStub:
     def plan(self, spec: JobSpec, run_id: str = "run-0", join: Join | None = None) -> WorkerPlan:
         self._serial += 1
         return WorkerPlan(
-            job_id="job",
+            job_id=self.job_id,
             run_id=run_id,
             worker=self._serial,
             node="stub",

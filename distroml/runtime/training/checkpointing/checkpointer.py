@@ -45,7 +45,7 @@ from distroml.runtime.training.state.initialization.spilled import (
     split_at,
 )
 from distroml.runtime.training.state.modules.module_names import fitted
-from distroml.runtime.training.state.serialization import from_store, to_store, with_model
+from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.pinned import PinnedMemory, by_memory, copies_to_write
 from distroml.runtime.training.state.values.tensor_bytes import (
@@ -74,6 +74,9 @@ class Checkpointer:
     tensors are saved.
 
     It lives as long as the process, as its memory does; ``join`` gives it its rank in each generation.
+
+    Args:
+        constants: further values for each checkpoint, which are no part of the state.
     """
 
     def __init__(
@@ -82,7 +85,9 @@ class Checkpointer:
         store: CheckpointStore,
         link: ControlLink,
         committed: Callable[[], Checkpoint | None],
+        constants: Mapping[str, str] | None = None,
     ) -> None:
+        self._constants = dict(constants or {})
         saving = plan.spec.checkpointing
         self._plan, self._store, self._link = plan, store, link
         self._known = committed
@@ -191,7 +196,7 @@ class Checkpointer:
         buffered = copies_to_write(in_memory, self._writer.buffer, self._pinned)
         by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
         copies = [by_name[name] for name in shard.tensors]
-        values = _frozen(blob) if me.rank == 0 else None
+        values = _frozen(blob) | self._constants if me.rank == 0 else None
         regions = shard.regions if pieces else None
         self._writer.write(me, step, cursor, copies, values, regions, is_finite, on_disk.page_out)
 
@@ -394,27 +399,18 @@ def shapes_of(manifest: Manifest) -> dict[str, Tensor]:
     }
 
 
-def read_weights(store: CheckpointStore, checkpoint: Checkpoint, fresh: StateBlob) -> StateBlob:
-    """``fresh``, a state that has completed no step, with the model of another job's checkpoint.
-
-    Raises:
-        CorruptCheckpoint, StoreError: as ``read_checkpoint``.
-        DistroMLError: the models differ; names the tensors.
-    """
-    _, blob = read_checkpoint(store, checkpoint)
-    check_same_model(model_of(blob), model_of(fresh), checkpoint)
-    return with_model(fresh, blob)
-
-
 def model_of(blob: StateBlob) -> dict[str, Tensor]:
     """The tensors of the model, without those of the optimizer."""
     return {name: t for name, t in blob.tensors.items() if name.startswith(MODEL_PREFIX)}
 
 
 def check_same_model(
-    theirs: Mapping[str, Tensor], own: Mapping[str, Tensor], checkpoint: Checkpoint
+    theirs: Mapping[str, Tensor], own: Mapping[str, Tensor], checkpoint: Checkpoint, hint: str = ""
 ) -> None:
     """Check that the tensors of another job's checkpoint fit this job's model.
+
+    Args:
+        hint: a sentence about the likely cause.
 
     Raises:
         DistroMLError: names the first tensors that are missing, too many, or of another shape or type.
@@ -434,7 +430,7 @@ def check_same_model(
         more = f"; and {len(differences) - MAX_SHOWN} more" if len(differences) > MAX_SHOWN else ""
         raise DistroMLError(
             f"init_from: {checkpoint.directory} does not fit this job's model: "
-            f"{'; '.join(differences[:MAX_SHOWN])}{more}."
+            f"{'; '.join(differences[:MAX_SHOWN])}{more}. {hint}".rstrip()
         )
 
 

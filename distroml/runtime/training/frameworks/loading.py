@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
-from pathlib import Path
 from pkgutil import resolve_name
 from typing import Final
 
 from distroml.common.missing_packages import missing_for_framework
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.messages import WorkerPlan
-from distroml.runtime.control.worker_side.user_code import loaded, note_loaded
+from distroml.runtime.control.worker_side.user_code import note_loaded
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.adapter.builtin.adapter import entry_object, load_adapter
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
@@ -19,7 +17,7 @@ from distroml.runtime.training.frameworks.arrays.bridge import Bridge
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.values.variables.kinds import forget_classes
 from distroml.runtime.training.state.values.variables.user_code import set_adapter_modules
-from distroml.spec import Hyperparameters, JobSpec
+from distroml.spec import JobSpec
 from distroml.spec.frameworks.arrays import ADAPTERS
 
 _ENGINES: Final = {"jax": "JaxEngine", "tensorflow": "KerasEngine"}
@@ -29,7 +27,6 @@ _HOOKS_FOR_TORCH: Final = (
     "restore_state", "serialize_state", "set_up", "train_step",
 )  # fmt: skip
 """Who defines one of these expects it to be called."""
-_OF_OPTIMIZER: Final = ("optimizer", "lr", "weight_decay", "momentum")
 
 
 def adapter_of(plan: WorkerPlan) -> FrameworkAdapter:
@@ -71,7 +68,6 @@ def _bridged(spec: JobSpec, threads: int) -> Bridge:
     kind = _checked(entry_object(entrypoint, spec.code), spec)
     note_loaded(entrypoint.partition(":")[0], before)
     _note_user_code(kind, spec)
-    _warn_of_unread_fields(kind, spec)
     user = kind()
     user.spec = spec
     return Bridge(user, engine(user))
@@ -97,32 +93,3 @@ def _checked(kind: object, spec: JobSpec) -> type[ArrayAdapter]:
                 "Leave it out, or give it another name.",
             )
     return kind
-
-
-def _warn_of_unread_fields(kind: type[ArrayAdapter], spec: JobSpec) -> None:
-    """Warn of the fields of an optimizer that the user's code makes without ever looking at ``hyperparameters``."""
-    default = getattr(resolve_name(ADAPTERS[spec.framework]), "build_optimizer", None)
-    if default is not None and getattr(kind, "build_optimizer", None) is default:
-        return
-    knobs, usual = spec.hyperparameters, Hyperparameters()
-    chosen = [name for name in _OF_OPTIMIZER if getattr(knobs, name) != getattr(usual, name)]
-    if chosen and not _may_mention(kind, "hyperparameters"):
-        field = f"hyperparameters.{chosen[0]}"
-        guesses.unsure(
-            field,
-            f"{field} seems to have no effect: entrypoint '{spec.entrypoint}' makes its own optimizer.",
-            "That optimizer is used as it is.",
-            f"Read spec.{field} there, or leave the field out.",
-        )
-
-
-def _may_mention(kind: type, word: str) -> bool:
-    """Whether the user's modules, or those of the class's bases, have the word; also if their text is not there."""
-    bases = (
-        one.__module__ for one in kind.__mro__[:-1] if not one.__module__.startswith("distroml.")
-    )
-    modules = {*loaded().modules.values(), *map(sys.modules.__getitem__, bases)}
-    try:
-        return any(word in Path(inspect.getfile(one)).read_text() for one in modules)
-    except (OSError, TypeError, UnicodeError):
-        return True

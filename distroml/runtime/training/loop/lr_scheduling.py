@@ -44,7 +44,7 @@ def places(scheduler: Any) -> Places:
     """The positions of a scheduler and of its inner schedulers; they change with any ``step``."""
     return tuple(
         (getattr(one, torch_compat.STEP_COUNT, None), getattr(one, "last_epoch", None))
-        for one in _all_in(scheduler)
+        for one in schedulers_in(scheduler)
     )
 
 
@@ -83,7 +83,7 @@ def check_ranks_step_alike(scheduler: Any, shards: int) -> None:
     Args:
         shards: into how many each batch is cut.
     """
-    if shards > 1 and any(isinstance(one, ReduceLROnPlateau) for one in _all_in(scheduler)):
+    if shards > 1 and any(isinstance(one, ReduceLROnPlateau) for one in schedulers_in(scheduler)):
         guesses.unsure(
             "plateau",
             "train_step steps a ReduceLROnPlateau, whose value must be the same on all ranks, unlike a rank's own loss.",
@@ -98,25 +98,25 @@ def check_needs_no_loss(scheduler: Any, strategy: str) -> None:
     Raises:
         DistroMLError: it cannot.
     """
-    if any(isinstance(one, ReduceLROnPlateau) for one in _all_in(scheduler)):
+    if any(isinstance(one, ReduceLROnPlateau) for one in schedulers_in(scheduler)):
         raise DistroMLError(
             f"With the strategy '{strategy}' a worker continues before it knows the others' loss, so the runtime cannot step a "
             "ReduceLROnPlateau. Call state.scheduler.step(value) in evaluate."
         )
 
 
-def _all_in(scheduler: Any) -> Iterator[Any]:
-    """``scheduler`` itself and those that it is made of; of a collection, all."""
+def schedulers_in(scheduler: Any) -> Iterator[Any]:
+    """Yield a scheduler, or each of a collection, followed by those that it is made of."""
     if scheduler is None:
         return
     if isinstance(scheduler, Mapping):
         scheduler = list(scheduler.values())
     if isinstance(scheduler, Iterable):
         for one in scheduler:
-            yield from _all_in(one)
+            yield from schedulers_in(one)
         return
     yield scheduler
-    yield from _all_in(getattr(scheduler, torch_compat.INNER_SCHEDULERS, None))
+    yield from schedulers_in(getattr(scheduler, torch_compat.INNER_SCHEDULERS, None))
 
 
 def _mentions_step(code: CodeType, *, of_self: bool) -> bool:

@@ -63,6 +63,8 @@ accumulates_beside_changes: Final = _since(4)
 """A step that changes only some weights without an optimizer, as by clamping them, keeps its gradients for the next one."""
 rewinds_schedulers: Final = _since(4)
 """A scheduler that is stepped before ``dist.backward`` moves once in a step, not once in each micro-batch."""
+applies_changed_settings: Final = _since(4)
+"""A job that continues another one uses its own settings of optimizers and schedulers, not those of the checkpoint."""
 agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
 saves_best_evaluations: Final = _since(4)

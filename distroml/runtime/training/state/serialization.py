@@ -124,7 +124,7 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
     model_state.load(
         state.model, built.model, _part(tensors, MODEL_PREFIX), values.get("model", {}), aside
     )
-    saved = _several(values, "optimizer")
+    saved = several(values, "optimizer")
     optimizers = optimizers_of(state)
     if saved.keys() != optimizers.keys():
         raise DistroMLError(
@@ -138,7 +138,7 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
         groups = built.groups.get(name, [])
         optimizer_state.load(optimizer, named, groups, slots, saved[name], aside)
     device = next((one.device for one in state.model.parameters()), None)
-    _load_schedulers(state, _several(values, "scheduler"), aside, device)
+    _load_schedulers(state, several(values, "scheduler"), aside, device)
     state.values = from_plain(values.get(USER_EXACT, values.get("user", {})), aside, device)
     if carried is not None:
         carried.load(state, values.get("carried", {}), aside, device)
@@ -254,8 +254,8 @@ def _one_or_several(what: str, plain: dict[str, Any]) -> dict[str, Any]:
     return {what: plain[""]} if plain.keys() == {""} else {f"{what}s": plain}
 
 
-def _several(values: Mapping[str, Any], what: str) -> dict[str, Any]:
-    """Undo ``_one_or_several``."""
+def several(values: Mapping[str, Any], what: str) -> dict[str, Any]:
+    """Return the saved optimizers or schedulers by name; ``what`` is "optimizer" or "scheduler"."""
     if what in values:
         return {"": values[what]}
     return dict(values.get(f"{what}s", {}))

@@ -1,1 +1,1 @@
-"""What makes a worker start quickly: preloading in the forkserver, forking ahead of time, and help for large models."""
+"""How a worker starts: preloading in the forkserver, forking ahead of time, help for large models, and the job's settings."""

@@ -24,8 +24,6 @@ class OfKeras(distroml.KerasAdapter): ...
 class OfJax(distroml.JaxAdapter): ...
 class Stepping(OfJax):
     def train_step(self, state, batch, dist): ...
-class Optimizing(OfJax):
-    def build_optimizer(self, spec): ...
 def function(): ...
 """
 
@@ -68,13 +66,10 @@ def test_a_class_that_does_not_fit_is_refused(framework: str, name: str, told: s
 
 @pytest.mark.usefixtures("installed", "warning_job")
 def test_what_seems_to_be_unused_gets_a_warning(capfd: pytest.CaptureFixture[str]) -> None:
-    load("jax", "OfJax", hyperparameters={"lr": 0.5})
-    load("jax", "Optimizing")
+    load("jax", "OfJax")
     assert not any(capfd.readouterr())
-    load("jax", "Optimizing", hyperparameters={"lr": 0.5})
     load("jax", "Stepping")
     log = "".join(capfd.readouterr())
-    assert "hyperparameters.lr seems to have no effect" in log
     assert "defines train_step, which distroml.JaxAdapter never calls" in log
 
 

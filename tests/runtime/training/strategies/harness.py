@@ -308,7 +308,7 @@ class _Run:
         if shards := self._saved():
             self._played.checkpoint = write_manifest(
                 self._agent.store,
-                job_id="job",
+                job_id=self._agent.job_id,
                 run_id=self._id,
                 generation=self._generation,
                 shards=shards,

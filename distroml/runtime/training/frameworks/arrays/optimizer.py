@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
@@ -18,6 +20,9 @@ from distroml.runtime.training.frameworks.arrays.memory import (
 from distroml.runtime.training.frameworks.arrays.model import ArrayModel
 from distroml.runtime.training.frameworks.arrays.names import own_name, stored_name
 
+_KERAS_RATE = re.compile(r"^[^/]+/learning_rate(#\d+)?$")
+_PLACE_IN_CHAIN = re.compile(r"^(\d+/|inner_state/)+")
+
 
 class ArrayOptimizer(Optimizer):
     """A framework's state is not kept by parameter, so the first one has all slots. ``lr`` is only shown: the last step's."""
@@ -29,6 +34,17 @@ class ArrayOptimizer(Optimizer):
         self.slots = {name: as_tensor(one, name).clone() for name, one in first.items()}
         stored = {stored_name(name): one for name, one in self.slots.items()}
         self.state[self.param_groups[0]["params"][0]] = stored
+
+    @property
+    def hyperparameters(self) -> dict[str, Tensor]:
+        """The slots that are settings: Keras's rate, and the constants of ``optax.inject_hyperparams``."""
+        found = {}
+        for name, slot in self.slots.items():
+            owner, is_injected, option = name.rpartition("hyperparams/")
+            is_scheduled = f"{owner}hyperparams_states/{option}/count" in self.slots
+            if (is_injected and not is_scheduled) or (not is_injected and _KERAS_RATE.search(name)):
+                found[name] = slot
+        return found
 
     def step(self, closure: None = None) -> None:
         trained = self._model.trained
@@ -62,3 +78,25 @@ class ArrayOptimizer(Optimizer):
         for name, slot in self.slots.items():
             slot.copy_(saved[name])
         self.param_groups[0]["lr"] = state_dict["param_groups"][0]["lr"]
+
+
+def matching_slots(saved: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> dict[str, str] | None:
+    """Return the name of the saved slot from which each of ``own`` continues, or None if they are of different optimizers.
+
+    Weight decay or a schedule moves the moments within an Optax chain, and adds or removes single numbers such as a count.
+    """
+
+    def role(name: str, slot: Tensor) -> tuple[str, str]:
+        return _PLACE_IN_CHAIN.sub("", own_name(name)), form_of(slot)
+
+    by_role = {role(name, slot): name for name, slot in saved.items()}
+    sources = {}
+    for name, slot in own.items():
+        if name in saved and form_of(saved[name]) == form_of(slot):
+            sources[name] = name
+        elif role(name, slot) in by_role:
+            sources[name] = by_role[role(name, slot)]
+        elif slot.ndim:
+            return None
+    used = sorted(source for source in sources.values() if saved[source].ndim)
+    return sources if used == sorted(name for name in saved if saved[name].ndim) else None

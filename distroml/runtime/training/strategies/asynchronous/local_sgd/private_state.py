@@ -21,13 +21,14 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState, o
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.step.optimizer_watch import parameters_of
 
+WORKER_PREFIX = f"{STRATEGY_PREFIX}worker."
 OUTLINE = "outline"
 """The tensor that holds all that is no tensor, as JSON: checkpoints keep no values of pieces."""
 
 
 def prefix_of(worker: int) -> str:
     """Of the names in a worker's piece."""
-    return f"{STRATEGY_PREFIX}worker.{worker}/"
+    return f"{WORKER_PREFIX}{worker}/"
 
 
 @dataclass(frozen=True)
