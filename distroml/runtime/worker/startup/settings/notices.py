@@ -13,10 +13,15 @@ _NEW_STAGE: Final = "start a new stage with init_from.weights_only"
 _OF_THE_ORDER: Final = (
     "dataset",
     "seed",
+    "huggingface.args.val_set_size",
     "hyperparameters.batch_size",
     "hyperparameters.drop_last",
 )
-_OF_THE_WEIGHTS: Final = ("huggingface.model", "huggingface.revision")
+_OF_THE_WEIGHTS: Final = (
+    "huggingface.model",
+    "huggingface.revision",
+    "huggingface.lora.init_lora_weights",
+)
 
 NEW_OPTIMIZER: Final = f"{_NOTE} this job has another optimizer or other parameter groups, so the optimizer's state starts empty."
 NEW_ARRAY_OPTIMIZER: Final = (
@@ -64,7 +69,7 @@ def of_fields(before: Settings, now: Settings, *, continues: bool) -> Iterator[s
             "epoch may be left out or come twice."
         )
     for path in changes.keys() & _OF_THE_WEIGHTS:
-        yield f"{_WARNING} {path} has no effect on the weights, which come from the checkpoint. For its own, leave out init_from."
+        yield f"{_WARNING} {path} has no effect on the weights, which come from the checkpoint. To begin with new ones, leave out init_from."
 
 
 def of_kept_values(before: Settings, now: Settings, restored: Options) -> Iterator[str]:

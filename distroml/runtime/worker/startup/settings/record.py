@@ -26,6 +26,7 @@ from distroml.runtime.training.loop.lr_scheduling import schedulers_in
 from distroml.runtime.training.state.adapter_state import Carried
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of, schedulers_of
 from distroml.spec import JobSpec
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 
 SETTINGS_VALUE: Final = "distroml.settings"
 """The record's key among the values of a checkpoint."""
@@ -38,8 +39,6 @@ MAX_DEPTH: Final = 6
 _SECTIONS: Final = (
     "model", "model_options", "dataset", "dataset_options", "hyperparameters", "precision", "seed", "steps", "huggingface",
 )  # fmt: skip
-_TORCH_OPTIMS: Final = (None, "adamw_torch", "adamw_torch_fused", "sgd")
-"""The values of ``huggingface.args.optim`` that their optimizer's class describes in full."""
 
 Options = dict[str, Any]
 
@@ -193,7 +192,7 @@ def _kind_of(optimizer: Optimizer) -> str:
 
 
 def _variant(spec: JobSpec) -> str:
-    if spec.huggingface is None or (args := spec.huggingface.args).optim in _TORCH_OPTIMS:
+    if spec.huggingface is None or (args := spec.huggingface.args).optim in TORCH_OPTIMIZERS:
         return ""
     return json.dumps([args.optim, args.optim_args, args.optim_target_modules], sort_keys=True)
 

@@ -144,3 +144,21 @@ class Regression(distroml.JaxAdapter):
     def loss(self, model, batch, train, key):
         guess = batch["x"] * model["layers"][0]["slope"] + model["bias"]
         return (jnp.abs(guess - batch["y"]) ** model["power"]).mean()
+
+
+class Injected(distroml.JaxAdapter):
+    """Its rate is part of the optimizer's state, and weight decay moves that state within a chain."""
+
+    build_dataset, build_holdout = Noisy.build_dataset, Noisy.build_holdout
+
+    def build_model(self, spec, key):
+        return {"weight": jax.random.normal(key, (8, 3))}
+
+    def build_optimizer(self, spec):
+        knobs = spec.hyperparameters
+        plain = optax.inject_hyperparams(getattr(optax, knobs.optimizer))(knobs.lr)
+        decay = optax.add_decayed_weights(knobs.weight_decay)
+        return optax.chain(decay, plain) if knobs.weight_decay else plain
+
+    def loss(self, model, batch, train, key):
+        return entropy(batch[0] @ model["weight"], batch[1])

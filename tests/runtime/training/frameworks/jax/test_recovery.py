@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from distroml.spec import convert_spec
+from tests.runtime.training.frameworks.continuing import assert_takes_changes
 from tests.runtime.training.frameworks.extras import with_extras
 from tests.runtime.training.frameworks.jobs import (
     KILLS,
@@ -59,3 +60,8 @@ def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: Age
 @pytest.mark.usefixtures("jax_imported", "quick_compiler")
 def test_a_flipped_bit_is_undone() -> None:
     assert_undoes_a_flip("jax", "jax_adapters:Noisy", Path(__file__).parent, "kernel")
+
+
+@pytest.mark.usefixtures("jax_imported")
+def test_a_job_that_continues_another_has_its_own_optimizer_settings() -> None:
+    assert_takes_changes("jax", "jax_adapters:Injected", Path(__file__).parent)

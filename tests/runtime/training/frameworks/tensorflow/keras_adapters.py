@@ -3,6 +3,7 @@
 import os
 
 import keras
+import numpy as np
 import keras_models as models
 import tensorflow as tf
 from keras import layers
@@ -46,3 +47,19 @@ class Noisy(distroml.KerasAdapter):
 
     def build_holdout(self, spec):
         return models.words_and_topics(1)
+
+
+class Configured(distroml.KerasAdapter):
+    """Its optimizer is the one that the job describes."""
+
+    def build_dataset(self, spec):
+        inputs = np.random.default_rng(0).normal(size=(32, 4)).astype(np.float32)
+        return inputs, inputs.sum(1, keepdims=True)
+
+    build_holdout = build_dataset
+
+    def build_model(self, spec):
+        knobs, model = spec.hyperparameters, keras.Sequential([keras.layers.Dense(1)])
+        kind = keras.optimizers.SGD if knobs.optimizer == "sgd" else keras.optimizers.Adam
+        model.compile(kind(knobs.lr, weight_decay=knobs.weight_decay), "mse")
+        return model

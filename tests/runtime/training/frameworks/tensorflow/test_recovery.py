@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.spec import convert_spec
+from tests.runtime.training.frameworks.continuing import assert_takes_changes
 from tests.runtime.training.frameworks.extras import with_extras
 from tests.runtime.training.frameworks.jobs import (
     KILLS,
@@ -64,3 +65,8 @@ def test_kills_a_spare_and_fewer_processors_change_no_bit(agent: AgentStub) -> N
 @pytest.mark.usefixtures("keras_imported")
 def test_a_flipped_bit_is_undone() -> None:
     assert_undoes_a_flip("tensorflow", "keras_adapters:Noisy", Path(__file__).parent, "kernel")
+
+
+@pytest.mark.usefixtures("keras_imported")
+def test_a_job_that_continues_another_has_its_own_optimizer_settings() -> None:
+    assert_takes_changes("tensorflow", "keras_adapters:Configured", Path(__file__).parent)

@@ -54,3 +54,10 @@ class Fixed(Scheduled):
 
     def build_optimizer(self, spec: JobSpec, model: nn.Module) -> Any:
         return torch.optim.RMSprop(model.parameters(), 0.02)
+
+
+class Counting(Scheduled):
+    """Its evaluations follow from the step."""
+
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        return {"eval_loss": state.step, "falling": -state.step}
