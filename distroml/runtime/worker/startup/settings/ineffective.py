@@ -20,7 +20,7 @@ from distroml.spec.health import given_skips
 
 _DEFAULTS: Final = JobSpec()
 _TRAINER_EPOCHS: Final = 3
-_WHEN_SAVING: Final = ("every_n_steps", "keep_last", "keep_every_n_steps", "keep_best")
+_WHEN_SAVING: Final = ("every_n_steps", "keep_last", "keep_every_n_steps", "keep_best", "export_best")
 _OF_OPTIMIZER: Final = ("optimizer", "lr", "weight_decay", "momentum")
 
 Finding = tuple[str, str]
@@ -68,8 +68,8 @@ def _overruled(
         yield "hyperparameters.epochs", "steps decides when the job ends"
     for name in () if saving.enabled else _WHEN_SAVING:
         yield f"checkpointing.{name}", "checkpointing.enabled is false"
-    for name in () if saving.keep_best or spec.huggingface else ("best_metric", "best_is"):
-        yield f"checkpointing.{name}", "checkpointing.keep_best is 0"
+    for name in () if saving.best_count else ("best_metric", "best_is"):
+        yield f"checkpointing.{name}", "neither checkpointing.keep_best nor export_best is set"
     if not spec.compression.enabled:
         yield "compression.method", "compression.enabled is false"
     if spec.backend != "nccl":

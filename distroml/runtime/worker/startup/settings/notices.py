@@ -10,10 +10,11 @@ from distroml.runtime.worker.startup.settings.record import Options, Settings, d
 MAX_SHOWN: Final = 12
 _NOTE, _WARNING = "distroml: init_from:", "distroml: warning: init_from:"
 _NEW_STAGE: Final = "start a new stage with init_from.weights_only"
+_HELD_OUT: Final = "huggingface.args.val_set_size"
 _OF_THE_ORDER: Final = (
     "dataset",
     "seed",
-    "huggingface.args.val_set_size",
+    _HELD_OUT,
     "hyperparameters.batch_size",
     "hyperparameters.drop_last",
 )
@@ -68,7 +69,9 @@ def of_fields(before: Settings, now: Settings, *, continues: bool) -> Iterator[s
             f"{_NOTE} the run goes on at the same step, so if {_listed(paths)} changes the order of the data, samples of this "
             "epoch may be left out or come twice."
         )
-    for path in changes.keys() & _OF_THE_WEIGHTS:
+    if _HELD_OUT in changes and float(now.fields.get(_HELD_OUT, 0)):
+        yield f"{_WARNING} with another {_HELD_OUT}, the job may evaluate on samples that its model was trained on."
+    for path in sorted(changes.keys() & _OF_THE_WEIGHTS):
         yield f"{_WARNING} {path} has no effect on the weights, which come from the checkpoint. To begin with new ones, leave out init_from."
 
 
