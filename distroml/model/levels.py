@@ -157,6 +157,8 @@ class Feature:
     """What a job finds closes a host or a GPU to nobody else, and ends by itself."""
     FINE_TUNE_OPTIMIZERS: Final = 17
     """A fine-tune can have any optimizer of Transformers."""
+    HUB_CHAT_TEMPLATES: Final = 17
+    """A fine-tune can take its chat template from a model on the hub."""
     FAST_SHARDED_SUMS: Final = 17
     """The strategies zero, fsdp and hsdp can have ``reduction: fast``."""
     FRACTIONAL_SCHEDULES: Final = 17
@@ -589,6 +591,7 @@ def _needs(spec: JobSpec) -> list[_Need]:
 def _needs_of_fine_tune(args: Arguments) -> Iterator[_Need]:
     """Yield the newer values of a fine-tune's older arguments."""
     # Imported here, since most commands have no need of them.
+    from distroml.spec.frameworks.fine_tunes.data_checks import takes_template_from_hub
     from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
     from distroml.spec.frameworks.fine_tunes.schedule import is_fraction
 
@@ -597,6 +600,10 @@ def _needs_of_fine_tune(args: Arguments) -> Iterator[_Need]:
     for name in ("num_train_epochs", "eval_steps", "save_steps"):
         if is_fraction(getattr(args, name)):
             yield _Need(f"huggingface.args.{name}", Feature.FRACTIONAL_SCHEDULES, is_value=True)
+    if takes_template_from_hub(args):
+        yield _Need(
+            "huggingface.args.chat_template_path", Feature.HUB_CHAT_TEMPLATES, is_value=True
+        )
 
 
 def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:

@@ -194,7 +194,7 @@ class DatasetCalls(Calls):
         Args:
             tokenizer: a ``tokenizer.json`` on this machine, or its directory.
             chat: the samples are chats, of which the responses are learned.
-            chat_template: a file, or the name of one of the tokenizer's templates; implies ``chat``.
+            chat_template: a file, chatml, or the name of one of the tokenizer's or TRL's templates; implies ``chat``.
             context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.model.datasets.task_jobs.Preparation``.
             transform: ``module:function``; it returns None, a sample, or several.
             code: the directory that is uploaded; default: the current one, if it has the transform's module.

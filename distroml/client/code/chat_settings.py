@@ -10,6 +10,7 @@ from typing import Any, Final
 from distroml.common.text.decoding import decode
 from distroml.errors import UNDECODABLE, InvalidSpec
 from distroml.model import trees
+from distroml.spec.frameworks.chat_templates import known_names, template_named
 
 _TEMPLATE: Final = "chat_template"
 _ADDED: Final = "added_tokens_decoder"
@@ -19,7 +20,7 @@ def chat_settings(directory: Path, chosen: str | os.PathLike[str] | None) -> byt
     """One ``tokenizer_config.json`` with all that chats need, and nothing else that would make it another preparation.
 
     Args:
-        chosen: a file with a template, or the name of one in ``directory``.
+        chosen: a file with a template, or the name of one in ``directory`` or of a well-known one.
 
     Raises:
         InvalidSpec: there is no such template, or a file cannot be read.
@@ -46,11 +47,12 @@ def _chosen(
         found = _saved_in(directory, config)
     names = ", ".join(sorted(found)) or "none"
     if chosen is not None:
-        if (name := os.fspath(chosen)) not in found:
+        name = os.fspath(chosen)
+        if (source := found[name] if name in found else template_named(name)) is None:
             raise _refusal(
-                f"{name!r} is neither a file nor one of the tokenizer's (it has: {names})"
+                f"{name!r} is neither a file nor one of the tokenizer's (it has: {names}). {known_names(name)}"
             )
-        return {"default": found[name]}
+        return {"default": source}
     if not found:
         raise _refusal(
             f"{directory} has no chat template, as is usual for a base model. Name the tokenizer of its instruction-tuned "

@@ -306,7 +306,7 @@ def prepare(
         field: the field that contains the text or the messages; default: text, or the usual fields of chats.
         eos: the token that ends each document; default: the tokenizer's own.
         chat: samples are chats: apply the chat template, train only on the responses, and pack as --isolate does.
-        chat_template: a file, or the name of one of the tokenizer's templates; implies --chat.
+        chat_template: a file, chatml, or the name of one of the tokenizer's or TRL's templates; implies --chat.
         chat_date: the date that the template uses as today, such as 2026-01-31.
         split_turns: if the template rewrites earlier turns, split a chat into several documents.
         isolate: pack whole documents, with position_ids that keep attention within each.

@@ -53,7 +53,15 @@ class Registered:
         return len(self.dataset)
 
     def batch(self, indices: Indices) -> Any:
-        return self.joined(self.dataset.__getitems__(indices))
+        samples = self.dataset.__getitems__(indices)
+        try:
+            return self.joined(samples)
+        except Exception:
+            self.explain_failure(samples, self.dataset.ids_at(indices))
+            raise
+
+    def explain_failure(self, samples: list[Any], ids: Indices) -> None:
+        """Raise an error that names the sample for which ``joined`` has failed, if a subclass can tell."""
 
     def joined(self, samples: list[Any]) -> Any:
         # A transform may have made pairs already.
@@ -126,7 +134,11 @@ class RegisteredBatches(BatchSource):
         for shard, share in zip(shards.mine, shares, strict=True):
             may_draw = data.draws or data.collate is not None
             with seeded(self._seed, "samples", step, shard) if may_draw else nullcontext():
-                batch = self._cutting.joined(data.joined, share.samples)
+                try:
+                    batch = self._cutting.joined(data.joined, share.samples)
+                except Exception:
+                    data.explain_failure(share.samples, share.ids)
+                    raise
             parts.append(
                 LocalBatch(
                     batch=batch,

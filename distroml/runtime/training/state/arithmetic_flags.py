@@ -61,6 +61,10 @@ checks_spare_state: Final = _since(4)
 """Health checks repeat user code only if it has no side effects or the job asks for that, and survive their own errors."""
 accumulates_beside_changes: Final = _since(4)
 """A step that changes only some weights without an optimizer, as by clamping them, keeps its gradients for the next one."""
+masks_like_trl: Final = _since(4)
+"""A fine-tune finds the responses of a chat with TRL's training template, where there is one."""
+checks_samples_first: Final = _since(4)
+"""A fine-tune reads its samples once before the first step, to fail early for a bad one."""
 rewinds_schedulers: Final = _since(4)
 """A scheduler that is stepped before ``dist.backward`` moves once in a step, not once in each micro-batch."""
 applies_changed_settings: Final = _since(4)

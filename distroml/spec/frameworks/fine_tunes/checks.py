@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.suggestions import MAX_SHOWN, meant
 from distroml.spec.frameworks.fine_tunes.data_checks import (
+    ALPACA,
+    ALPACA_CHAT,
     MULTI,
     REGRESSION,
     SINGLE,
@@ -40,6 +42,7 @@ CHOICES: Final[dict[str, Collection[str]]] = {
     "problem_type": (SINGLE, MULTI, REGRESSION),
     "quantization_config.bnb_4bit_quant_type": ("fp4", "nf4"),
     "quantization_config.bnb_4bit_compute_dtype": ("float32", "bfloat16", "float16"),
+    "args.dataset_format": (ALPACA, ALPACA_CHAT),
     "lora.bias": ("none", "all", "lora_only"),
     "args.eval_strategy": ("no", "epoch", "steps"),
     "args.save_strategy": ("no", "epoch", "steps", "best"),

@@ -13,6 +13,7 @@ from distroml.spec.frameworks.fine_tunes.section import (
     CLASSIFICATION,
     MASKED,
     SEQ2SEQ,
+    Arguments,
     HuggingFace,
 )
 
@@ -21,9 +22,11 @@ if TYPE_CHECKING:
 
 SINGLE, MULTI = "single_label_classification", "multi_label_classification"
 REGRESSION: Final = "regression"
+ALPACA, ALPACA_CHAT = "alpaca", "alpaca_chat"
 _ONLY_FOR: Final = {
     CAUSAL: (
         "args.assistant_only_loss", "args.completion_only_loss", "args.chat_template_path", "args.eos_token", "chat_date",
+        "args.chat_template", "args.added_tokens", "args.dataset_format",
     ),
     MASKED: ("args.mlm_probability",),
     SEQ2SEQ: ("args.source_prefix", "args.max_target_length"),
@@ -42,13 +45,32 @@ def check_task(section: HuggingFace) -> None:
         refuse("huggingface.labels", "must be two or more different names")
     if section.labels and section.problem_type == REGRESSION:
         refuse("huggingface.labels", "names classes, and a regression has none")
-    if not (section.args.chat_template_path or "/").startswith(("/", "~")):
-        refuse(
-            f"{ARGS}.chat_template_path",
-            "must be the absolute path of a Jinja file that all nodes have",
-        )
+    _check_template(section.args)
     if section.chat_date and not _is_date(section.chat_date):
         refuse("huggingface.chat_date", "must be a date like 2026-01-31")
+
+
+def takes_template_from_hub(args: Arguments) -> bool:
+    """Whether ``chat_template_path`` names a model on the hub, and no file or folder."""
+    return not (args.chat_template_path or "/").startswith(("/", "~"))
+
+
+def _check_template(args: Arguments) -> None:
+    path = args.chat_template_path or ""
+    if path and args.chat_template:
+        refuse(f"{ARGS}.chat_template", "contradicts chat_template_path; leave one of the two out")
+    is_model = re.fullmatch(r"\w[\w.-]*/[\w.-]+", path) and not path.endswith((".jinja", ".j2"))
+    if takes_template_from_hub(args) and not is_model:
+        refuse(
+            f"{ARGS}.chat_template_path",
+            "must be the absolute path of a Jinja file that all nodes have, or a model such as Qwen/Qwen3-0.6B. A name "
+            "such as chatml belongs in chat_template",
+        )
+    if not re.fullmatch(r"[\w.-]*", args.chat_template or ""):
+        refuse(
+            f"{ARGS}.chat_template",
+            "must be a name such as chatml or qwen3. A Jinja file or a model belongs in chat_template_path",
+        )
 
 
 def _is_date(text: str) -> bool:
@@ -76,6 +98,11 @@ def check_data(spec: JobSpec, section: HuggingFace) -> None:
         refuse(
             f"{ARGS}.dataset_text_field",
             "differs from dataset_options.inputs; leave one of the two out",
+        )
+    if section.args.dataset_format and input_fields(spec):
+        refuse(
+            f"{ARGS}.dataset_format",
+            "reads instruction, input and output; leave dataset_options.inputs and dataset_text_field out",
         )
     most = 2 if section.task == CLASSIFICATION else 1
     if len(input_fields(spec)) > most:

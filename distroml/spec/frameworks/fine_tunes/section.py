@@ -91,7 +91,10 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
         bool | None, _about("causal_lm: learn no prompt; null: so where samples have one")
     ] = None
     chat_template_path: Annotated[
-        _Text | None, _about("causal_lm: a Jinja file on the nodes; null: the tokenizer's template")
+        _Text | None,
+        _about(
+            "causal_lm: a Jinja file on the nodes, or a model whose template and tokens are taken; null: the tokenizer's template"
+        ),
     ] = None
     eos_token: Annotated[_Text | None, _about("causal_lm: null: the tokenizer's")] = None
     pad_token: Annotated[_Text | None, _about("null: the tokenizer's, else its eos_token")] = None
@@ -145,6 +148,19 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
     ] = None
     greater_is_better: Annotated[
         bool | None, _about("of that metric; null: true for accuracy"), Since(17)
+    ] = None
+    chat_template: Annotated[
+        _Text | None, _about("causal_lm: a template by name, such as chatml or qwen3"), Since(17)
+    ] = None
+    added_tokens: Annotated[
+        _Names, _about("causal_lm: special tokens to add if the vocabulary lacks them"), Since(17)
+    ] = ()
+    dataset_format: Annotated[
+        str | None,
+        _about(
+            "causal_lm: alpaca (in its own prompt) or alpaca_chat (in the chat template); null: by a sample's fields"
+        ),
+        Since(17),
     ] = None
 
     @property

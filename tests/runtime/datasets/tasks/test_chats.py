@@ -63,6 +63,7 @@ def prepared(tmp_path: Path) -> Preparer:
             "<turn>system\ns<end>\n" + Q + A,
         ),
         ({"prompt": "q", "completion": "a"}, Q + A),
+        ({"instruction": "r", "output": "b", "history": [["q", "a"]]}, Q + A + SECOND),
         (
             {"prompt": TWO["messages"][:3], "completion": TWO["messages"][3:]},
             Q + UNLEARNED + SECOND,

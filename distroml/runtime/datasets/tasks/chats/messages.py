@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from distroml.errors import UNDECODABLE
 from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.tasks.chats import alpaca
 from distroml.runtime.datasets.tasks.packing import Unfit
 
 Message = dict[str, Any]
@@ -23,6 +24,7 @@ _SPEAKERS: Final = {
     "chatgpt": ASSISTANT,
     "model": ASSISTANT,
     "assistant": ASSISTANT,
+    "function_call": ASSISTANT,
     "tool": "tool",
     "observation": "tool",
 }
@@ -57,9 +59,13 @@ def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
     elif field is None and "prompt" in sample and "completion" in sample:
         given = _turns(value("prompt", may_be_json=False), "prompt", "user")
         messages = given + _turns(value("completion", may_be_json=False), "completion", ASSISTANT)
+    elif field is None and alpaca.is_alpaca(sample):
+        given, messages = [], alpaca.as_messages(sample)
     else:
         wanted = (
-            f"field {field!r}" if field else "messages, conversations, or prompt and completion"
+            f"field {field!r}"
+            if field
+            else "messages, conversations, prompt and completion, or instruction and output"
         )
         raise Unfit(
             f"has no {wanted} (it has: {', '.join(map(str, sample)) or 'none'}). Name the list of messages with --field, "
@@ -113,7 +119,9 @@ def _message(value: Any, where: str) -> Message:
                 "--transform give it a role and a content"
             )
         message["role"] = _SPEAKERS[speaker]
-        if "value" in message:
+        if speaker == "function_call":
+            message |= {"content": "", "tool_calls": _tool_calls(message.pop("value", None), where)}
+        elif "value" in message:
             message["content"] = message.pop("value")
     if not isinstance(message.get("role"), str) or message.keys().isdisjoint(
         ("content", "tool_calls")
@@ -132,6 +140,20 @@ def _message(value: Any, where: str) -> Message:
         message["reasoning_content"] = message[names[0]]
         message.setdefault("thinking", message[names[0]])
     return message
+
+
+def _tool_calls(value: Any, where: str) -> list[dict[str, Any]]:
+    """Convert LLaMA-Factory's ``function_call``, which is the JSON of one call or of a list of calls."""
+    parsed = _parsed(value, where) if isinstance(value, str) else value
+    calls = parsed if isinstance(parsed, list) else [parsed]
+    if not calls or not all(isinstance(call, dict) and "name" in call for call in calls):
+        raise Unfit(
+            f"has a function_call without a name in {where}: {value!r:.80}. Have a --transform fix or drop it"
+        )
+    return [
+        {"type": "function", "function": call | {"arguments": call.get("arguments", {})}}
+        for call in calls
+    ]
 
 
 def _is_text(part: Any) -> bool:

@@ -22,6 +22,7 @@ from distroml.runtime.datasets.tasks.chats.messages import Chat, chat_of
 from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.documents import Document, DocumentPacker, Source
 from distroml.runtime.datasets.tasks.packing import Unfit, load_tokenizer, refuse_surrogates
+from distroml.spec.frameworks.chat_templates import training_name, trl_name_of
 
 WITH_STRUCTS: Final = ("parquet", "arrow", PREPARED)
 
@@ -101,11 +102,19 @@ class ChatPacker(DocumentPacker):
         elif template.has_marks:
             rendered = [answers.by_marks(template, chat)]
         else:
-            may_split = self._how.split_turns
-            rendered = answers.by_prompts(template, chat, self._ends, may_split=may_split)
+            rendered = self._by_prompts(template, chat)
         if texts := [one.text for one in rendered]:
             check_written(template, chat, "".join(texts))
         return _ChatSource(number, texts, rendered, template.has_marks)
+
+    def _by_prompts(self, template: Template, chat: Chat) -> list[answers.Rendered]:
+        try:
+            return answers.by_prompts(template, chat, self._ends, may_split=self._how.split_turns)
+        except Unfit as error:
+            # Not taken by itself: a preparation must not depend on what each node has installed.
+            if (name := trl_name_of(template.source)) and (variant := training_name(name)):
+                raise Unfit(f"{error}. TRL has one: --chat-template {variant}") from None
+            raise
 
     def documents(self, source: _ChatSource, encodings: Sequence[Any]) -> list[Document]:
         documents = []

@@ -49,7 +49,7 @@ class Template:
     """
 
     def __init__(self, source: str, tokens: Mapping[str, str], today: datetime.date | None) -> None:
-        self._source, self.tokens, self._today = source, tokens, today
+        self.source, self.tokens, self._today = source, tokens, today
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, ext.loopcontrols]
         )
@@ -70,7 +70,7 @@ class Template:
             ) from None
 
     def mentions(self, name: str) -> bool:
-        return re.search(rf"\b{name}\b", self._source) is not None
+        return re.search(rf"\b{name}\b", self.source) is not None
 
     def text(
         self, messages: list[Message], variables: Mapping[str, Any], *, prompts: bool = False

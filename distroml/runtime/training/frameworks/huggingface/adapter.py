@@ -23,6 +23,7 @@ from distroml.common.step_ranges import count, until
 from distroml.errors import InvalidDataset
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading import holdout
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.tasks.packing import Unfit
@@ -34,8 +35,8 @@ from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.interruption import checking_between_layers
 from distroml.runtime.training.frameworks.huggingface.optimizers import optimization, schedule_free
+from distroml.runtime.training.frameworks.huggingface.tasks import bad_samples, vocabulary
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
-    TRIED_SAMPLES,
     Batch,
     Sample,
     Task,
@@ -45,13 +46,14 @@ from distroml.runtime.training.frameworks.huggingface.tasks.classification impor
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
 from distroml.runtime.training.frameworks.huggingface.tasks.tokenizer import load_tokenizer
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import ChatCompanions
 from distroml.runtime.training.frameworks.huggingface.weights import (
     frozen_base,
     progress,
     quantization,
     source,
 )
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.initialization.initial_weights import (
     FirstWeights,
     first_weights_of,
@@ -89,6 +91,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
     _have_same_weights = True
     _has_told_of_waste = False
     _has_checked_base = False
+    _unchecked_from: int | None = None
+    """The job's first step, until its samples are checked. Only the workers that it starts with do that."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         # After an installation over a running node, its workers decode the section without the newer fields.
@@ -102,18 +106,17 @@ class HuggingFaceAdapter(FrameworkAdapter):
         config = models.load_config(section, found.folder)
         stored = models.stored_quantization(config)
         self._quantization = quantization.config_for(spec, section, stored)
-        self.companions = Companions(section, found, load_tokenizer(section, found.folder))
+        tokenizer, self._added_tokens = load_tokenizer(section, found.folder)
+        if self._added_tokens:
+            vocabulary.make_room(config, tokenizer)
+        self.companions = ChatCompanions(section, found, tokenizer)
         self._dataset = dataset = transformed(pinned_dataset(plan), spec)
         self._training_data, self._held_out = _split(dataset, section.args.val_set_size)
-        with self._naming_the_dataset():
+        with bad_samples.naming_samples(dataset):
             self._task = task = _TASKS[section.task](spec, config, self.companions, dataset)
-            tried = dataset[:TRIED_SAMPLES]
-            if not any(task.has_target(row) for sample in tried for row in task.rows(sample)):
-                raise InvalidDataset(
-                    f"None of the first {len(tried)} samples of {dataset!r} has anything to learn within its first "
-                    f"{task.max_length:,} tokens. Check the data, or raise {ARGS}.max_length."
-                )
-            self._stop_tokens = task.stop_tokens(tried[0])
+            self._stop_tokens = task.stop_tokens(bad_samples.first_useful_sample(task, dataset))
+        if plan.join and plan.join.generation == 1 and arithmetic_flags.checks_samples_first():
+            self._unchecked_from = plan.join.steps_done
 
     @contextmanager
     def _naming_the_dataset(self) -> Iterator[None]:
@@ -127,7 +130,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
     # --- data --------------------------------------------------------------------------------------------------
 
     def build_dataset(self, spec: JobSpec) -> Registered:
-        return Registered(self._training_data, collate=self.collate)
+        return bad_samples.TaskData(self._training_data, collate=self.collate, task=self._task)
 
     def build_holdout(self, spec: JobSpec) -> Registered | None:
         if self._held_out is None:
@@ -154,6 +157,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
         model = models.model_to_train(
             section, self._task.config, is_deterministic=spec.resources.deterministic_kernels
         )
+        extended = vocabulary.extend_when_loaded(model) if self._added_tokens else []
         untie(model, str(folder))  # before a LoRA is added, and also for init_from.job
         models.declare_pad_token(section, model, self.companions.tokenizer.pad_token_id)
         config, generation, lora = copy.deepcopy(model.config), self._generation_config(model), None
@@ -165,9 +169,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
             models.enable_checkpointing(model)
         files = {} if self._quantization is None else self._quantize(model)
         if section.lora is not None:
-            model = models.with_lora(
-                model, models.lora_config(section, section.lora, model, new_in(model, str(folder)))
-            )
+            new = [*new_in(model, str(folder)), *extended]
+            model = models.with_lora(model, models.lora_config(section, section.lora, model, new))
             models.check_targets(section.lora, model)
             lora = copy.deepcopy(model.active_peft_config)
             lora.base_model_name_or_path, lora.revision = section.model, self._source.commit
@@ -225,23 +228,38 @@ class HuggingFaceAdapter(FrameworkAdapter):
         return optimization.optimizer_for(model, spec.hyperparameters, self._section.args)
 
     def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
+        _, steps = self._epoch_and_steps(spec)
+        return optimization.schedule_for(optimizer, self._section.args, steps)
+
+    def _epoch_and_steps(self, spec: JobSpec) -> tuple[Schedule, int]:
         knobs = spec.hyperparameters
         epoch = schedule_of(
             len(self._training_data), knobs.batch_size, knobs.drop_last, self._least_samples
         )
         steps = total_steps(spec, epoch.batches_per_epoch)
         assert steps is not None
-        return optimization.schedule_for(optimizer, self._section.args, steps)
+        return epoch, steps
 
     # --- steps -------------------------------------------------------------------------------------------------
 
     def set_up(self, dist: Dist) -> None:
+        self._check_samples(dist)
         # Once the run has its state, an empty module takes the model's place there.
         self._report_reading(lambda first: type(first.model) is not nn.Module)
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
         self._have_same_weights = all(one == own for one in dist.all_gather(own))
         if self._section.lora is not None and dist.rank == 0 and not self._has_checked_base:
             self._check_base_of_job()
+
+    def _check_samples(self, dist: Dist) -> None:
+        first, self._unchecked_from = self._unchecked_from, None
+        if first is None:
+            return
+        preflight = bad_samples.Preflight(self._task, self.spec, dist)
+        if isinstance(self.holdout, Registered):
+            preflight.check_held_out(self.holdout.dataset)
+        epoch, steps = self._epoch_and_steps(self.spec)
+        preflight.check_steps(self._training_data, epoch, range(first, steps))
 
     def _check_base_of_job(self) -> None:
         """``init_from.weights_only`` brings frozen weights without the companions, which would tell whose they are."""

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from distroml.errors import InvalidSpec
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.tasks.packing import Unfit
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import ChatCompanions
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import input_fields
@@ -25,7 +25,7 @@ Row = dict[str, Any]
 
 LABELS: Final = "labels"
 TRIED_SAMPLES: Final = 64
-"""Are tokenized before the first step, so that data which does not fit fails the job at once."""
+"""A dataset does not fit a job if so many of its first samples have nothing to learn."""
 _UNLIMITED: Final = 10**9
 """A tokenizer without a limit states a larger one."""
 
@@ -40,7 +40,7 @@ class Task:
     predicts_tokens = True
 
     def __init__(
-        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+        self, spec: JobSpec, config: Any, companions: ChatCompanions, dataset: Dataset
     ) -> None:
         assert spec.huggingface is not None
         self.section, self.args = spec.huggingface, spec.huggingface.args
@@ -50,6 +50,7 @@ class Task:
         self.positions: int = _positive(
             getattr(config.get_text_config(), "max_position_embeddings", None)
         )
+        self._vocabulary: int = getattr(config.get_text_config(), "vocab_size", _UNLIMITED)
         self.max_length = self.limit("max_length", self.args.max_length)
 
     @property
@@ -75,6 +76,19 @@ class Task:
         """Raises ``Unfit``."""
         raise NotImplementedError
 
+    def why_unfit(self, sample: Sample) -> str:
+        """Return what keeps a sample out of a batch, as the rest of a sentence about it; empty if nothing does."""
+        try:
+            for row in self.rows(sample):
+                self._check_tokens(
+                    min(row["input_ids"], default=0), max(row["input_ids"], default=0)
+                )
+        except Unfit as error:
+            return str(error)
+        except (TypeError, ValueError) as error:  # as for half of a surrogate pair, or ragged lists
+            return f"cannot be tokenized ({type(error).__name__}: {error!s:.200})"
+        return ""
+
     def has_target(self, row: Row) -> bool:
         return any(label != IGNORED for label in row[LABELS])
 
@@ -89,12 +103,15 @@ class Task:
         batch = {
             name: _padded([row[name] for row in rows], fillers.get(name, 0)) for name in rows[0]
         }
-        known = getattr(self.config.get_text_config(), "vocab_size", _UNLIMITED)
-        if not 0 <= batch["input_ids"].min() <= (highest := int(batch["input_ids"].max())) < known:
-            raise Unfit(
-                f"has tokens up to {highest}, and the model knows those from 0 to {known - 1}"
-            )
+        self._check_tokens(int(batch["input_ids"].min()), int(batch["input_ids"].max()))
         return batch
+
+    def _check_tokens(self, lowest: int, highest: int) -> None:
+        if lowest < 0 or highest >= self._vocabulary:
+            found = f"down to {lowest}" if lowest < 0 else f"up to {highest}"
+            raise Unfit(
+                f"has tokens {found}, and the model knows those from 0 to {self._vocabulary - 1}"
+            )
 
     def count(self, batch: Batch) -> Tensor | int:
         """What the loss of ``batch`` is the mean over."""

@@ -1,4 +1,4 @@
-"""Predicting the next token: of texts, prompts with completions, chats, or tokens that were prepared. As in TRL's SFTTrainer."""
+"""Predicting the next token: of texts, prompts with completions, chats, Alpaca rows, or tokens that were prepared. As in TRL's SFTTrainer."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from distroml.errors import InvalidDataset
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.datasets.formats import packed
 from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.tasks.chats import alpaca
 from distroml.runtime.datasets.tasks.chats.messages import USUAL_FIELDS
 from distroml.runtime.datasets.tasks.chats.packing import WITH_STRUCTS
 from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
+    TRIED_SAMPLES,
     Batch,
     Row,
     Sample,
@@ -29,10 +32,11 @@ from distroml.runtime.training.frameworks.huggingface.tasks.learned_positions im
     learned_positions,
     logits_only_at,
 )
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import ChatCompanions
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
+from distroml.spec.frameworks.fine_tunes.data_checks import ALPACA, ALPACA_CHAT
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
 
 POSITIONS: Final = "position_ids"
@@ -60,7 +64,7 @@ class CausalTask(Task):
     """The ``labels`` of its rows are shifted: each is the token that follows."""
 
     def __init__(
-        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+        self, spec: JobSpec, config: Any, companions: ChatCompanions, dataset: Dataset
     ) -> None:
         super().__init__(spec, config, companions, dataset)
         self._has_structs = any(one.index.summary.format in WITH_STRUCTS for one in dataset.members)
@@ -75,17 +79,37 @@ class CausalTask(Task):
                     f"{member.name} was tokenized with a vocabulary of {size:,}, and {self.section.model} has "
                     f"{len(self.tokenizer):,}. Prepare it with that model's tokenizer."
                 )
+        tried = dataset[:TRIED_SAMPLES]
+        has_alpaca_chats = ALPACA_CHAT in map(self._alpaca_format, tried)
+        if (
+            self.args.assistant_only_loss or has_alpaca_chats
+        ) and arithmetic_flags.masks_like_trl():
+            start = spec.init_from
+            companions.choose_training_template(
+                continues=bool(start and start.job and not start.weights_only)
+            )
+        if alpaca.is_alpaca(tried[0]) and not (self.args.dataset_format or self.inputs):
+            how = self._alpaca_format(tried[0]) or f"their field {self._field(tried[0])!r}"
+            say(f"huggingface: Alpaca rows are read as {how}; {ARGS}.dataset_format changes that")
 
     def usual_length(self) -> int:
         return self.positions
 
     @property
     def _chats(self) -> Chats:
-        if self._known_chats is None or self._known_chats.tokenizer is not self.tokenizer:
-            self._known_chats = Chats(self.tokenizer, self.section, has_structs=self._has_structs)
-        return self._known_chats
+        chats, template = self._known_chats, self._companions.training_template
+        # A state may have brought others.
+        if chats is None or (chats.tokenizer, chats.training_template) != (
+            self.tokenizer,
+            template,
+        ):
+            chats = Chats(self.tokenizer, self.section, template, has_structs=self._has_structs)
+            self._known_chats = chats
+        return chats
 
     def rows(self, sample: Sample) -> list[Row]:
+        if form := self._alpaca_format(sample):
+            return [self._cut(*self._of_alpaca(sample, form))]
         field = self._field(sample)
         if field == packed.INPUT_IDS and packed.is_packed(sample):
             return [self._of_packed(sample)]
@@ -95,17 +119,42 @@ class CausalTask(Task):
             ids, learned = self._of_text(sample, field)
         else:
             ids, learned = self._of_tokens(sample, field)
-        labels = [
-            one if is_learned else IGNORED for one, is_learned in zip(ids, learned, strict=True)
-        ]
         if field == "tokens":  # prepare gives these one token more than the context
-            return [self._whole({"input_ids": ids[:-1], LABELS: labels[1:]})]
+            return [self._whole({"input_ids": ids[:-1], LABELS: _labels(ids, learned)[1:]})]
+        return [self._cut(ids, learned)]
+
+    def _cut(self, ids: list[int], learned: list[bool]) -> Row:
         end = self.max_length
-        return [{"input_ids": ids[:end], LABELS: [*labels[1:end], IGNORED]}]
+        return {"input_ids": ids[:end], LABELS: [*_labels(ids, learned)[1:end], IGNORED]}
+
+    def _alpaca_format(self, sample: Sample) -> str | None:
+        """Return how to read a sample as an Alpaca row. Unless the job says so, every other form comes first."""
+        if self.args.dataset_format or self.inputs or "instruction" not in sample:
+            return self.args.dataset_format
+        if any(sample.get(name) is not None for name in _usual_fields(sample)):
+            return None
+        return ALPACA_CHAT if self.tokenizer.chat_template else ALPACA
+
+    def _of_alpaca(self, sample: Sample, form: str) -> Tokens:
+        masks = self.args.assistant_only_loss or self.args.completion_only_loss is not False
+        if form == ALPACA_CHAT:
+            return self._chats.alpaca_tokens(sample, only_responses=masks)
+        eos = self.tokenizer.eos_token_id
+        ids: list[int] = []
+        learned: list[bool] = []
+        # Apart, as in axolotl: the prompt then has the tokens that it has when the model generates.
+        for prompt, response in alpaca.as_prompts(sample):
+            asked = self._encoded(prompt, add_special_tokens=not ids)
+            if asked[-1] == eos:  # some tokenizers end each text with it
+                asked.pop()
+            answered = self._encoded(response, add_special_tokens=False)
+            answered += [eos] * (answered[-1:] != [eos])
+            ids += asked + answered
+            learned += [not masks] * len(asked) + [True] * len(answered)
+        return ids, learned
 
     def _field(self, sample: Sample) -> str:
-        usual = [name for name in _USUAL if name != "prompt" or "completion" in sample]
-        return field_of(sample, "".join(self.inputs), usual, "inputs")
+        return field_of(sample, "".join(self.inputs), _usual_fields(sample), "inputs")
 
     def _is_chat(self, sample: Sample, field: str) -> bool:
         value = sample[field]
@@ -127,8 +176,8 @@ class CausalTask(Task):
             return after_prompt(self._encoded(sample[field]), ids)
         return ids, [True] * len(ids)
 
-    def _encoded(self, text: str) -> list[int]:
-        ids: list[int] = self.tokenizer(text, verbose=False)["input_ids"]
+    def _encoded(self, text: str, **options: bool) -> list[int]:
+        ids: list[int] = self.tokenizer(text, verbose=False, **options)["input_ids"]
         return ids[1:] if ids[:2] == [self.tokenizer.bos_token_id] * 2 else ids
 
     def _of_tokens(self, sample: Sample, field: str) -> Tokens:
@@ -221,9 +270,21 @@ class CausalTask(Task):
         return loss if auxiliary is None else loss + self._router_weight * auxiliary
 
     def stop_tokens(self, sample: Sample) -> list[int]:
-        field = self._field(sample)
-        has_turns = self._is_chat(sample, field) or packed.is_packed(sample)
+        if form := self._alpaca_format(sample):
+            has_turns = form == ALPACA_CHAT
+        else:
+            has_turns = self._is_chat(sample, self._field(sample)) or packed.is_packed(sample)
         return [self.tokenizer.eos_token_id, *(self._chats.end_of_turn() if has_turns else ())]
+
+
+def _usual_fields(sample: Sample) -> list[str]:
+    return [name for name in _USUAL if name != "prompt" or "completion" in sample]
+
+
+def _labels(ids: list[int], learned: list[bool]) -> list[int]:
+    return [
+        token if is_learned else IGNORED for token, is_learned in zip(ids, learned, strict=True)
+    ]
 
 
 def _documents(row: Row) -> list[Row]:

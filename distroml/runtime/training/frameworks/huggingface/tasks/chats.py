@@ -1,17 +1,23 @@
-"""The tokens of a chat and which of them are learned, by the rules that ``prepare --chat`` has for templates and responses."""
+"""The tokens of a chat, and which of them are learned."""
 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Final
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.tasks.chats import answers
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.tasks.chats import alpaca, answers
 from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat, chat_of
 from distroml.runtime.datasets.tasks.chats.packing import check_written
 from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.packing import Unfit
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import named_templates
+from distroml.spec.frameworks.chat_templates import INSTALL_TRL, trl_files
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
@@ -20,115 +26,215 @@ Tokens = tuple[list[int], list[bool]]
 
 _FIELDS_FOR_FLAGS: Final = {
     "--chat-template": f"{ARGS}.chat_template_path",
-    "--chat-date": "huggingface.chat_date:",
     "--transform": "dataset_options.transform",
     " or drop it": " it",
     "--field": "dataset_options.inputs",
     "Give --split-turns": "Use 'distroml dataset prepare --chat --split-turns'",
 }
+DEFAULT_DATE: Final = "2026-01-01"
+"""What a template is told when it asks for the date. The real one would differ between workers and between runs."""
 _PROBE: Final = "DistroML0probe"
+_PROBE_CHAT: Final = Chat(
+    [{"role": "user", "content": "?"}, {"role": ASSISTANT, "content": _PROBE}], [1], {}
+)
+_LIKE_A_TOKEN: Final = re.compile(r"<[^<>\s]{1,40}>")
 
 
 class Chats:
-    """Nothing is added to what the template writes, so there is no second BOS."""
+    """Renders, tokenizes and masks chats. Nothing is added to what the template writes, so there is no second BOS.
 
-    def __init__(self, tokenizer: Any, section: HuggingFace, *, has_structs: bool) -> None:
-        self.tokenizer, self._args, self._has_structs = tokenizer, section.args, has_structs
-        sources = tokenizer.chat_template or {}
-        named = {"default": sources} if isinstance(sources, str) else sources
-        today = datetime.date.fromisoformat(section.chat_date) if section.chat_date else None
+    Args:
+        training_template: takes the place of the tokenizer's where only responses are learned.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        section: HuggingFace,
+        training_template: str | None,
+        *,
+        has_structs: bool,
+    ) -> None:
+        self.tokenizer, self.training_template = tokenizer, training_template
+        self._args, self._has_structs = section.args, has_structs
+        self._has_told_of_tools = False
+        sources = named_templates(tokenizer) | {"training": training_template or ""}
+        today = datetime.date.fromisoformat(section.chat_date or DEFAULT_DATE)
         try:
             self._templates = {
-                name: Template(named[name], tokenizer.special_tokens_map, today)
-                for name in ("default", "tool_use")
-                if name in named
+                name: Template(sources[name], tokenizer.special_tokens_map, today)
+                for name in ("default", "tool_use", "training")
+                if sources.get(name)
             }
         except InvalidDataset as error:
             raise InvalidDataset(_for_a_job(error.detail)) from None
         self._added = {
-            one.content.strip(): at
-            for at, one in tokenizer.added_tokens_decoder.items()
-            if one.content.strip()
+            token.content.strip(): at
+            for at, token in tokenizer.added_tokens_decoder.items()
+            if token.content.strip()
         }
+        plain, in_parts = self._try(_PROBE_CHAT), self._try(_in_parts(_PROBE_CHAT))
+        self._needs_parts = _PROBE not in plain and _PROBE in in_parts
+        self._example = in_parts if self._needs_parts else plain
+        if not section.chat_date and "strftime_now" in sources.get("default", ""):
+            say(
+                f"huggingface: the chat template gets the date {today}; huggingface.chat_date sets another"
+            )
+        if self._args.chat_template or self._args.chat_template_path:
+            self._warn_of_missing_tokens()
 
     def tokens(self, sample: Mapping[str, Any], field: str | None) -> Tokens:
-        """Raises ``Unfit``.
+        """Tokenize a chat as SFTTrainer does. Raises ``Unfit``.
 
         Args:
             field: has the messages; None: ``prompt`` and ``completion`` do.
         """
-        if "default" not in self._templates:
-            raise Unfit(
-                "is a chat, and the model has no chat template, as is usual for a base model. Name its instruction-tuned "
-                f"version, or a Jinja file in {ARGS}.chat_template_path"
-            )
-        try:
-            return self._tokens(sample, field)
-        except Unfit as error:
-            raise Unfit(_for_a_job(str(error))) from None
-
-    def _tokens(self, sample: Mapping[str, Any], field: str | None) -> Tokens:
         args = self._args
         if args.completion_only_loss and field is not None:
             raise Unfit(
                 f"has no prompt and completion, which {ARGS}.completion_only_loss needs; use assistant_only_loss"
             )
+        with _advising_a_job():
+            chat = self._chat_of(sample, field)
+            if field is None and args.completion_only_loss is not False:
+                completion = sample["completion"]
+                return self._completion(chat, 1 if isinstance(completion, str) else len(completion))
+            return self._tokens(_with_all_answers(chat), only_responses=args.assistant_only_loss)
+
+    def alpaca_tokens(self, sample: Mapping[str, Any], *, only_responses: bool) -> Tokens:
+        """Tokenize an Alpaca row as a chat. Raises ``Unfit``."""
+        with _advising_a_job():
+            chat = self._chat_of({**sample, "messages": alpaca.as_messages(sample)}, "messages")
+            return self._tokens(chat, only_responses=only_responses)
+
+    def end_of_turn(self) -> list[int]:
+        """Return the special token that ends a response, if there is one."""
+        if self.training_template:
+            # The last that is learned. An earlier one may end only a part of a response, such as its reasoning.
+            chat = _in_parts(_PROBE_CHAT) if self._needs_parts else _PROBE_CHAT
+            text, spans = answers.by_marks(self._templates["training"], chat)
+            turn = text[: spans[-1][1]].rstrip()
+            return [at for token, at in self._added.items() if turn.endswith(token)][:1]
+        tail = self._example.partition(_PROBE)[2].strip()
+        return [at for token, at in self._added.items() if tail.startswith(token)][:1]
+
+    def _chat_of(self, sample: Mapping[str, Any], field: str | None) -> Chat:
+        if "default" not in self._templates:
+            raise Unfit(
+                "is a chat, and the model has no chat template, as is usual for a base model. Name its instruction-tuned "
+                f"version or a Jinja file in {ARGS}.chat_template_path, or a template such as chatml in chat_template"
+            )
         chat = chat_of(dict(sample), field, has_structs=self._has_structs)
-        skips_prompt = field is None and args.completion_only_loss is not False
-        if not skips_prompt:
-            said = [
-                at
-                for at, one in enumerate(chat.messages)
-                if one["role"] == ASSISTANT and one.get("weight", 1)
-            ]
-            chat = Chat(chat.messages, said, chat.variables)
-        template = self._templates["default"]
-        if "tools" in chat.variables:
-            template = self._templates.get("tool_use", template)
+        return _in_parts(chat) if self._needs_parts else chat
+
+    def _template_for(self, chat: Chat, *, only_responses: bool) -> Template:
+        if "tools" in chat.variables and "tool_use" in self._templates:
+            return self._templates["tool_use"]
+        return self._templates[
+            "training" if only_responses and self.training_template else "default"
+        ]
+
+    def _completion(self, chat: Chat, messages: int) -> Tokens:
+        """Learn nothing before the last ``messages`` of a chat."""
+        only_responses = self._args.assistant_only_loss
+        if only_responses and not self.training_template:
+            return self._tokens(chat, only_responses=True)
+        # TRL's templates need not have one mark for each response, so the prompt is told by its tokens.
+        whole = _with_all_answers(chat) if only_responses else chat
+        ids, learned = self._tokens(whole, only_responses=only_responses)
+        template = self._template_for(chat, only_responses=only_responses)
+        prompt = template.text(
+            chat.messages[: len(chat.messages) - messages], chat.variables, prompts=True
+        )
+        _, is_completion = after_prompt(self._encoded(prompt)["input_ids"], ids)
+        return ids, list(map(all, zip(learned, is_completion, strict=True)))
+
+    def _tokens(self, chat: Chat, *, only_responses: bool) -> Tokens:
+        template = self._template_for(chat, only_responses=only_responses)
+        if only_responses and chat.answers:
+            return self._responses(template, chat)
+        if not only_responses and any(message.get("weight") == 0 for message in chat.messages):
+            raise Unfit(f"has a message with the weight 0, which needs {ARGS}.assistant_only_loss")
         text = template.text(chat.messages, chat.variables)
         if chat.answers:
             check_written(template, chat, text)
-        encoding = self._encoded(text, return_offsets_mapping=args.assistant_only_loss)
-        ids = encoding["input_ids"]
-        if args.assistant_only_loss:
-            return ids, self._responses(template, chat, encoding)
-        if any(one.get("weight") == 0 for one in chat.messages):
-            raise Unfit(f"has a message with the weight 0, which needs {ARGS}.assistant_only_loss")
-        if not skips_prompt:
-            return ids, [True] * len(ids)
-        completion = sample["completion"]
-        before = chat.messages[
-            : len(chat.messages) - (1 if isinstance(completion, str) else len(completion))
-        ]
-        return after_prompt(
-            self._encoded(template.text(before, chat.variables, prompts=True))["input_ids"], ids
-        )
+        ids = self._encoded(text)["input_ids"]
+        return ids, [not only_responses] * len(ids)
 
-    def _responses(self, template: Template, chat: Chat, encoding: Any) -> list[bool]:
-        if not chat.answers:
-            return [False] * len(encoding["input_ids"])
+    def _responses(self, template: Template, chat: Chat) -> Tokens:
+        rendered = (
+            answers.by_marks(template, chat)
+            if template.has_marks
+            else self._by_prompts(template, chat)
+        )
+        check_written(template, self._without_unlisted_tools(template, chat), rendered.text)
+        encoding = self._encoded(rendered.text, return_offsets_mapping=True)
         if "offset_mapping" not in encoding:
             raise Unfit(
                 f"cannot be masked for {ARGS}.assistant_only_loss: the tokenizer gives no offsets"
             )
-        if template.has_marks:
-            rendered = answers.by_marks(template, chat)
-        else:
-            (rendered,) = answers.by_prompts(template, chat, tuple(self._added), may_split=False)
         mask = answers.learned(rendered, encoding["offset_mapping"], is_marked=template.has_marks)
-        return list(map(bool, mask))
+        return encoding["input_ids"], mask.tolist()
+
+    def _without_unlisted_tools(self, template: Template, chat: Chat) -> Chat:
+        """Let ``tools`` pass, as TRL does, under a template that writes only their calls, such as DeepSeek's."""
+        writes_only_calls = (
+            "tools" in chat.variables
+            and template.mentions("tool_calls")
+            and not template.mentions("tools")
+        )
+        if not (self.training_template and writes_only_calls):
+            return chat
+        if not self._has_told_of_tools:
+            self._has_told_of_tools = True
+            say(
+                "huggingface: the chat template does not write the field tools; describe them in the system message"
+            )
+        return replace(chat, variables={})
+
+    def _by_prompts(self, template: Template, chat: Chat) -> answers.Rendered:
+        try:
+            return answers.by_prompts(template, chat, tuple(self._added), may_split=False)[0]
+        except Unfit as error:
+            if trl_files():
+                raise
+            raise Unfit(f"{error}. TRL has such templates for many models: {INSTALL_TRL}") from None
 
     def _encoded(self, text: str, **options: bool) -> Any:
         return self.tokenizer(text, add_special_tokens=False, verbose=False, **options)
 
-    def end_of_turn(self) -> list[int]:
-        """The special token that the template writes right after a response, if there is one."""
-        messages = [{"role": "user", "content": "?"}, {"role": ASSISTANT, "content": _PROBE}]
+    def _try(self, chat: Chat) -> str:
+        """Return the text of a chat, or nothing if it cannot be rendered."""
         try:
-            tail = self._templates["default"].text(messages, {}).partition(_PROBE)[2].strip()
+            return self._templates["default"].text(chat.messages, {})
         except (KeyError, Unfit):
-            return []
-        return [at for token, at in self._added.items() if tail.startswith(token)][:1]
+            return ""
+
+    def _warn_of_missing_tokens(self) -> None:
+        written = set(_LIKE_A_TOKEN.findall(self._example))
+        if missing := sorted(written - self._added.keys()):
+            say(
+                f"huggingface: the chat template writes {', '.join(missing)}, which the tokenizer takes for plain text. "
+                f"Generation cannot stop at such text. To make tokens of it, set {ARGS}.added_tokens: {missing}"
+            )
+
+
+def _with_all_answers(chat: Chat) -> Chat:
+    """Count the responses in a prompt too."""
+    numbered = enumerate(chat.messages)
+    said = [
+        at for at, message in numbered if message["role"] == ASSISTANT and message.get("weight", 1)
+    ]
+    return replace(chat, answers=said)
+
+
+def _in_parts(chat: Chat) -> Chat:
+    """Make each content a list of parts, the only form that the templates of some multimodal models write."""
+    messages = [dict(message) for message in chat.messages]
+    for message in messages:
+        if isinstance(text := message.get("content"), str):
+            message["content"] = [{"type": "text", "text": text}]
+    return replace(chat, messages=messages)
 
 
 def after_prompt(prompt: list[int], ids: list[int]) -> Tokens:
@@ -136,6 +242,14 @@ def after_prompt(prompt: list[int], ids: list[int]) -> Tokens:
     pairs = enumerate(zip(prompt, ids, strict=False))
     shared = next((at for at, (one, other) in pairs if one != other), len(prompt))
     return ids, [at >= shared for at in range(len(ids))]
+
+
+@contextmanager
+def _advising_a_job() -> Iterator[None]:
+    try:
+        yield
+    except Unfit as error:
+        raise Unfit(_for_a_job(str(error))) from None
 
 
 def _for_a_job(advice: str) -> str:

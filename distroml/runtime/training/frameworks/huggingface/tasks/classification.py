@@ -13,6 +13,7 @@ from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.schema.labels import shown
+from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
     TRIED_SAMPLES,
@@ -24,7 +25,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     text_of,
 )
 from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for, refuse_one_hot
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import ChatCompanions
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
 
@@ -38,11 +39,17 @@ class ClassificationTask(Task):
     predicts_tokens = False
 
     def __init__(
-        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+        self, spec: JobSpec, config: Any, companions: ChatCompanions, dataset: Dataset
     ) -> None:
         super().__init__(spec, config, companions, dataset)
         self._field = field_of(dataset[0], self.targets, _USUAL, "targets")
-        refuse_one_hot([self._label(sample) for sample in dataset[:TRIED_SAMPLES]])
+        refuse_one_hot(
+            [
+                self._label(sample)
+                for sample in dataset[:TRIED_SAMPLES]
+                if sample.get(self._field) is not None
+            ]
+        )
         is_classifier = any(
             one.endswith("ForSequenceClassification") for one in config.architectures or ()
         )
@@ -72,7 +79,11 @@ class ClassificationTask(Task):
                 field="huggingface.labels",
             )
         for begin in range(1, len(dataset), _AT_ONCE):
-            yield from map(self._label, dataset[begin : begin + _AT_ONCE])
+            for number, sample in enumerate(dataset[begin : begin + _AT_ONCE], begin):
+                try:
+                    yield self._label(sample)
+                except Unfit as error:
+                    raise Unfit(str(error), number) from None
 
     def _label(self, sample: Sample) -> Any:
         value = sample[field_of(sample, self._field, (), "targets")]

@@ -113,25 +113,34 @@ def _multi_hot(value: Any) -> Unfit:
     )
 
 
-def _distinct(values: Iterable[Any]) -> set[Any]:
-    """Stops at a fraction, which settles that there are no classes."""
-    found: set[Any] = set()
-    for value in values:
-        for one in value if isinstance(value, list) else [value]:
-            if not isinstance(one, str | int | float):
-                raise Unfit(f"has the label {value!r:.40}, which is neither a name nor a number")
-            found.add(one)
-            if isinstance(one, float) and not one.is_integer():
+def _distinct(values: Iterable[Any]) -> dict[Any, int]:
+    """Return each label with the number of its first sample. Stop at a fraction, which settles that there are no classes."""
+    found: dict[Any, int] = {}
+    for number, value in enumerate(values):
+        for label in value if isinstance(value, list) else [value]:
+            is_fraction = isinstance(label, float) and not label.is_integer()
+            if not isinstance(label, str | int | float) or (
+                is_fraction and not math.isfinite(float(label))
+            ):
+                raise Unfit(
+                    f"has the label {value!r:.40}, which is neither a name nor a number", number
+                )
+            found.setdefault(label, number)
+            if is_fraction:
                 return found
         if len(found) > MAX_LABELS:
-            raise Unfit(f"is one of more than {MAX_LABELS:,} with different labels")
+            raise Unfit(f"is one of more than {MAX_LABELS:,} with different labels", number)
     return found
 
 
-def _names_of_numbers(found: set[Any], known: Sequence[str]) -> tuple[str, ...]:
-    for one in found:
-        if not _is_whole(one) or not 0 <= one < MAX_LABELS:
-            raise Unfit(f"has the label {one!r:.40}; classes are all names, or all numbers from 0")
+def _names_of_numbers(found: dict[Any, int], known: Sequence[str]) -> tuple[str, ...]:
+    begins_with_name = isinstance(next(iter(found)), str)
+    for label, number in found.items():
+        is_class_number = _is_whole(label) and 0 <= label < MAX_LABELS
+        if not (isinstance(label, str) if begins_with_name else is_class_number):
+            raise Unfit(
+                f"has the label {label!r:.40}; classes are all names, or all numbers from 0", number
+            )
     count = int(max(found)) + 1
     return tuple(known) if len(known) == count else tuple(map(str, range(count)))
 

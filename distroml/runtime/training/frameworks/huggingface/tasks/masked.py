@@ -15,7 +15,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     Task,
     text_of,
 )
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.training_template import ChatCompanions
 from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
 from distroml.spec import JobSpec
 
@@ -24,7 +24,7 @@ _SPECIAL = "special_tokens_mask"
 
 class MaskedTask(Task):
     def __init__(
-        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+        self, spec: JobSpec, config: Any, companions: ChatCompanions, dataset: Dataset
     ) -> None:
         super().__init__(spec, config, companions, dataset)
         if self.tokenizer.mask_token is None:

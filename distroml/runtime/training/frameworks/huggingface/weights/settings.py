@@ -16,7 +16,13 @@ from distroml.spec.frameworks.fine_tunes.section import HuggingFace, Lora
 
 _LATER_FIELDS: Final = ("quantization_config",)
 """A new field of the section belongs here if it changes the files. All fields of ``lora`` do."""
-_TOKENIZER_ARGUMENTS: Final = ("chat_template_path", "eos_token", "pad_token")
+_TOKENIZER_ARGUMENTS: Final = (
+    "added_tokens",
+    "chat_template",
+    "chat_template_path",
+    "eos_token",
+    "pad_token",
+)
 """The only ``args`` that change the files."""
 
 _FIRST_FIELDS: Final = (

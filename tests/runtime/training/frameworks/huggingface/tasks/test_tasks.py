@@ -18,7 +18,7 @@ from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.control.worker_side import data_waits
 from distroml.runtime.training.frameworks.huggingface import adapter as adapters
 from distroml.runtime.training.frameworks.huggingface.adapter import HuggingFaceAdapter
-from distroml.runtime.training.frameworks.huggingface.tasks import causal
+from distroml.runtime.training.frameworks.huggingface.tasks import bad_samples, causal
 from distroml.runtime.training.frameworks.huggingface.weights import progress, source
 from distroml.runtime.training.frameworks.huggingface.weights.companions import unpacked
 from distroml.spec import convert_spec
@@ -60,6 +60,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 def start(folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Start:
     # Its thread would outlive a test that only builds the model.
     monkeypatch.setattr(progress, "report_while", lambda *_: None)
+    monkeypatch.setattr(bad_samples, "name_sample", lambda _, number: f"Sample #{number}")
 
     def started(
         samples: list[Any], model: str | Path = "llama", **section: Any
@@ -71,7 +72,7 @@ def start(folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Start:
         adapter.spec = convert_spec(
             {"framework": "huggingface", "dataset": "data", "huggingface": section}
         )
-        adapter.init_distributed(None)
+        adapter.init_distributed(SimpleNamespace(join=None))
         return adapter
 
     return started

@@ -1,0 +1,71 @@
+"""The chat template that SFTTrainer trains with in place of a model's own, since it marks the responses.
+
+As there, it never becomes the tokenizer's, so an export has the model's own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.spec.frameworks.chat_templates import template_named, training_name, trl_name_of
+
+_KEY: Final = "training_template"
+
+
+def named_templates(tokenizer: Any) -> dict[str, str]:
+    """Return the tokenizer's templates by name. A single one is called ``default``."""
+    sources = tokenizer.chat_template or {}
+    return {"default": sources} if isinstance(sources, str) else dict(sources)
+
+
+def find_training_template(tokenizer: Any) -> str:
+    """Return TRL's replacement for the tokenizer's template; empty if it has none, or is not installed."""
+    name = trl_name_of(named_templates(tokenizer).get("default", ""))
+    if name is None:
+        return ""
+    # Nearly all lie beside their originals. That spares each new worker the import of TRL and of Datasets.
+    if variant := training_name(name):
+        return template_named(variant) or ""
+    from trl.chat_template_utils import get_training_chat_template
+
+    try:
+        return get_training_chat_template(tokenizer) or ""
+    except ValueError:
+        return ""
+
+
+class ChatCompanions(Companions):
+    """Companions that also carry the training template, so that nodes with another TRL, or none, mask alike."""
+
+    training_template: str | None = None
+    """Empty if the job masks with the model's own template, and None if it does not mask responses."""
+    _continues = False
+
+    def choose_training_template(self, *, continues: bool) -> None:
+        """Take the template of this node's TRL, until a state brings the one that the job began with.
+
+        Args:
+            continues: the job starts from another one, which may not have masked at all.
+        """
+        self.training_template, self._continues = find_training_template(self.tokenizer), continues
+        if self.training_template:
+            say("huggingface: responses are masked with TRL's training template, as in SFTTrainer")
+
+    def state_dict(self) -> dict[str, Any]:
+        state = super().state_dict()
+        # Left out where that is unambiguous, so that such jobs keep the digest that they have in earlier releases.
+        if self.training_template or self._continues:
+            state[_KEY] = self.training_template
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        own = self.training_template
+        if own is None or state["settings"] != self._settings:
+            return
+        self.training_template = state.get(_KEY, own if self._continues else "")
+        if self.training_template != own:
+            say("huggingface: TRL differs on this node; the job keeps the masks that it began with")
