@@ -20,7 +20,13 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 WRITE_WAIT_S = 600.0
 """How long training waits for a shard. A store that hangs must not stop it for good."""
+SLOWEST_COPY_BYTES_PER_S = 100e6
 SIGN_OF_LIFE_S = 0.25
+
+
+def commit_limit_s(size_bytes: int) -> float:
+    """Return how long to wait for the commit of a written checkpoint, which may first be copied to other nodes."""
+    return min(WRITE_WAIT_S, COMMIT_WAIT_S + size_bytes / SLOWEST_COPY_BYTES_PER_S)
 
 
 @dataclass(frozen=True)
@@ -53,8 +59,9 @@ class AwaitedSave:
         self._wait_until(lambda: not checkpointer.busy, WRITE_WAIT_S)
         if not self._holds_for_all(checkpointer.is_durable(step)):
             return False
+        limit_s = commit_limit_s(checkpointer.shard_bytes * self.group.world_size)
         return self._holds_for_all(
-            self._wait_until(lambda: checkpointer.is_committed(step), COMMIT_WAIT_S)
+            self._wait_until(lambda: checkpointer.is_committed(step), limit_s)
         )
 
     def _wait_until(self, condition: Callable[[], bool], limit_s: float) -> bool:

@@ -107,6 +107,8 @@ class Checkpointer:
         """Whether the slowness of the latest shard has been reported."""
         self._begun_step = self._save_request = 0
         """The step and save request of the latest shard."""
+        self.shard_bytes = 0
+        """The size of the latest shard that was written."""
         self.is_audited = False
         """For ``ShardFact.audited``; the step loop knows."""
         self._room_bytes: int | None = None
@@ -282,6 +284,7 @@ class Checkpointer:
             return {}
 
     def _durable(self, identity: ShardIdentity, shard: ShardFact) -> None:
+        self.shard_bytes = shard.size_bytes
         # The next shard is begun only when this one's writer has ended, so the request is still that of this one.
         durable = msgspec.structs.replace(
             shard, save_request=self._save_request, audited=self.is_audited

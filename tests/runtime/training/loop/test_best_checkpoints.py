@@ -27,7 +27,7 @@ class Scored(Plain):
 class Store:
     """Stands in for a checkpointer, and records the metric that each commit would have."""
 
-    busy, works = False, True
+    busy, works, shard_bytes = False, True, 0
     interrupted_step: int | None = None
 
     def __init__(self) -> None:
@@ -112,6 +112,10 @@ def test_a_store_that_fails_or_hangs_is_logged_and_training_continues(
     train(ranks, 14)
     for line, step in zip(said, (4, 6), strict=True):
         assert f"step {step} is not committed" in line
+
+
+def test_a_large_checkpoint_has_time_to_be_copied_before_its_commit() -> None:
+    assert [awaited_save.commit_limit_s(size) for size in (0, 10**10, 10**13)] == [30, 130, 600]
 
 
 def test_a_policy_that_would_keep_a_bad_model_is_pointed_out() -> None:

@@ -147,3 +147,50 @@ def test_kills_lose_no_checkpoint_that_was_the_best(
     assert job["generation"] > 2
     assert saved(node, job) == saved(node, calm) == records | {60: losses[60]}
     assert job["result"]["state_digest"] == calm["result"]["state_digest"]
+
+
+def test_a_continued_job_holds_out_the_same_samples_and_has_its_own_best(
+    node: Node, tmp_path: Path
+) -> None:
+    """Its learning rate is too small to change the weights, so the same samples give the same loss."""
+    dataset, folder = node.dataset(noise(40)), models.llama(tmp_path)
+    args = {
+        "learning_rate": 1e-30,
+        "val_set_size": 9,
+        "eval_steps": 2,
+        "load_best_model_at_end": True,
+    }
+    first = node.train(dataset, {"model": folder, "args": args}, steps=4)
+    second = node.train(
+        dataset,
+        {"model": folder, "args": args},
+        steps=8,
+        seed=3,
+        resources={"workers": 1},
+        hyperparameters={"batch_size": 16},
+        init_from={"job": first["job_id"]},
+    )
+    assert saved(node, second) == dict.fromkeys((6, 8), saved(node, first)[2])
+    assert node.client.checkpoints(second["job_id"])["best_step"] == 6
+
+
+def test_a_classifier_is_ranked_by_accuracy_unless_its_labels_make_it_a_regression(
+    node: Node, tmp_path: Path
+) -> None:
+    args = {
+        "learning_rate": 0.02,
+        "val_set_size": 0.25,
+        "metric_for_best_model": "accuracy",
+        "eval_steps": 1,
+        "max_steps": 12,
+    }
+    section = {"model": models.bert(tmp_path), "task": "classification", "args": args}
+    by_class = [{"text": text, "label": text} for text in ("a cat", "the mat") for _ in range(8)]
+    job = node.train(node.dataset(by_class), section)
+    accuracy = series(node, job, "accuracy")
+    assert min(accuracy.values()) < max(accuracy.values())
+    assert node.client.checkpoints(job["job_id"])["best_step"] == max(accuracy, key=accuracy.get)
+    fractions = node.dataset([row | {"label": 0.5} for row in by_class])
+    assert (
+        "metric_for_best_model" in node.end_of(node.submit(fractions, section), "FAILED")["reason"]
+    )
