@@ -123,6 +123,11 @@ class StreamedBatches(BatchSource):
                 f"{cursor.epoch}: build_dataset must give all ranks the same samples in the same order. The runtime "
                 "distributes them; a stream that depends on the rank belongs in build_dataloader."
             )
+        if not self._batch and cursor.batch:
+            raise DistroMLError(
+                f"The stream ends before batch {cursor.batch} of epoch {cursor.epoch}, where the run continues. With "
+                "init_from, keep the data and hyperparameters.batch_size, or start a new stage with init_from.weights_only."
+            )
         if not self._batch:
             raise DistroMLError(
                 f"The stream that build_dataset returned yields no {'full batch' if self._drops else 'sample'} in epoch "

@@ -137,6 +137,11 @@ def test_a_stream_that_does_not_begin_anew_is_named() -> None:
         source.at(2, dist)
 
 
+def test_a_run_that_continues_past_the_end_of_its_stream_is_told_so() -> None:
+    with pytest.raises(DistroMLError, match="ends before batch 5 of epoch 0"):
+        source_of(Numbers(10)).at(5, alone())
+
+
 def test_ranks_share_a_stream() -> None:
     def work(group: RankGroup) -> list[tuple[list[float], bool]]:
         source, dist = source_of(Numbers(10)), Dist(group)
