@@ -221,9 +221,10 @@ def _struct(name: str) -> Any:
     from distroml.model.jobs import health, leftovers, saved
     from distroml.model.jobs.accounting import timesheets
     from distroml.model.nodes import host_failures, pools
+    from distroml.spec.frameworks.fine_tunes import section
 
     places = (c, model, spec, dataset, task_jobs, timesheets, host_failures, health, msgspec)
-    places += (leftovers, saved, pools, pool_commands)
+    places += (leftovers, saved, pools, pool_commands, section)
     return (
         ClusterState
         if name == "ClusterState"
