@@ -61,8 +61,7 @@ def _export(request: Export, section: HuggingFace) -> None:
     weights = {name: tensor for name, tensor in tensors.items() if not name.startswith("values/")}
     config, lora = _configurations(files)
     origin = Origin(section, state, originals, may_be_part=multimodal.may_be_part(config))
-    has_own_template = section.args.chat_template_path is not None
-    files = base_files.completed(files, origin.files, has_own_template=has_own_template)
+    files = base_files.completed(files, origin.files, section.args)
 
     if _CONFIG in origin.files:
         config = multimodal.config_around(config, origin.files[_CONFIG])

@@ -108,6 +108,8 @@ def empty_model(section: HuggingFace, config: Any, **options: Any) -> Any:
     if not is_version_4():
         with torch.device("meta"):
             return auto_class.from_config(config, **options)
+    if section.task == CAUSAL and config.model_type == "llama4":
+        config = config.text_config  # version 5 takes it by itself
     # There only constructors compute buffers, such as rotary frequencies, so these need memory from the start.
     with accelerate.init_empty_weights(include_buffers=False):
         model = auto_class.from_config(config, **options)

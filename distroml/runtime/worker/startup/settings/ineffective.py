@@ -20,7 +20,13 @@ from distroml.spec.health import given_skips
 
 _DEFAULTS: Final = JobSpec()
 _TRAINER_EPOCHS: Final = 3
-_WHEN_SAVING: Final = ("every_n_steps", "keep_last", "keep_every_n_steps", "keep_best", "export_best")
+_WHEN_SAVING: Final = (
+    "every_n_steps",
+    "keep_last",
+    "keep_every_n_steps",
+    "keep_best",
+    "export_best",
+)
 _OF_OPTIMIZER: Final = ("optimizer", "lr", "weight_decay", "momentum")
 
 Finding = tuple[str, str]

@@ -6,9 +6,13 @@ Transformers 5 also saves a tokenizer without the files that it was made from, w
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+
+from distroml.spec.frameworks.chat_templates import TOKENIZER_DEFAULT
+from distroml.spec.frameworks.fine_tunes.section import Arguments
 
 PREFIX: Final = "original/"
 """Of their names among the files of a state."""
@@ -21,6 +25,7 @@ MAX_FILE_BYTES: Final = 64 * 2**20
 _SPECIAL_TOKENS: Final = "special_tokens_map.json"
 _PROCESSOR: Final = "processor_config.json"
 _PROCESSOR_TEMPLATE: Final = "chat_template.json"
+_OF_MISTRAL: Final = ("tekken.json", "tokenizer.model.v")
 _PATTERNS: Final = (
     f"*{_PROCESSOR}", "audio_tokenizer_config.json", _PROCESSOR_TEMPLATE, _SPECIAL_TOKENS, "added_tokens.json", "*.model",
     "tokenizer.model.v*", "*.spm", "*.codes", "*.tiktoken", "tekken.json", "*vocab*.json", "vocab.txt", "merges.txt",
@@ -33,7 +38,7 @@ def read(folder: Path) -> dict[str, bytes]:
     return {
         path.name: path.read_bytes()
         for path in paths
-        if path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
+        if path.is_file() and os.access(path, os.R_OK) and path.stat().st_size <= MAX_FILE_BYTES
     }
 
 
@@ -45,10 +50,17 @@ def split(files: Mapping[str, bytes]) -> tuple[dict[str, bytes], dict[str, bytes
 
 
 def completed(
-    own: Mapping[str, bytes], originals: Mapping[str, bytes], *, has_own_template: bool
+    own: Mapping[str, bytes], originals: Mapping[str, bytes], args: Arguments
 ) -> dict[str, bytes]:
     """Add the originals to a job's files, without anything by which they would override its tokens or its chat template."""
     added = {name: data for name, data in originals.items() if name != WEIGHTS_DIGEST}
+    has_own_template = args.chat_template_path or args.chat_template not in (
+        None,
+        TOKENIZER_DEFAULT,
+    )
+    if has_own_template or args.added_tokens or args.eos_token:
+        # Loaders that find these use mistral-common, which has fixed tokens and its own format of chats.
+        added = {name: data for name, data in added.items() if not name.startswith(_OF_MISTRAL)}
     # A processor prefers that file to the tokenizer's template, and refuses it beside additional ones.
     if has_own_template or any(name.startswith("additional_chat_templates/") for name in own):
         added.pop(_PROCESSOR_TEMPLATE, None)

@@ -56,12 +56,12 @@ def config_for(spec: JobSpec, section: HuggingFace, stored: Mapping[str, Any] | 
                 "was made from",
             )
         check_quantized_training(spec, section)
-    elif asked is None:
-        return None
-    if not stored or asked is None:
-        return parse_config(stored or json.loads(msgspec.json.encode(asked)))
+    if asked is None:
+        return parse_config(stored) if stored else None
+    config = parse_config(json.loads(msgspec.json.encode(asked)))  # it insists on lists
+    if not stored:
+        return config
     own = parse_config(stored)
-    config = parse_config(json.loads(msgspec.json.encode(asked)))
     for name in QUANTIZED_FORM:
         if getattr(config, name) not in (None, getattr(own, name)):
             refuse(

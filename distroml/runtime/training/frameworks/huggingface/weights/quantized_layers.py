@@ -52,7 +52,7 @@ class QuantizedLinear(nn.Linear, EncodedLayer):
             self.register_parameter(name, nn.Parameter(empty, requires_grad=False))
 
     @property
-    def weight(self) -> Tensor:  # type: ignore[override]
+    def weight(self) -> Tensor:
         """The dequantized weight, for code that reads it instead of calling the layer, as DoRA does."""
         if self.get_parameter(CHECKSUM).is_meta:
             return torch.empty(self._shape, dtype=self._dtype, device="meta")

@@ -48,22 +48,24 @@ def test_they_come_from_the_checkpoint(start: Start, tmp_path: Path) -> None:
     assert "auto_map" not in (tmp_path / "merged" / "config.json").read_text()
 
 
+@pytest.mark.parametrize("key", ["chat_template_path", "chat_template"])
 def test_they_do_not_override_the_template_and_tokens_of_the_job(
-    start: Start, tmp_path: Path
+    start: Start, tmp_path: Path, key: str
 ) -> None:
-    files = dict.fromkeys(
-        ("chat_template.json", "processor_config.json"), '{"chat_template": "old"}'
-    )
+    names = ("chat_template.json", "processor_config.json", "tekken.json")
+    files = dict.fromkeys(names, '{"chat_template": "old"}')
     base = base_with(
         files | {"special_tokens_map.json": '{"eos_token": "</s>"}'}, tmp_path / "base"
     )
     (tmp_path / "new.jinja").write_text(PLAIN)
-    args = {"chat_template_path": str(tmp_path / "new.jinja"), "eos_token": "<end>"}
-    _, request = changed(start(SAMPLES, base, args=args), tmp_path)
+    template = "chatml" if key == "chat_template" else str(tmp_path / "new.jinja")
+    adapter = start(SAMPLES, base, args={key: template, "eos_token": "<end>"})
+    _, request = changed(adapter, tmp_path)
     export(request)
     assert not [path for path in request.output.glob("*.json") if '"old"' in path.read_text()]
     tokenizer = transformers.AutoTokenizer.from_pretrained(request.output)
-    assert (tokenizer.eos_token, tokenizer.chat_template) == ("<end>", PLAIN)
+    assert tokenizer.eos_token == "<end>"
+    assert tokenizer.chat_template == adapter.companions.tokenizer.chat_template
 
 
 def test_a_state_without_them_is_continued_as_it_is(

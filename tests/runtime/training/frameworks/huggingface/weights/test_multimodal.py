@@ -10,6 +10,7 @@ import peft
 import pytest
 import torch
 import transformers
+from huggingface_hub import constants
 from safetensors.torch import load_file, save_file
 
 from distroml.runtime.training.frameworks.huggingface.export import export
@@ -146,3 +147,18 @@ def test_without_its_base_an_adapter_is_complete_and_a_model_is_the_language_mod
     export(request._replace(merge=True))
     assert "only for the language model" in capsys.readouterr().err
     assert_same_outputs(class_of(request.output).from_pretrained(request.output), trained)
+
+
+@pytest.mark.slow
+def test_the_rest_is_that_of_the_commit_that_the_job_began_with(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    repository, commit = tmp_path / "models--team--tiny", "ab" * 20
+    base = models.multimodal(repository / "snapshots" / commit, "llama4")
+    (repository / "refs").mkdir()
+    (repository / "refs" / "main").write_text(commit)
+    trained, request = changed(start(SAMPLES, "team/tiny"), tmp_path)
+    (repository / "refs" / "main").write_text("cd" * 20)
+    assert_exports_work(trained, request, base)

@@ -208,3 +208,16 @@ def test_on_workers_each_strategy_trains_the_lora_and_keeps_the_base(
         }
         is_synchronous = strategy in ("data_parallel", "zero", "fsdp")
         assert differing == (set() if is_synchronous else {"q_proj", "v_proj"}), strategy
+
+
+@pytest.mark.slow
+def test_on_workers_a_job_on_a_stored_base_is_continued(node: Node, tmp_path: Path) -> None:
+    dataset, base = node.dataset(models.chats(8)), stored(llama(tmp_path / "base"), NF4)
+    args = ARGS | {"activation_checkpointing": True, "bf16": True}
+    section = {"model": base, "lora": {"use_dora": True}, "dtype": "bfloat16", "args": args}
+    fields = {"distributed": {"strategy": "fsdp"}, "dataset_options": {"evaluate_on": dataset}}
+    first = node.train(dataset, section, steps=3, **fields)
+    for weights_only, steps in ((False, 6), (True, 3)):
+        origin = {"job": first["job_id"], "weights_only": weights_only}
+        later = node.train(dataset, section, steps=steps, init_from=origin, **fields)
+        assert later["result"]["metrics"]["eval_loss"] < first["result"]["metrics"]["eval_loss"]
