@@ -23,11 +23,12 @@ MAX_FILE_BYTES: Final = 64 * 2**20
 """A larger file is no vocabulary, whatever its name."""
 
 _SPECIAL_TOKENS: Final = "special_tokens_map.json"
+_ADDED_TOKENS: Final = "added_tokens.json"
 _PROCESSOR: Final = "processor_config.json"
 _PROCESSOR_TEMPLATE: Final = "chat_template.json"
 _OF_MISTRAL: Final = ("tekken.json", "tokenizer.model.v")
 _PATTERNS: Final = (
-    f"*{_PROCESSOR}", "audio_tokenizer_config.json", _PROCESSOR_TEMPLATE, _SPECIAL_TOKENS, "added_tokens.json", "*.model",
+    f"*{_PROCESSOR}", "audio_tokenizer_config.json", _PROCESSOR_TEMPLATE, _SPECIAL_TOKENS, _ADDED_TOKENS, "*.model",
     "tokenizer.model.v*", "*.spm", "*.codes", "*.tiktoken", "tekken.json", "*vocab*.json", "vocab.txt", "merges.txt",
 )  # fmt: skip
 
@@ -76,4 +77,9 @@ def completed(
         added[_SPECIAL_TOKENS] = json.dumps(
             json.loads(added[_SPECIAL_TOKENS]) | tokens, indent=2
         ).encode()
+    may_add_tokens = args.added_tokens or args.chat_template_path
+    if may_add_tokens and _ADDED_TOKENS in added and "tokenizer.json" in own:
+        entries = json.loads(own["tokenizer.json"])["added_tokens"]
+        ids = {entry["content"]: entry["id"] for entry in entries}
+        added[_ADDED_TOKENS] = json.dumps(ids, indent=2).encode()
     return added | dict(own)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -66,6 +67,18 @@ def test_they_do_not_override_the_template_and_tokens_of_the_job(
     tokenizer = transformers.AutoTokenizer.from_pretrained(request.output)
     assert tokenizer.eos_token == "<end>"
     assert tokenizer.chat_template == adapter.companions.tokenizer.chat_template
+
+
+def test_the_list_of_added_tokens_has_those_of_the_job(start: Start, tmp_path: Path) -> None:
+    base = models.llama(tmp_path / "base", vocab_size=300)
+    (base / "added_tokens.json").write_text("{}")
+    _, request = changed(start(SAMPLES, base, args={"added_tokens": ["<new>"]}), tmp_path)
+    export(request)
+    vocabulary = transformers.AutoTokenizer.from_pretrained(request.output).get_vocab()
+    assert (
+        json.loads((request.output / "added_tokens.json").read_text())["<new>"]
+        == vocabulary["<new>"]
+    )
 
 
 def test_a_state_without_them_is_continued_as_it_is(
