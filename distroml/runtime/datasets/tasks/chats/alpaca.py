@@ -54,7 +54,9 @@ def _turns(sample: Mapping[str, Any]) -> list[_Turn]:
     last = _Turn(*(_text(sample, field) for field in _Turn._fields))
     has_request = last.instruction or last.input
     if not has_request or _is_missing(sample.get("output")):
-        present = ", ".join(field for field in sample if not _is_missing(sample[field]))
+        present = ", ".join(
+            field for field in sample if not _is_missing(sample[field]) and str(sample[field])
+        )
         raise Unfit(
             f"has no {'output' if has_request else 'instruction'}, which an Alpaca row needs (it has: {present or 'nothing'})"
         )

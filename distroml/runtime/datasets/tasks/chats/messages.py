@@ -113,7 +113,7 @@ def _message(value: Any, where: str) -> Message:
     items = value.items() if isinstance(value, dict) else ()
     message = {key: one for key, one in items if one is not None}
     if "role" not in message and "from" in message:
-        if (speaker := str(message.pop("from"))) not in _SPEAKERS:
+        if (speaker := str(message.pop("from")).strip().lower()) not in _SPEAKERS:
             raise Unfit(
                 f"has {speaker!r:.40} as the speaker of {where}, which is none of {', '.join(_SPEAKERS)}. Have a "
                 "--transform give it a role and a content"

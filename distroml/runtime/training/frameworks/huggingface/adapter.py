@@ -91,8 +91,6 @@ class HuggingFaceAdapter(FrameworkAdapter):
     _have_same_weights = True
     _has_told_of_waste = False
     _has_checked_base = False
-    _unchecked_from: int | None = None
-    """The job's first step, until its samples are checked. Only the workers that it starts with do that."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         # After an installation over a running node, its workers decode the section without the newer fields.
@@ -115,8 +113,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
         with bad_samples.naming_samples(dataset):
             self._task = task = _TASKS[section.task](spec, config, self.companions, dataset)
             self._stop_tokens = task.stop_tokens(bad_samples.first_useful_sample(task, dataset))
-        if plan.join and plan.join.generation == 1 and arithmetic_flags.checks_samples_first():
-            self._unchecked_from = plan.join.steps_done
+        self._coming_steps = slice(plan.join.steps_done if plan.join else 0, None)
 
     @contextmanager
     def _naming_the_dataset(self) -> Iterator[None]:
@@ -243,7 +240,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
     # --- steps -------------------------------------------------------------------------------------------------
 
     def set_up(self, dist: Dist) -> None:
-        self._check_samples(dist)
+        if arithmetic_flags.checks_samples_first() and dist.group.generation == 1:
+            self._check_samples(dist)
         # Once the run has its state, an empty module takes the model's place there.
         self._report_reading(lambda first: type(first.model) is not nn.Module)
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
@@ -252,14 +250,12 @@ class HuggingFaceAdapter(FrameworkAdapter):
             self._check_base_of_job()
 
     def _check_samples(self, dist: Dist) -> None:
-        first, self._unchecked_from = self._unchecked_from, None
-        if first is None:
-            return
         preflight = bad_samples.Preflight(self._task, self.spec, dist)
         if isinstance(self.holdout, Registered):
             preflight.check_held_out(self.holdout.dataset)
         epoch, steps = self._epoch_and_steps(self.spec)
-        preflight.check_steps(self._training_data, epoch, range(first, steps))
+        preflight.check_steps(self._training_data, epoch, range(steps)[self._coming_steps])
+        dist.group.wait_for_slowest()
 
     def _check_base_of_job(self) -> None:
         """``init_from.weights_only`` brings frozen weights without the companions, which would tell whose they are."""

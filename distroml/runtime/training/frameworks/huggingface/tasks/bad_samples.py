@@ -13,8 +13,8 @@ import numpy as np
 
 from distroml.common.step_ranges import range_of
 from distroml.errors import InvalidDataset
+from distroml.runtime.control.worker_side import start_progress
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.control.worker_side.data_waits import tell_worker
 from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.feed import Feed
@@ -81,7 +81,7 @@ def first_useful_sample(task: Task, dataset: Dataset) -> Sample:
 
 
 class Preflight:
-    """Tokenizes this rank's share of what the job will read. It needs no other rank, and changes no result."""
+    """Checks this rank's share of what the job will read. It needs no other rank, and changes no result."""
 
     def __init__(self, task: Task, spec: JobSpec, dist: Dist) -> None:
         self._task, self._spec, self._dist = task, spec, dist
@@ -126,7 +126,7 @@ class Preflight:
                     yield from zip(share.ids.tolist(), share.samples, strict=True)
 
     def _within(self, limit_s: float, dataset: Dataset, samples: Numbered) -> Numbered:
-        """Yield each sample once, until the time is up."""
+        """Yield each sample that may be bad once, until the time is up."""
         began_s = reported_s = time.monotonic()
         seen: set[int] = set()
         for number, sample in samples:
@@ -139,11 +139,11 @@ class Preflight:
             if now_s - reported_s >= _REPORT_EVERY_S:
                 reported_s = now_s
                 self._dist.check_generation()
-                # As a wait for data, this does not count toward the start timeout.
-                tell_worker(began_s, "The samples are being checked.", is_over=False)
+                start_progress.advanced()
             if number not in seen:
                 seen.add(number)
-                yield number, sample
+                if not self._task.is_surely_fit(sample):
+                    yield number, sample
 
 
 def _describe_bad(task: Task, dataset: Dataset, samples: Numbered) -> str:

@@ -76,6 +76,10 @@ class Task:
         """Raises ``Unfit``."""
         raise NotImplementedError
 
+    def is_surely_fit(self, sample: Sample) -> bool:
+        """Return True if a sample can be seen to be good at much less cost than that of ``why_unfit``."""
+        return False
+
     def why_unfit(self, sample: Sample) -> str:
         """Return what keeps a sample out of a batch, as the rest of a sentence about it; empty if nothing does."""
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from itertools import pairwise
 from typing import Any, Final
 
@@ -123,6 +124,29 @@ class CausalTask(Task):
             return [self._whole({"input_ids": ids[:-1], LABELS: _labels(ids, learned)[1:]})]
         return [self._cut(ids, learned)]
 
+    def is_surely_fit(self, sample: Sample) -> bool:
+        if not self._knows_all_tokens:
+            return False
+        try:
+            if form := self._alpaca_format(sample):
+                return form == ALPACA_CHAT and self._chats.renders(
+                    _as_chat(sample), "messages", only_responses=self._masks_alpaca
+                )
+            field = self._field(sample)
+            if field not in USUAL_FIELDS or self.args.completion_only_loss:
+                return False
+            return self._chats.renders(sample, field, only_responses=self.args.assistant_only_loss)
+        except Unfit:
+            return False
+
+    @cached_property
+    def _knows_all_tokens(self) -> bool:
+        return len(self.tokenizer) <= self._vocabulary
+
+    @property
+    def _masks_alpaca(self) -> bool:
+        return self.args.assistant_only_loss or self.args.completion_only_loss is not False
+
     def _cut(self, ids: list[int], learned: list[bool]) -> Row:
         end = self.max_length
         return {"input_ids": ids[:end], LABELS: [*_labels(ids, learned)[1:end], IGNORED]}
@@ -136,9 +160,8 @@ class CausalTask(Task):
         return ALPACA_CHAT if self.tokenizer.chat_template else ALPACA
 
     def _of_alpaca(self, sample: Sample, form: str) -> Tokens:
-        masks = self.args.assistant_only_loss or self.args.completion_only_loss is not False
         if form == ALPACA_CHAT:
-            return self._chats.alpaca_tokens(sample, only_responses=masks)
+            return self._chats.of_messages(_as_chat(sample), only_responses=self._masks_alpaca)
         eos = self.tokenizer.eos_token_id
         ids: list[int] = []
         learned: list[bool] = []
@@ -150,7 +173,7 @@ class CausalTask(Task):
             answered = self._encoded(response, add_special_tokens=False)
             answered += [eos] * (answered[-1:] != [eos])
             ids += asked + answered
-            learned += [not masks] * len(asked) + [True] * len(answered)
+            learned += [not self._masks_alpaca] * len(asked) + [True] * len(answered)
         return ids, learned
 
     def _field(self, sample: Sample) -> str:
@@ -275,6 +298,10 @@ class CausalTask(Task):
         else:
             has_turns = self._is_chat(sample, self._field(sample)) or packed.is_packed(sample)
         return [self.tokenizer.eos_token_id, *(self._chats.end_of_turn() if has_turns else ())]
+
+
+def _as_chat(row: Sample) -> Sample:
+    return {**row, "messages": alpaca.as_messages(row)}
 
 
 def _usual_fields(sample: Sample) -> list[str]:

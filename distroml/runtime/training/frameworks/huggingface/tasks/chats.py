@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.datasets.tasks.chats import alpaca, answers
+from distroml.runtime.datasets.tasks.chats import answers
 from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat, chat_of
 from distroml.runtime.datasets.tasks.chats.packing import check_written
 from distroml.runtime.datasets.tasks.chats.templates import Template
@@ -101,11 +101,19 @@ class Chats:
                 return self._completion(chat, 1 if isinstance(completion, str) else len(completion))
             return self._tokens(_with_all_answers(chat), only_responses=args.assistant_only_loss)
 
-    def alpaca_tokens(self, sample: Mapping[str, Any], *, only_responses: bool) -> Tokens:
-        """Tokenize an Alpaca row as a chat. Raises ``Unfit``."""
+    def of_messages(self, sample: Mapping[str, Any], *, only_responses: bool) -> Tokens:
+        """Tokenize the field ``messages``, whatever the job's arguments say about masks. Raises ``Unfit``."""
         with _advising_a_job():
-            chat = self._chat_of({**sample, "messages": alpaca.as_messages(sample)}, "messages")
-            return self._tokens(chat, only_responses=only_responses)
+            return self._tokens(self._chat_of(sample, "messages"), only_responses=only_responses)
+
+    def renders(self, sample: Mapping[str, Any], field: str, *, only_responses: bool) -> bool:
+        """Check a chat without tokenizing it, which takes longest. Return False if that is not enough. Raises ``Unfit``."""
+        chat = self._chat_of(sample, field)
+        template = self._template_for(chat, only_responses=only_responses)
+        if not chat.answers or (only_responses and not template.has_marks):
+            return False  # without marks, a token may span a prompt and its response
+        self._rendered(template, chat, only_responses=only_responses)
+        return True
 
     def end_of_turn(self) -> list[int]:
         """Return the special token that ends a response, if there is one."""
@@ -151,23 +159,10 @@ class Chats:
 
     def _tokens(self, chat: Chat, *, only_responses: bool) -> Tokens:
         template = self._template_for(chat, only_responses=only_responses)
-        if only_responses and chat.answers:
-            return self._responses(template, chat)
-        if not only_responses and any(message.get("weight") == 0 for message in chat.messages):
-            raise Unfit(f"has a message with the weight 0, which needs {ARGS}.assistant_only_loss")
-        text = template.text(chat.messages, chat.variables)
-        if chat.answers:
-            check_written(template, chat, text)
-        ids = self._encoded(text)["input_ids"]
-        return ids, [not only_responses] * len(ids)
-
-    def _responses(self, template: Template, chat: Chat) -> Tokens:
-        rendered = (
-            answers.by_marks(template, chat)
-            if template.has_marks
-            else self._by_prompts(template, chat)
-        )
-        check_written(template, self._without_unlisted_tools(template, chat), rendered.text)
+        rendered = self._rendered(template, chat, only_responses=only_responses)
+        if not rendered.answers:
+            ids = self._encoded(rendered.text)["input_ids"]
+            return ids, [not only_responses] * len(ids)
         encoding = self._encoded(rendered.text, return_offsets_mapping=True)
         if "offset_mapping" not in encoding:
             raise Unfit(
@@ -175,6 +170,22 @@ class Chats:
             )
         mask = answers.learned(rendered, encoding["offset_mapping"], is_marked=template.has_marks)
         return encoding["input_ids"], mask.tolist()
+
+    def _rendered(
+        self, template: Template, chat: Chat, *, only_responses: bool
+    ) -> answers.Rendered:
+        """Return the text of a chat, and with ``only_responses`` where these are in it."""
+        if not only_responses and any(message.get("weight") == 0 for message in chat.messages):
+            raise Unfit(f"has a message with the weight 0, which needs {ARGS}.assistant_only_loss")
+        if not (only_responses and chat.answers):
+            rendered = answers.Rendered(template.text(chat.messages, chat.variables), [])
+        elif template.has_marks:
+            rendered = answers.by_marks(template, chat)
+        else:
+            rendered = self._by_prompts(template, chat)
+        if chat.answers:
+            check_written(template, self._without_unlisted_tools(template, chat), rendered.text)
+        return rendered
 
     def _without_unlisted_tools(self, template: Template, chat: Chat) -> Chat:
         """Let ``tools`` pass, as TRL does, under a template that writes only their calls, such as DeepSeek's."""

@@ -100,7 +100,7 @@ def test_a_bad_row_is_named(root: Path, tmp_path: Path, row: Any, words: str) ->
 
 def test_a_function_call_is_learned_and_its_observation_is_not(root: Path, tmp_path: Path) -> None:
     call = json.dumps({"name": "twice", "arguments": {"n": 2}})
-    turns = {"human": "2?", "function_call": call, "observation": "four", "gpt": "4"}
+    turns = {" Human": "2?", "function_call": call, "observation": "four", "gpt": "4"}
     row = {
         "conversations": [{"from": speaker, "value": text} for speaker, text in turns.items()],
         "tools": json.dumps([{"name": "twice"}]),

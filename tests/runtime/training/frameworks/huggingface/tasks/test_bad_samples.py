@@ -62,7 +62,8 @@ def start(folders: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPa
             **fields,
         )
         adapter.build_model(adapter.spec)
-        adapter.set_up(ALONE)
+        group = SimpleNamespace(generation=generation, wait_for_slowest=lambda: None)
+        adapter.set_up(SimpleNamespace(**vars(ALONE), group=group))
         return adapter
 
     return started
@@ -81,6 +82,12 @@ def failing_step(adapter: Any) -> int:
     ("change", "section", "words"),
     [
         ({"messages": [{"text": "a"}]}, {}, "has neither role and content"),
+        (
+            {"messages": [{"role": "assistant", "content": [{"text": "a"}]}]},
+            {},
+            "has a content in parts",
+        ),
+        ({"text": None, "instruction": "a"}, {}, "has no output"),
         ({"input_ids": [1, 999]}, {}, "has tokens up to 999"),
         ({"input_ids": [[1], [1, 2]]}, {}, "cannot be tokenized"),
         ({"text": None}, {"task": "masked_lm"}, "has no 'text'"),
@@ -110,7 +117,7 @@ def test_only_a_job_that_reaches_the_sample_is_refused(start: Any) -> None:
 def test_a_job_that_may_end_early_is_warned(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[str] = []
     monkeypatch.setattr(bad_samples, "say", logged.append)
-    start(time_limit_s=600).set_up(ALONE)
+    start(time_limit_s=600)
     (warning,) = logged
     assert "unless it ends early, the job will fail: Sample #70" in warning
 

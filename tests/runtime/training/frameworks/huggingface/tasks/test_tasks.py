@@ -261,7 +261,11 @@ def test_ranks_that_begin_with_other_weights_do_not_train(start: Start, tmp_path
     told: list[Any] = []
     ranks = [start([CHAT]), start([CHAT], models.llama(tmp_path, seed=1))]
     for adapter in ranks:
-        adapter.set_up(SimpleNamespace(all_gather=lambda own: told.append(own) or told))
+        adapter.set_up(
+            SimpleNamespace(
+                all_gather=lambda own: told.append(own) or told, group=SimpleNamespace(generation=2)
+            )
+        )
     with pytest.raises(InvalidSpec, match="other weights on some nodes"):
         ranks[1].train_step(SimpleNamespace(step=0), None, None)
 

@@ -138,7 +138,7 @@ def test_tokens_and_masks_are_those_of_trl(
         except Unfit:
             # TRL would train on such a chat without a word about the calls that are missing from it.
             assert "tools" in sample, kind
-            assert "twice" not in tokenizer.decode(expected[0]), kind
+            assert "twice" not in tokenizer.decode(expected[0]).split("größe?")[1], kind
         else:
             assert tokens == expected, kind
             compared.add(kind)

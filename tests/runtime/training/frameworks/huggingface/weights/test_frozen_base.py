@@ -27,7 +27,9 @@ from tests.runtime.training.frameworks.huggingface.test_export import SAMPLES, c
 pytestmark = pytest.mark.frameworks
 
 OLD, NEW = "ab" * 20, "cd" * 20
-ALONE = SimpleNamespace(rank=0, world_size=1, all_gather=lambda own: [own])
+ALONE = SimpleNamespace(
+    group=SimpleNamespace(generation=2), rank=0, world_size=1, all_gather=lambda own: [own]
+)
 Publish = Callable[[str], None]
 
 

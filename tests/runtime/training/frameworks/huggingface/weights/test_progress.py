@@ -57,7 +57,10 @@ def test_reports_last_while_the_model_is_built_and_until_the_run_has_its_state(
         spans.append(is_reading)
 
     monkeypatch.setattr(progress, "report_while", report_while)
-    adapter, alone = start([CHAT]), SimpleNamespace(all_gather=lambda own: [own])
+    adapter, alone = (
+        start([CHAT]),
+        SimpleNamespace(group=SimpleNamespace(generation=2), all_gather=lambda own: [own]),
+    )
     adapter.new_state()
     adapter.set_up(alone)
     assert [one() for one in spans] == [False, True]
