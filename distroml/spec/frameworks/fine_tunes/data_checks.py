@@ -59,7 +59,9 @@ def _check_template(args: Arguments) -> None:
     path = args.chat_template_path or ""
     if path and args.chat_template:
         refuse(f"{ARGS}.chat_template", "contradicts chat_template_path; leave one of the two out")
-    is_model = re.fullmatch(r"\w[\w.-]*/[\w.-]+", path) and not path.endswith((".jinja", ".j2"))
+    is_model = re.fullmatch(r"\w[\w.-]*/[\w.-]+(@[\w./-]+)?", path) and not path.endswith(
+        (".jinja", ".j2")
+    )
     if takes_template_from_hub(args) and not is_model:
         refuse(
             f"{ARGS}.chat_template_path",

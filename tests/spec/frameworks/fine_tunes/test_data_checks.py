@@ -36,6 +36,6 @@ def test_an_argument_that_could_not_act_is_refused(args: dict[str, Any]) -> None
 def test_a_template_from_the_hub_waits_for_the_end_of_an_upgrade() -> None:
     assert levels.beyond(16, spec_with(chat_template_path="/a.jinja")) is None
     assert (
-        levels.beyond(16, spec_with(chat_template_path="team/chat"))
+        levels.beyond(16, spec_with(chat_template_path="team/chat@v2"))
         == "huggingface.args.chat_template_path"
     )

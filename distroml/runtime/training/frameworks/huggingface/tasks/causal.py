@@ -81,6 +81,8 @@ class CausalTask(Task):
                     f"{len(self.tokenizer):,}. Prepare it with that model's tokenizer."
                 )
         tried = dataset[:TRIED_SAMPLES]
+        if len(dataset.members) > 1:
+            tried += dataset.__getitems__(dataset.first_ids[1:-1])
         has_alpaca_chats = ALPACA_CHAT in map(self._alpaca_format, tried)
         if (
             self.args.assistant_only_loss or has_alpaca_chats

@@ -84,7 +84,10 @@ def _take_template_at(place: str, tokenizer: Any) -> None:
         if path.is_absolute() and not path.is_dir():
             tokenizer.chat_template = path.read_text("utf-8")
             return
-        donor: Any = transformers.AutoTokenizer.from_pretrained(str(path), trust_remote_code=False)
+        name, _, revision = (str(path), "", "") if path.is_absolute() else place.partition("@")
+        donor: Any = transformers.AutoTokenizer.from_pretrained(
+            name, revision=revision or None, trust_remote_code=False
+        )
     except (OSError, ValueError, TypeError, ImportError) as error:
         raise _wrong(field, f"cannot be read on this node: {error}".rstrip(".")) from None
     if (source := named_templates(donor).get("default")) is None:

@@ -5,11 +5,13 @@ As there, it never becomes the tokenizer's, so an export has the model's own.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any, Final
 
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.vocabulary import FILLER
+from distroml.runtime.training.frameworks.huggingface.weights.companions import Companions, unpacked
 from distroml.spec.frameworks.chat_templates import template_named, training_name, trl_name_of
 
 _KEY: Final = "training_template"
@@ -63,9 +65,27 @@ class ChatCompanions(Companions):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        own = self.training_template
-        if own is None or state["settings"] != self._settings:
+        own, is_same = self.training_template, state["settings"] == self._settings
+        if not is_same:
+            self._warn_of_changed_tokens(unpacked(state["files"].cpu()))
+        if own and self._continues and _KEY not in state:
+            say(
+                "huggingface: the job of init_from did not use TRL's training template, so the masks may differ from its"
+            )
+        if own is None or not is_same:
             return
         self.training_template = state.get(_KEY, own if self._continues else "")
         if self.training_template != own:
             say("huggingface: TRL differs on this node; the job keeps the masks that it began with")
+
+    def _warn_of_changed_tokens(self, files: Mapping[str, bytes]) -> None:
+        """Warn if a row that another job has trained for an added token no longer belongs to that token."""
+        known = self.tokenizer.get_vocab()
+        for token in json.loads(files.get("tokenizer.json", b"{}")).get("added_tokens", ()):
+            text, number = token["content"], token["id"]
+            if known.get(text) != number and not text.startswith(FILLER):
+                say(
+                    f"huggingface: the job of init_from has trained token {number} as {text!r}, which it is not in this job. "
+                    "To keep what it has learned, keep its chat_template_path, and begin added_tokens with its list"
+                )
+                return

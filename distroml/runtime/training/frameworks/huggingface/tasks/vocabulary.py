@@ -13,6 +13,8 @@ from distroml.runtime.control.worker_side.console import say
 
 ROW_MULTIPLE: Final = 64
 """Embeddings grow to a multiple of this, as in TRL. GPUs are much slower on odd sizes."""
+FILLER: Final = "<extra_id_"
+"""The beginning of the tokens that fill the rows which are left."""
 _ROWS_AT_ONCE: Final = 1024
 
 
@@ -23,7 +25,7 @@ def make_room(config: Any, tokenizer: Any) -> None:
     if needed <= text.vocab_size:
         return
     # PEFT takes the size of the embeddings from the tokenizer, so each row needs a token.
-    fillers = (token for at in count() if (token := f"<extra_id_{at}>") not in known)
+    fillers = (token for at in count() if (token := f"{FILLER}{at}>") not in known)
     size = needed + tokenizer.add_tokens(list(islice(fillers, -needed % ROW_MULTIPLE)))
     say(f"huggingface: the embeddings grow from {text.vocab_size:,} to {size:,} rows")
     text.vocab_size = size

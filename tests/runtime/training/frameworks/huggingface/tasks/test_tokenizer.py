@@ -12,7 +12,8 @@ import transformers
 import trl
 
 from distroml.errors import InvalidSpec
-from distroml.runtime.training.frameworks.huggingface.tasks import chats
+from distroml.runtime.training.frameworks.huggingface.tasks import chats, training_template
+from distroml.runtime.training.frameworks.huggingface.weights import progress
 from distroml.spec.frameworks.chat_templates import template_named
 from tests.runtime.datasets.tasks.chat_models import said, write_lines, write_model
 from tests.runtime.training.frameworks.huggingface import models
@@ -62,6 +63,19 @@ def test_chatml_warns_unless_its_markers_are_tokens(
     assert text == "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\nb<|im_end|>\n"
     assert learned == "b<|im_end|>"
     assert (f"added_tokens: {sorted(MARKERS)}" in "".join(logged)) == (not added)
+
+
+@pytest.mark.parametrize(("added", "warns"), [([*MARKERS, "<more>"], False), (MARKERS[::-1], True)])
+def test_a_continued_job_is_warned_if_its_tokens_have_other_rows(
+    start: Any, monkeypatch: pytest.MonkeyPatch, added: list[str], warns: bool
+) -> None:
+    logged: list[str] = []
+    monkeypatch.setattr(training_template, "say", logged.append)
+    monkeypatch.setattr(progress, "report_while", lambda *_: None)
+    before, after = (start(chat_template="chatml", added_tokens=some) for some in (MARKERS, added))
+    before.build_model(before.spec)
+    after.companions.load_state_dict(before.companions.state_dict())
+    assert ("as '<|im_start|>'" in "".join(logged)) == warns
 
 
 def test_a_template_that_is_not_there_is_refused(start: Any, tmp_path: Path) -> None:
