@@ -45,6 +45,12 @@ def best_after(spec: JobSpec, run: Run, dist: Dist, found: dict[str, float]) -> 
             f"{field} is {policy.best_metric!r}, but the evaluation has only: {', '.join(sorted(found))}.",
             field=field,
         )
+    of_steps = run.metrics.keys() - run.measured_at.keys()
+    if dist.rank == 0 and policy.best_metric in of_steps & found.keys():
+        say(
+            f"train_step and evaluate both report {policy.best_metric!r}. Checkpoints before this first evaluation are ranked by "
+            "one training batch, and may displace the best. Give checkpointing.best_metric a name that only evaluate reports."
+        )
     (value,) = dist.all_gather([found.get(policy.best_metric, math.nan)])[0]
     return best_checkpoints.with_score(run.course.best, Score(run.state.step, value), policy)
 

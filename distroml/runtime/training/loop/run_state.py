@@ -137,7 +137,12 @@ class Run:
         newest = {**self.metrics, **values}
         self.metrics = {name: newest[name] for name in newest if name in values or name in kept}
         if self.measured_at:
-            self.measured_at = {name: at for name, at in self.measured_at.items() if name in kept}
+            # A name that evaluations report ranks only their checkpoints, even if steps report it too.
+            self.measured_at = {
+                name: at
+                for name, at in self.measured_at.items()
+                if name in kept or (name in values and at != IN_ANOTHER_JOB)
+            }
 
     def take(
         self,

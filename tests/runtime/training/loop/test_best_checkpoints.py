@@ -12,6 +12,7 @@ from distroml.runtime.checkpoint.commit import metric_of
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.checkpointing import awaited_save
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop import eval_outcome
 from distroml.runtime.training.loop.best_checkpoints import advice
 from distroml.spec import Checkpointing
 from tests.runtime.worker.loops import Plain, Rank, ranks_of, train
@@ -71,6 +72,19 @@ def test_all_ranks_save_the_best_evaluations_of_rank_0(policy: Any, saved: Any) 
     train(ranks, 14)
     assert first.checkpointer.saved == saved
     assert second.checkpointer.saved.keys() == saved.keys()
+
+
+def test_a_step_metric_of_the_same_name_does_not_displace_the_best_evaluation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    said: list[str] = []
+    monkeypatch.setattr(eval_outcome, "say", said.append)
+    monkeypatch.setattr(
+        Scored, "train_step", lambda *step: (Plain.train_step(*step)[0], {"score": 0.0})
+    )
+    train(ranks := saving_ranks(), 14)
+    assert ranks[0].checkpointer.saved == {4: 3.0, 6: 1.0, 7: None}
+    assert sum("both report 'score'" in line for line in said) == 1
 
 
 def test_a_job_of_an_earlier_release_saves_as_its_old_ranks_do(

@@ -15,8 +15,8 @@ test("each rule of the policy gives its reason", () => {
   ];
   const policy = { keep_last: 2, keep_every_n_steps: 1000, keep_best: 1, best_metric: "accuracy", best_is: "max" };
   expect([...reasonsToKeep(checkpoints, policy).values()]).toEqual([
-    ["step 1,100 uses its files"],
-    ["best accuracy"],
+    ["best accuracy", "step 1,100 uses its files"],
+    [],
     ["every 1,000 steps"],
     ["among the last 2", "last finite one"],
     ["newest"],

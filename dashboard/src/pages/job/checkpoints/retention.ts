@@ -13,7 +13,8 @@ export function reasonsToKeep(checkpoints: readonly Checkpoint[], policy: Policy
   const reasons = new Map(checkpoints.map(({ step }): [number, string[]] => [step, []]));
   const add = (one: Checkpoint | undefined, reason: string) => one && reasons.get(one.step)?.push(reason);
   const sound = checkpoints.filter(isSound);
-  const { keep_last: last = 1, keep_every_n_steps: every, keep_best: best = 0 } = policy;
+  const { keep_last: last = 1, keep_every_n_steps: every } = policy;
+  const best = Math.max(policy.keep_best ?? 0, policy.export_best ? 1 : 0);
 
   for (const one of sound.slice(-last)) add(one, one === sound.at(-1) ? "newest" : `among the last ${last}`);
   for (const one of sound) if (every && one.step % every === 0) add(one, `every ${count(every)} steps`);
@@ -21,7 +22,7 @@ export function reasonsToKeep(checkpoints: readonly Checkpoint[], policy: Policy
   const sign = policy.best_is === "max" ? 1 : -1;
   const ranked = sound
     .filter((one) => one.finite !== false && one.metric !== null)
-    .sort((a, b) => sign * ((b.metric ?? 0) - (a.metric ?? 0)) || b.step - a.step);
+    .sort((a, b) => sign * ((b.metric ?? 0) - (a.metric ?? 0)) || a.step - b.step);
   for (const one of ranked.slice(0, best)) {
     add(one, one === ranked[0] ? `best ${policy.best_metric}` : `among the best ${best}`);
   }
