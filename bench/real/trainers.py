@@ -99,15 +99,20 @@ class Workload:
                 async for event in events:
                     if kills and not times_s:
                         victim = (await client.job(job_id))["workers"][VICTIM_RANK]
+                        assert victim["pid"] is not None
                         os.kill(victim["pid"], signal.SIGKILL)
                     times_s[event["step"]] = ours.seconds_of(event["at"])
                     if event["step"] == self._steps:
                         break
             job = await client.wait(job_id, TIMEOUT_S)
-            if job["outcome"] != "COMPLETED" or job["restarts"] != int(kills):
+            if job["result"] is None or job["restarts"] != int(kills):
                 raise Broken(f"the job ended after {job['restarts']} restarts: {job['reason']}")
             (losses,) = (await client.metrics(job_id, name="loss"))["series"]
-        return Outcome(losses["values"], list(times_s.values()), job["result"]["state_digest"])
+        return Outcome(
+            [loss for loss in losses["values"] if loss is not None],
+            list(times_s.values()),
+            job["result"]["state_digest"],
+        )
 
 
 def _row(task: str, draw: random.Random) -> dict[str, Any]:

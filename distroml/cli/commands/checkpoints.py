@@ -280,11 +280,12 @@ def _export_model(
     write = exporting.exporter_for(framework, output, list(options))
     exporting.check_replaceable(output, force=force)
     with exporting.drafting(output) as (weights, draft):
-        whole = EXPORTERS[framework].needs_optimizer
+        job_spec = msgspec.convert(spec, JobSpec)
+        whole = EXPORTERS[framework].reads_optimizer(job_spec)
         ctx.run(
             lambda client: client.export_checkpoint(job, at, weights, everything=whole, values=True)
         )
-        write(Export(msgspec.convert(spec, JobSpec), weights, draft, **options))
+        write(Export(job_spec, weights, draft, **options))
         count = sum(one.stat().st_size for one in exporting.files_of(draft))
     return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
 

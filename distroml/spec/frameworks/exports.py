@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_free
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -23,7 +25,11 @@ class Exporter(NamedTuple):
     options: tuple[str, ...] = ()
     """The optional fields of ``Export`` that it reads; the others are refused."""
     needs_optimizer: bool = False
-    """Whether ``Export.weights`` has its tensors too, under ``optimizer.``."""
+    """Whether ``Export.weights`` always has the optimizer's tensors too, under ``optimizer.``."""
+
+    def reads_optimizer(self, spec: JobSpec) -> bool:
+        """Return whether the export of this job needs the optimizer's tensors."""
+        return self.needs_optimizer or is_schedule_free(spec.huggingface)
 
 
 class Export(NamedTuple):

@@ -19,7 +19,13 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from distroml.errors import InvalidRequest, InvalidSpec
+from distroml.runtime.checkpoint.format.manifest import (
+    OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
+    VALUES_PREFIX,
+)
 from distroml.runtime.training.frameworks.huggingface import model as models
+from distroml.runtime.training.frameworks.huggingface.optimizers import schedule_free
 from distroml.runtime.training.frameworks.huggingface.weights import (
     base_files,
     companions,
@@ -33,6 +39,7 @@ from distroml.runtime.training.frameworks.huggingface.weights.origin import Orig
 from distroml.runtime.training.state.initialization.pretrained.versions import is_version_4
 from distroml.runtime.training.state.values.plain_values import from_plain
 from distroml.spec.frameworks.exports import Export
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_free
 from distroml.spec.frameworks.fine_tunes.section import HuggingFace
 
 BASE: Final = "base"
@@ -56,9 +63,14 @@ def export(request: Export) -> None:
 def _export(request: Export, section: HuggingFace) -> None:
     tensors = load_file(request.weights)
     with safe_open(request.weights, "pt") as file:
-        state = from_plain(json.loads(file.metadata()["values"])["carried"]["companions"], tensors)
+        values = json.loads(file.metadata()["values"])
+    state = from_plain(values["carried"]["companions"], tensors)
     files, originals = base_files.split(companions.unpacked(state["files"]))
-    weights = {name: tensor for name, tensor in tensors.items() if not name.startswith("values/")}
+    weights = {
+        name: tensor
+        for name, tensor in tensors.items()
+        if not name.startswith((VALUES_PREFIX, OPTIMIZER_PREFIX, STRATEGY_PREFIX))
+    }
     config, lora = _configurations(files)
     origin = Origin(section, state, originals, may_be_part=multimodal.may_be_part(config))
     files = base_files.completed(files, origin.files, section.args)
@@ -73,6 +85,8 @@ def _export(request: Export, section: HuggingFace) -> None:
         model = models.with_lora(model, copy.deepcopy(lora))
     frozen = frozen_base.frozen_names(model)
     _assign(model, weights)
+    if is_schedule_free(section):
+        schedule_free.apply_average(model, tensors, values)
     if lora is not None and not request.merge:
         _check_base(section, model, frozen)
         _write_adapter(

@@ -3,8 +3,8 @@
 import os
 
 import keras
-import numpy as np
 import keras_models as models
+import numpy as np
 import tensorflow as tf
 from keras import layers
 

@@ -41,7 +41,8 @@ def build(
     try:
         kind, options = _class_and_options(model, knobs, args)
         ignored = _ignored_argument(model, knobs, args)
-        groups = options.pop("params", groups)
+        # Without a value, some classes would decay by a default of their own.
+        groups = [{"weight_decay": 0.0} | group for group in options.pop("params", groups)]
         optimizer = with_flat_state(kind)(groups, **options)
     except _FACTORY_ERRORS as error:
         refuse(f"{ARGS}.optim", f"cannot be '{args.optim}' on this node: {str(error).rstrip('.')}")

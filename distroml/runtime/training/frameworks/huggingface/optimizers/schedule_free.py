@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from distroml.runtime.checkpoint.format.manifest import OPTIMIZER_PREFIX
 
@@ -35,12 +35,10 @@ def averaged_weights(optimizer: Any) -> Iterator[None]:
             weight.data = values
 
 
-def averaged_checkpoint(tensors: Mapping[str, Tensor], values: Any) -> dict[str, Tensor]:
-    """Return the averages of a checkpoint's trained weights, by the names of their parameters."""
-    averages = {}
+def apply_average(model: nn.Module, tensors: Mapping[str, Tensor], values: Any) -> None:
+    """Replace the trained weights of a checkpoint's model by their averages, given that checkpoint's tensors and values."""
     for group in values["optimizer"]["groups"]:
         momentum = group["betas"][0] if "betas" in group else group["momentum"]
         for name in group["params"]:
             if (iterate := tensors.get(f"{OPTIMIZER_PREFIX}{name}.z")) is not None:
-                averages[name] = tensors[name].lerp(iterate, 1 - 1 / momentum)
-    return averages
+                model.get_parameter(name).data.lerp_(iterate, 1 - 1 / momentum)
