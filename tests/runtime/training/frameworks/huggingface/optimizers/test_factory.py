@@ -65,7 +65,10 @@ def test_an_optimizer_trains_as_in_trainer_and_resumes_with_the_same_bits(
     args = ARGS | options | {"optim": optim, "max_steps": 6}
     section = {"model": folder, "args": args | {"save_steps": 3}}
     fields = {"distributed": {"strategy": strategy}, "env": LIBRARIES}
-    fields["dataset_options"] = {"evaluate_on": dataset}
+    fields["dataset_options"] = {
+        "evaluate_on": dataset,
+        "transform": f"{__package__}.find_torchao:unchanged",
+    }
     job = node.train(dataset, section, **fields)
     resumed = node.train(dataset, section, init_from={"job": job["job_id"], "step": 3}, **fields)
     assert resumed["result"]["state_digest"] == job["result"]["state_digest"]
