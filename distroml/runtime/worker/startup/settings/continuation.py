@@ -6,6 +6,7 @@ process has built. So loading it again gives the same state. The job's own check
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -19,6 +20,7 @@ from distroml.runtime.training.frameworks.arrays.optimizer import ArrayOptimizer
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state import WORKER_PREFIX
 from distroml.runtime.worker.startup.settings import notices, record, replacement, unrecorded
@@ -79,7 +81,10 @@ class Continuation:
         self._own, self._say = own, say
         self._before, self._now = record.settings_in(saved.values), own.settings
         self._saved_schedulers = own.schedulers.saved_in(saved)
-        self._has_same_code = saved.values.get(CODE_VALUE, {}) == loaded().sources
+        has_same_fields = self._before is not None and self._before.fields == self._now.fields
+        self._is_unchanged = (
+            has_same_fields and saved.values.get(CODE_VALUE, {}) == loaded().sources
+        )
         self._has_new_optimizers = False
         self._regrouped: set[str] = set()
         """The optimizers that have to keep the checkpoint's parameter groups."""
@@ -110,7 +115,7 @@ class Continuation:
                 if key in self._now.schedulers and _owner(scheduler, optimizers) is optimizer
             ]
             self._apply_to(name, optimizer, schedules, adapter)
-        if self._before is not None and self._before.fields != self._now.fields:
+        if self._before is not None and not self._is_unchanged:
             self._apply_to_helpers(self._before, restored, record.helpers_of(adapter, state))
 
     # --- before the state is restored --------------------------------------------------------------------------
@@ -199,7 +204,7 @@ class Continuation:
         for schedule in schedules:
             if starts_over and not schedule.can_replay:
                 self._say(notices.of_new_schedule(schedule.now.kinds[0]))
-        if not (self._before and self._before.fields == self._now.fields and self._has_same_code):
+        if not self._is_unchanged:
             for schedule in schedules:
                 follow_functions(schedule.scheduler)
         for line in notices.of_options(name, restored, record.options_of(optimizer), len(now)):
@@ -211,11 +216,13 @@ class Continuation:
         if self._own.has_arrays:
             return record.options_of(optimizer)
         schedulers = [schedule.scheduler for schedule in schedules]
-        is_written = may_mention(adapter, _WRITES_OPTIONS) or any(
-            vars(helper).get("optimizer") is optimizer and helper not in schedulers
+        schedulers += [
+            helper
             for helper in vars(adapter).values()
-            if hasattr(helper, "__dict__")
-        )
+            if getattr(helper, "__dict__", {}).get("optimizer") is optimizer
+            and has_state_dict(helper)
+        ]
+        is_written = may_mention(adapter, _WRITES_OPTIONS)
         may_count = not type(optimizer).__module__.startswith("torch.")
         groups, unknown = [], {}
         for saved, new in zip(record.options_of(optimizer), now, strict=False):
@@ -225,7 +232,7 @@ class Continuation:
             groups.append(built)
             unknown |= {option: (saved[option], new[option]) for option in options}
         for option, (kept, asked) in unknown.items():
-            if option != "lr" or not self._has_new_schedulers:
+            if not option.endswith("lr") or not self._has_new_schedulers:
                 self._say(notices.of_unknown_option(option, kept, asked))
         return groups
 
@@ -256,7 +263,7 @@ class Continuation:
             is_constant = path in before.values and restored.values.get(path) == before.values[path]
             if owner in helpers and is_constant:
                 helper, value = helpers[owner], self._now.values[path]
-                helper.load_state_dict({**helper.state_dict(), key: value})
+                helper.load_state_dict({**helper.state_dict(), key: copy.copy(value)})
                 self._say(notices.of_value(path, before.values[path], value))
 
 

@@ -42,7 +42,7 @@ def warnings_for(
     if spec.entrypoint is not None:
         found |= _left_to_the_adapter(spec, user, settings)
     for path, reason in found.items():
-        is_option = path.startswith(("model_options.", "dataset_options."))
+        is_option = path.startswith(("model_options.", "dataset_options.", "huggingface."))
         is_set = is_option or attrgetter(path)(spec) != attrgetter(path)(_DEFAULTS)
         if is_set and not may_mention(user, _reading(path, is_option=is_option)):
             verb = "has" if spec.entrypoint is None else "seems to have"
@@ -70,7 +70,9 @@ def _overruled(
     knobs, saving = spec.hyperparameters, spec.checkpointing
     if knobs.optimizer != "sgd":
         yield "hyperparameters.momentum", f"it is for sgd, and the optimizer is {knobs.optimizer}"
-    if spec.steps is not None and not (spec.huggingface and knobs.epochs == _TRAINER_EPOCHS):
+    if spec.steps is not None and spec.huggingface and spec.huggingface.args.num_train_epochs:
+        yield "huggingface.args.num_train_epochs", "max_steps decides when the job ends"
+    elif spec.steps is not None and not (spec.huggingface and knobs.epochs == _TRAINER_EPOCHS):
         yield "hyperparameters.epochs", "steps decides when the job ends"
     for name in () if saving.enabled else _WHEN_SAVING:
         yield f"checkpointing.{name}", "checkpointing.enabled is false"

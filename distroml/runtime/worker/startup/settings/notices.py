@@ -69,6 +69,11 @@ def of_fields(before: Settings, now: Settings, *, continues: bool) -> Iterator[s
             f"{_NOTE} the run goes on at the same step, so if {_listed(paths)} changes the order of the data, samples of this "
             "epoch may be left out or come twice."
         )
+    if "schedule_free_" in before.variant and not (continues and before.variant == now.variant):
+        yield (
+            f"{_WARNING} this job begins with the training weights of a schedule-free optimizer, not with the average that was "
+            "evaluated. For that average, export the other job and name the folder in huggingface.model."
+        )
     if _HELD_OUT in changes and float(now.fields.get(_HELD_OUT, 0)):
         yield f"{_WARNING} with another {_HELD_OUT}, the job may evaluate on samples that its model was trained on."
     for path in sorted(changes.keys() & _OF_THE_WEIGHTS):

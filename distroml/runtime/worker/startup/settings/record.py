@@ -26,7 +26,7 @@ from distroml.runtime.training.loop.lr_scheduling import schedulers_in
 from distroml.runtime.training.state.adapter_state import Carried
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of, schedulers_of
 from distroml.spec import JobSpec
-from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
+from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS, optim_args_of
 
 SETTINGS_VALUE: Final = "distroml.settings"
 """The record's key among the values of a checkpoint."""
@@ -127,6 +127,8 @@ def helpers_of(adapter: FrameworkAdapter, state: TrainState) -> dict[str, Any]:
 def adapter_values(adapter: FrameworkAdapter, state: TrainState) -> Options:
     """Return the numbers and small buffers that an adapter may have made from its options, and that a checkpoint may replace."""
     tables: dict[str, Any] = {"self": vars(adapter), "state.values": state.values}
+    for name, optimizer in all_optimizers(adapter, state).items():
+        tables[f"optimizer {name}".rstrip()] = getattr(optimizer, "__dict__", {})
     for name, helper in helpers_of(adapter, state).items():
         with contextlib.suppress(Exception):  # it may have no state before its first use
             tables[name] = dict(helper.state_dict())
@@ -134,7 +136,7 @@ def adapter_values(adapter: FrameworkAdapter, state: TrainState) -> Options:
         f"{owner}.{key}": comparable(value)
         for owner, table in tables.items()
         for key, value in table.items()
-        if isinstance(value, Real)
+        if _is_numeric(value)
     }
     if adapter.spec.model_options or adapter.spec.dataset_options:
         for name, module in (
@@ -166,6 +168,12 @@ def differing(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     return [key for key, value in now.items() if key not in before or before[key] != value]
 
 
+def _is_numeric(value: Any) -> bool:
+    """Return whether it is a number, or a list with one for each parameter group or the like."""
+    is_short_list = type(value) is list and 0 < len(value) <= MAX_ELEMENTS
+    return all(isinstance(item, Real) for item in (value if is_short_list else [value]))
+
+
 def _attributes(adapter: FrameworkAdapter, state: TrainState, kind: type) -> dict[str, Any]:
     found = Carried(adapter).beside(state)
     return {ATTRIBUTE + name: thing for name, thing in found.items() if isinstance(thing, kind)}
@@ -194,7 +202,10 @@ def _kind_of(optimizer: Optimizer) -> str:
 def _variant(spec: JobSpec) -> str:
     if spec.huggingface is None or (args := spec.huggingface.args).optim in TORCH_OPTIMIZERS:
         return ""
-    return json.dumps([args.optim, args.optim_args, args.optim_target_modules], sort_keys=True)
+    name = "adamw_8bit" if args.optim == "adamw_bnb_8bit" else args.optim  # two names for one
+    targets = args.optim_target_modules
+    in_order = sorted(targets) if isinstance(targets, tuple) else targets
+    return json.dumps([name, optim_args_of(args), in_order], sort_keys=True)
 
 
 def _described(scheduler: Any) -> SchedulerSettings:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Sequence
 from typing import Any, Final
 
-from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from distroml.runtime.training.loop.lr_scheduling import schedulers_in
 from distroml.runtime.worker.startup.settings.record import (
@@ -43,8 +43,11 @@ def group_as_built(
         may_count: the optimizer may keep its progress in them.
     """
     built, unknown = dict(saved), []
+    # One of another library may set any option, and keeps the old peak where nobody could change it.
+    has_foreign = not all(isinstance(scheduler, LRScheduler) for scheduler in schedulers)
+    is_written |= has_foreign
     for option in differing(saved, now):
-        if option in _NEVER_TRAINED or option not in saved:
+        if option not in saved or (option in _NEVER_TRAINED and not has_foreign):
             continue
         if option in scheduled_options(saved) or (may_count and option not in _USUAL_OPTIONS):
             built[option] = now[option]

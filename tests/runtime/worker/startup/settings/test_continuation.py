@@ -217,3 +217,52 @@ def test_attributes_follow_and_a_buffer_is_named(optimizer: str) -> None:
     (warning,) = notices.of_kept_values(first.settings, second.settings, restored)
     assert "init_from: model.decay: " in warning
     assert "model_options.decay" in warning
+
+
+class Foreign(Average):
+    """A scheduler that is none of torch's, like those of timm."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self.optimizer = optimizer
+        self.peaks = [
+            group.setdefault("initial_lr", group["lr"]) for group in optimizer.param_groups
+        ]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"peaks": self.peaks}
+
+
+class ForeignScheduled(Scheduled):
+    def build_scheduler(self, spec: JobSpec, optimizer: Any) -> None:
+        self.schedule = Foreign(optimizer)
+
+
+def test_another_librarys_scheduler_gets_the_new_peak_or_a_warning() -> None:
+    first = Job(ForeignScheduled).train()
+    second = Job(ForeignScheduled, lr=0.01).after(first)
+    assert (second.adapter.schedule.peaks, second.group["lr"]) == ([0.01], 0.01)
+    (warning,) = Job(ForeignScheduled, lr=0.01).after(first, has_record=False).log
+    assert "initial_lr stays 0.1" in warning
+
+
+def fine_tune(**args: str) -> record.Settings:
+    document = {
+        "framework": "huggingface",
+        "dataset": "texts",
+        "huggingface": {"model": "m", "args": args},
+    }
+    job = Job()
+    return record.settings_of(convert_spec(document), job.adapter, job.state)
+
+
+def test_a_fine_tunes_optimizer_is_the_same_however_it_is_spelled() -> None:
+    first = fine_tune(optim="adamw_8bit", optim_args="a=1,b=2").variant
+    assert first == fine_tune(optim="adamw_bnb_8bit", optim_args="b=2, a=1").variant
+    assert first != fine_tune(optim="paged_adamw_32bit", optim_args="a=1,b=2").variant
+
+
+def test_leaving_the_average_of_a_schedule_free_optimizer_behind_gets_a_warning() -> None:
+    free = fine_tune(optim="schedule_free_adamw", lr_scheduler_type="constant")
+    assert not list(notices.of_fields(free, free, continues=True))
+    for now, continues in ((free, False), (fine_tune(), True)):
+        assert "not with the average" in list(notices.of_fields(free, now, continues=continues))[-1]
