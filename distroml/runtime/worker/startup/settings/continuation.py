@@ -224,7 +224,8 @@ class Continuation:
         ]
         is_written = may_mention(adapter, _WRITES_OPTIONS)
         may_count = not type(optimizer).__module__.startswith("torch.")
-        groups, unknown = [], {}
+        groups = []
+        unknown: dict[str, tuple[Any, Any]] = {}
         for saved, new in zip(record.options_of(optimizer), now, strict=False):
             built, options = unrecorded.group_as_built(
                 saved, new, schedulers, is_written=is_written, may_count=may_count

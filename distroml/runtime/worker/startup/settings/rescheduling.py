@@ -147,7 +147,7 @@ def _new_options(group: Options, old: Options, new: Options, *, rewinds: bool) -
     old_peak, new_peak = (built.get("initial_lr", built.get("lr")) for built in (old, new))
     if old_peak == new_peak:
         options.pop("lr", None)
-    elif all(isinstance(peak, int | float) and peak for peak in (old_peak, new_peak)):
+    elif isinstance(old_peak, int | float) and isinstance(new_peak, int | float) and old_peak:
         # What plateaus or the user's code have made of the rate stays, as a factor.
         options["lr"] = new_peak * (float(group["lr"]) / old_peak)
     return options
