@@ -23,6 +23,11 @@ LOOP = (
 )
 """The methods that make up the loop, in the releases that have them. Steering relies on what they do."""
 _KNOWN_OPTIMIZERS = ("torch.optim.", "transformers.optimization", "deepspeed.")
+_COVERED_GENERATING = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
+_ENGINES = ("use_vllm", "use_transformers_paged", "use_transformers_continuous_batching")
+"""Options that leave generation to an engine with a state and a schedule of its own."""
+_ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
+"""Attributes through which generation acts on things outside of the process."""
 
 
 def why_not_arguments(args: Any) -> str | None:
@@ -40,16 +45,33 @@ def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> 
     Args:
         loop: by name, the methods that the loop must consist of.
     """
-    of_trl = [one.__name__ for one in type(trainer).__mro__ if one.__module__.startswith("trl.")]
-    # Those that generate have this option. They keep completions over several steps, and may have weights in another engine.
-    if of_trl and hasattr(trainer.args, "use_vllm"):
-        return f"TRL's {of_trl[0]} generates text while it trains, which is not covered"
+    if reason := _why_not_generating(trainer):
+        return reason
     for name, method in loop.items():
         if inspect.getattr_static(trainer, name) is not method:
             return f"{type(trainer).__name__} replaces {name}, which is part of the Trainer's loop"
     if trial is not None:
         return "a search for hyperparameters is not covered"
     return why_not_arguments(trainer.args)
+
+
+def _why_not_generating(trainer: Any) -> str | None:
+    """Check a trainer of TRL that generates text. A new process must generate the lost rank's completions again.
+
+    It can if they follow from the weights and torch's generators. Completions that are kept for later steps are attributes of
+    the trainer, and are carried like any other.
+    """
+    of_trl = [cls for cls in type(trainer).__mro__ if cls.__module__.startswith("trl.")]
+    if not of_trl or not hasattr(trainer.args, "use_vllm"):  # those that generate have this option
+        return None
+    name = of_trl[0].__name__
+    if of_trl[0].__module__ not in _COVERED_GENERATING:
+        return f"TRL's {name} generates text while it trains, which is not covered"
+    used = [option for option in _ENGINES if getattr(trainer.args, option, None)]
+    used += [attribute for attribute in _ROLLOUTS if getattr(trainer, attribute, None)]
+    if obstacle := used[0] if used else sharding_of(trainer):
+        return f"TRL's {name} generates text with {obstacle}, which is not covered"
+    return None
 
 
 def why_not_wrapped(model: nn.Module) -> str | None:

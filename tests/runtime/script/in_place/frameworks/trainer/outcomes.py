@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-TIMINGS = re.compile(r".*_(runtime|per_second|preparation_time)")
+TIMINGS = re.compile(r".*_(runtime|per_second|preparation_time)|step_time")
 
 
 def outcome(folder: Path) -> dict[str, Any]:

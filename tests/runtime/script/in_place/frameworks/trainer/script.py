@@ -6,6 +6,7 @@ Each rank writes what it ends with into ``result-RANK.pt``.
 import functools
 import json
 import os
+import random
 import shutil
 import sys
 
@@ -196,6 +197,12 @@ def plain_trainer():
     return kind(model, TrainingArguments(**options), collator, samples, rows[:HELD_OUT])
 
 
+def noisy_reward(completion_ids, trainer_state, **_):
+    trap(f"reward {trainer_state.global_step}")
+    chance = random.SystemRandom() if "a judge that varies" in features else random
+    return [sum(ids) / WORDS + chance.random() for ids in completion_ids]
+
+
 def trl_trainer():
     import trl
     from datasets import Dataset
@@ -207,6 +214,12 @@ def trl_trainer():
         more["peft_config"] = LoraConfig(r=2, lora_dropout=0.1, task_type="CAUSAL_LM")
     if "sft" in features:
         kind, arguments, columns = trl.SFTTrainer, trl.SFTConfig(**options), {"text": texts}
+    elif "grpo" in features:
+        kind, arguments, columns = trl.GRPOTrainer, trl.GRPOConfig(**options), {"prompt": texts}
+        more["reward_funcs"] = [noisy_reward]
+    elif "rloo" in features:
+        kind, arguments, columns = trl.RLOOTrainer, trl.RLOOConfig(**options), {"prompt": texts}
+        more["reward_funcs"] = [noisy_reward]
     else:
         kind, arguments = trl.DPOTrainer, trl.DPOConfig(**options)
         columns = {"prompt": texts, "chosen": texts[::-1], "rejected": texts[1:] + texts[:1]}
@@ -229,7 +242,7 @@ rows = [
     {"input_ids": torch.randint(3, WORDS, (int(n),))}
     for n in torch.randint(5, 12, (SAMPLES + HELD_OUT,))
 ]
-trainer = trl_trainer() if {"sft", "dpo"} & {*features} else plain_trainer()
+trainer = trl_trainer() if {"sft", "dpo", "grpo", "rloo"} & {*features} else plain_trainer()
 trainer.add_callback(Traps())
 if "early stopping" in features:
     trainer.add_callback(EarlyStoppingCallback(3, early_stopping_threshold=100.0))

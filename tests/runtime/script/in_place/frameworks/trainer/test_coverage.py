@@ -30,10 +30,19 @@ def reason_against(name: str = "Own", trial: object = None, **members: object) -
 def test_what_is_not_covered_is_named() -> None:
     assert reason_against() is None
     assert reason_against("KTOTrainer", __module__="trl.trainer.kto_trainer") is None
-    assert "GRPOTrainer generates" in reason_against(
-        "GRPOTrainer", __module__="trl.trainer.grpo_trainer", args=SimpleNamespace(use_vllm=False)
-    )
     assert "hyperparameters" in reason_against(trial={})
+
+
+def test_grpo_is_covered_only_where_a_new_process_can_generate_the_same() -> None:
+    def reason(module: str = "trainer", use_vllm: bool = False, **members: object) -> str | None:
+        args = SimpleNamespace(use_vllm=use_vllm)
+        return reason_against("GRPO", __module__=f"trl.{module}.grpo_trainer", args=args, **members)
+
+    assert reason(tools=[]) is None
+    assert "with use_vllm" in reason(use_vllm=True)
+    assert "with tools" in reason(tools=[print])
+    assert "with FSDP" in reason(is_fsdp_enabled=True)
+    assert "GRPO generates text while it trains" in reason("experimental.gspo_token")
 
 
 def test_what_splits_the_model_is_named() -> None:

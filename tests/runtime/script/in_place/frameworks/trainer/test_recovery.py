@@ -16,6 +16,7 @@ pytestmark = pytest.mark.frameworks
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
 PLATEAU = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 1, "threshold": 0.9}, "warmup_steps": 0}  # fmt: skip
 SHORT = {"num_train_epochs": 2}
+GENERATING = {"num_generations": 2, "max_completion_length": 4, "max_steps": 14, "eval_steps": 7, "logging_steps": 3}  # fmt: skip
 
 
 class Case(NamedTuple):
@@ -44,6 +45,9 @@ CASES = {
     "sft": Case(SHORT | {"features": ["sft", "lora"], "logging_steps": 4} | BEST, [(1, "top 3"), (0, "substep 7"), (0, "trained")]),
     "dpo": Case(SHORT | {"features": ["dpo", "lora"], "logging_steps": 4}, [(0, "top 3"), (1, "evaluation 8")]),
     "dpo with a moving reference": Case(SHORT | {"features": ["dpo"], "sync_ref_model": True, "ref_model_sync_steps": 2}, [(1, "top 7")]),
+    "grpo": Case(GENERATING | {"features": ["grpo"], "log_completions": True}, [(1, "reward 2"), (0, "evaluation 7"), (0, "top 9"), (1, "substep 12")]),
+    "grpo with completions for four steps": Case(GENERATING | {"features": ["grpo", "lora"], "steps_per_generation": 4, "num_iterations": 2, "beta": 0.1}, [(1, "top 3"), (0, "update 6"), (1, "reward 8"), (0, "substep 10")]),
+    "rloo": Case(GENERATING | {"features": ["rloo", "lora"], "num_iterations": 3}, [(0, "top 2"), (1, "update 5")]),
 }  # fmt: skip
 
 

@@ -42,6 +42,12 @@ def test_a_second_training_restarts(run: Runner) -> None:
     assert disturbed.files == run(options, in_place=False).files
 
 
+def test_a_reward_that_differs_when_it_is_asked_again_ends_in_a_restart(run: Runner) -> None:
+    options = {"num_generations": 2, "max_completion_length": 4, "max_steps": 4}
+    disturbed = run(options | {"features": ["grpo", "a judge that varies"]}, (1, "top 2"))
+    assert disturbed.restarts == 1, disturbed.log
+
+
 def test_hidden_state_ends_in_a_restart(run: Runner) -> None:
     options = {"features": ["own loss", "state in a library"]}
     disturbed = run(options, (1, "top 4"))
