@@ -10,6 +10,7 @@ FILES = {
     "t.py": "",
     "run.sh": "torchrun --nproc-per-node 2 t.py",
     "plain.sh": "# torchrun t.py\npip install deepspeed\npython t.py --deepspeed --fp16",
+    "dpo.sh": "trl dpo --config dpo.yaml",
     "Makefile": "train:\n\tuv run accelerate launch t.py",
 }
 
@@ -27,6 +28,7 @@ def project(tmp_path, monkeypatch):
     [
         ("bash run.sh", 1, "run.sh names torchrun.*one worker.*--env PET_NPROC_PER_NODE"),
         ("nice ./run.sh", 2, "run.sh names torchrun, and each of the 2 workers"),
+        ("bash dpo.sh", 2, "dpo.sh names trl dpo.*python -m trl.scripts.dpo"),
         ("make train", 2, "Makefile names accelerate launch"),
         ("sh -c 'cd . && torchrun t.py'", 2, "The command names torchrun"),
         ("srun -n 2 python t.py", 1, "leave srun out"),

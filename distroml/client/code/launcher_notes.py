@@ -11,6 +11,7 @@ from typing import Any, Final
 from distroml.client import accelerate_config
 from distroml.client.code.package import Package
 from distroml.spec.frameworks.launchers import launcher_name
+from distroml.spec.frameworks.training_tools import TRL_SCRIPTS
 from distroml.spec.frameworks.wrappers import SHELLS, unwrapped
 from distroml.spec.scripts import command_of
 
@@ -19,6 +20,7 @@ _COMMENT: Final = re.compile(r"(?<!\S)#.*")
 _LAUNCHER: Final = re.compile(
     r"(?<![\w.-])(torchrun|distroml-run|torch\.distributed\.(run|launch)|accelerate launch|deepspeed(?= +(-|\S+\.py)))(?![\w./-])"
 )
+_TRL: Final = re.compile(rf"(?<![\w.-])trl +({'|'.join(sorted(TRL_SCRIPTS))})\b")
 _MAKEFILES: Final = ("GNUmakefile", "makefile", "Makefile")
 
 
@@ -32,13 +34,20 @@ def notes_on(
     words, variables = command_of(document["script"]), document.get("env", {})
     if launcher_name(words):  # it stays, and the user has been told why
         return _unsent(variables, environ)
-    if launcher_name(typed) == "accelerate launch":
+    if launcher_name(typed) == "accelerate launch" or (
+        _TRL.search(" ".join(typed)) and not _TRL.search(document["script"])
+    ):
         return accelerate_config.notes_on(accelerate_config.default_file(), variables)
     wrapped = unwrapped(words)
+    workers = document.get("resources", {}).get("workers", 1)
     for place, text in _texts(wrapped.command, package):
         if found := _LAUNCHER.search(_COMMENT.sub("", text)):
-            workers = document.get("resources", {}).get("workers", 1)
             return [_on_hidden(place, found[0], workers), *_unsent(variables, environ)]
+        if workers != 1 and (found := _TRL.search(_COMMENT.sub("", text))):
+            return [
+                f"{place} names {found[0]}, which would start ranks of its own on each of the {workers} workers. Write "
+                f"'python -m trl.scripts.{found[1]}' in its place, without a launcher's options, or give --workers 1."
+            ]
     program = "srun" if wrapped.srun else posixpath.basename(words[0])
     if program in ("srun", "mpirun", "mpiexec"):
         return [

@@ -51,7 +51,7 @@ def plan(request: Request, gpus: Sequence[str]) -> Plan:
         InvalidRequest: an option is out of range, or the host lacks the GPUs that were asked for.
         InvalidSpec: the command's launcher cannot be followed.
     """
-    document, notes = _without_launcher(request.document)
+    document, notes = _without_launcher(request.document | {"in_place": request.in_place})
     workers = document.get("resources", {}).get("workers", DEFAULT_WORKERS)
     _check(request, workers)
     # Two nodes share the ranks. The third replaces the lost one, and keeps the majority.

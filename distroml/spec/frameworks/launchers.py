@@ -10,6 +10,7 @@ import contextlib
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import dropwhile, takewhile
 from types import MappingProxyType
 from typing import Any, Final
@@ -19,6 +20,7 @@ from distroml.errors import InvalidSpec
 from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.launcher_tables import HOSTFILE, Effect, Launcher, launcher_of
 from distroml.spec.frameworks.options import Given, split_options
+from distroml.spec.frameworks.training_tools import tool_of
 from distroml.spec.frameworks.wrappers import ASSIGNMENT, Wrapped, unwrapped
 from distroml.spec.scripts import command_of, is_filled_in, is_set_by_cluster, variables_of
 
@@ -60,11 +62,15 @@ def without_launcher(
     variables = dict(word.split("=", 1) for word in assigned)
     if launcher_of(words):
         return _with_defaults(changed, Wrapped(words, variables), environ)
+    wrapped = unwrapped(words)
+    with_variables = replace(wrapped, variables=variables | wrapped.variables)
+    of_tool, notes = _without_tool(changed, with_variables, environ, validate)
+    if of_tool is not None:
+        return of_tool, notes
     for name, value in variables.items():
         _set(changed, f"env.{name}", value)
-    wrapped = unwrapped(words)
     if (found := launcher_of(wrapped.command)) is None:
-        return changed, []
+        return changed, notes
     name = found[0].name
     if changed.get("resources", {}).get("workers") == 1:
         return changed, [
@@ -78,8 +84,7 @@ def without_launcher(
             has_workers = "workers" in changed.get("resources", {})
             _check_same_for_all((changed if has_workers else translated)["script"])
     except InvalidSpec as error:
-        why = error.detail.removeprefix("script: ")
-        return changed, [f"Each worker runs {name} as it is written, because: {why}"]
+        return changed, [_note_on_untranslated(name, error)]
     return translated, notes + _notes_on_wrappers(translated, wrapped, name)
 
 
@@ -92,6 +97,44 @@ def launcher_name(words: Sequence[str]) -> str:
 def is_wrapped(words: Sequence[str]) -> bool:
     """Return whether a command has a launcher behind another program."""
     return bool(launcher_name(words)) and not launcher_of(list(dropwhile(ASSIGNMENT.match, words)))
+
+
+def _without_tool(
+    document: Mapping[str, Any],
+    wrapped: Wrapped,
+    environ: Mapping[str, str],
+    validate: Callable[[dict[str, Any]], object],
+) -> tuple[dict[str, Any] | None, list[str]]:
+    """Translate the command of a tool such as TRL, and return notes. The document is None if the command stays as it is."""
+    tool = tool_of(wrapped, variables_of(document.get("env", {})) | wrapped.variables)
+    if tool is None:
+        return None, []
+    if not document.get("in_place"):
+        if document.get("resources", {}).get("workers", 1) == 1:
+            return None, []
+        if tool.can_be_rank:
+            return None, [
+                f"Each worker runs {tool.name}, which calls torchrun if it sees several GPUs. With --in-place, the cluster "
+                "starts the ranks instead."
+            ]
+    line = tool.line
+    try:
+        if launcher_of(line.command):
+            translated, notes = _with_defaults(document, line, environ)
+        else:
+            python, option, module, *arguments = line.command
+            script = shlex.join(line.around([python, option, module], arguments))
+            translated = {**document, "script": script}
+            notes = _set_variables(translated, line.variables)
+        validate(translated)
+    except InvalidSpec as error:
+        return None, [_note_on_untranslated(tool.name, error)]
+    return translated, notes + _notes_on_wrappers(translated, line, tool.name)
+
+
+def _note_on_untranslated(name: str, error: InvalidSpec) -> str:
+    why = error.detail.removeprefix("script: ")
+    return f"Each worker runs {name} as it is written, because: {why}"
 
 
 def _check_same_for_all(script: str) -> None:

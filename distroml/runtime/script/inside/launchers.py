@@ -12,6 +12,7 @@ import signal
 import sys
 import time
 
+from .imports import wrap
 from .line import AMONG_SURVIVORS, DIRECTORY
 
 TYPE_CHECKING = False
@@ -35,8 +36,7 @@ _UNCOMPARED = (b"DISTROML_", b"MASTER_", b"PET_", b"NODE_RANK", b"RANK", b"OLDPW
 
 def launch_agent(launch: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
     """Stand in for the function with which torchrun and ``accelerate launch`` start their ranks."""
-    module = getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "")
-    if (module or os.path.basename(sys.argv[0])) in _PROGRAMS and len(arguments) >= 3:
+    if (_main_module() or os.path.basename(sys.argv[0])) in _PROGRAMS and len(arguments) >= 3:
         config, program, words = arguments[:3]
         if isinstance(program, str):
             nodes = config.min_nodes, config.max_nodes
@@ -69,6 +69,22 @@ def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> No
     )
 
 
+def watch_trl(utils: Any) -> None:
+    """Log the keys of a ``--config`` file that a script of TRL skips. The command ``trl`` would hand them to its launcher."""
+
+    def set_defaults(apply: Callable[..., Any], /, *arguments: Any, **config: Any) -> Any:
+        remaining = apply(*arguments, **config)
+        skipped = [key for key in config if f"--{key}" in (remaining or ())]
+        if skipped and _main_module().startswith("trl.scripts.") and os.environ.get("RANK") == "0":
+            _say(
+                f"these keys of the --config file have no effect: {', '.join(skipped)}. TRL's script does not know them. Check "
+                "their spelling, and put a launcher's options on the command line"
+            )
+        return remaining
+
+    wrap(getattr(utils, "TrlParser", None), "set_defaults_with_config", set_defaults)
+
+
 def note_rank() -> None:
     """Record that this process is a rank. A launcher that it calls, as for an evaluation, is its own matter."""
     with contextlib.suppress(OSError, KeyError), open(_own_file("rank-pid"), "w") as file:
@@ -81,6 +97,11 @@ def without_earlier_keys(store: Any) -> Any:
     if number == "0":
         return store
     return sys.modules["torch.distributed"].PrefixStore(f"launch-{number}", store)
+
+
+def _main_module() -> str:
+    """Return the name that follows ``python -m``, or an empty string."""
+    return getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "")
 
 
 def _own_file(name: str) -> str:

@@ -140,6 +140,7 @@ class Rank:
             "torch.distributed.launcher.api",
             lambda module: wrap(module, "launch_agent", launchers.launch_agent),
         )
+        imports.after("trl.scripts.utils", launchers.watch_trl)
         for framework in ("jax", "tensorflow"):  # they meet in their own ways
             imports.after(framework, lambda _: self._line.tell("Met"))
         loading.watch(imports, self._boundaries, self.falls_back)
