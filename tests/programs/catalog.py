@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.programs import samples
+from tests.programs import llama_factory, samples
 
 STEPS, SAVE_EVERY = 8, 4
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -39,15 +39,38 @@ class Program(NamedTuple):
     model: str | None = None
     """Its pretrained model's name on the Hub."""
     variables: tuple[tuple[str, str], ...] = ()
+    own_launcher: str = ""
+    """For a tool that starts torchrun itself: how its users run ``{command}`` on ``{ranks}`` ranks."""
+    install: Callable[[], None] = lambda: None
 
     def arguments(self, *, nodes: int, ranks_per_node: int) -> list[str]:
-        """Return what follows ``python`` or ``torchrun``."""
+        """Return what follows ``python`` or ``torchrun``, or the whole command of a tool."""
         return shlex.split(self.command.format(nodes=nodes, ranks_per_node=ranks_per_node))
 
 
 def _trl(script: str, model: str, row: Callable[..., samples.Row], more: str) -> Program:
     command = f"-m trl.scripts.{script} --model_name_or_path {model} --dataset_name data"
     return Program(f"{command} {_TRAINER} {more}", partial(samples.write_rows, row), model)
+
+
+def _trl_command(script: str, row: Callable[..., samples.Row], more: str) -> Program:
+    program = _trl(script, GPT, row, more)
+    return program._replace(
+        command=program.command.replace("-m trl.scripts.", "trl "),
+        own_launcher="{command} --nproc_per_node {ranks} --standalone --local_addr 127.0.0.1",
+    )
+
+
+def _llama_factory(stage: str, row: Callable[..., samples.Row]) -> Program:
+    return Program(
+        f"""llamafactory-cli train llama_factory.yaml stage={stage} model_name_or_path={GPT}
+        max_steps={STEPS} save_steps={SAVE_EVERY} eval_steps={SAVE_EVERY}""",
+        partial(samples.write_described_rows, row),
+        GPT,
+        variables=(("PYTHONPATH", str(llama_factory.PACKAGES)),),
+        own_launcher="env FORCE_TORCHRUN=1 NPROC_PER_NODE={ranks} {command}",
+        install=llama_factory.install,
+    )
 
 
 def _encoder(kind: str, more: str = "") -> Program:
@@ -67,7 +90,14 @@ PROGRAMS = {
     "trl-sft-streaming": _trl(
         "sft", GPT, samples.text, f"{_ONE_LAYER} --use_peft --dataset_streaming"
     ),
-    "trl-dpo": _trl("dpo", GPT, samples.preference, _ONE_LAYER),
+    "trl-dpo": _trl_command("dpo", samples.preference, _ONE_LAYER),
+    # Completions serve three steps, so both failures come between two generations.
+    "trl-grpo": _trl_command(
+        "grpo",
+        samples.prompt,
+        f"""{_ONE_LAYER} --reward_funcs rewards.brevity --num_generations 2 --max_completion_length 4
+        --num_iterations 3 --beta 0.1""",
+    ),
     "trl-kto": _trl("kto", GPT, samples.judgement, f"{_ONE_LAYER} --use_peft"),
     "trl-reward": _trl(
         "reward",
@@ -75,6 +105,8 @@ PROGRAMS = {
         samples.preference,
         """--eos_token [SEP] --model_init_kwargs '{{"num_hidden_layers": 2}}'""",
     ),
+    "llamafactory-sft": _llama_factory("sft", samples.instruction),
+    "llamafactory-dpo": _llama_factory("dpo", samples.preference),
     "sentence-transformer": _encoder("dense", "--batch_sampler no_duplicates"),
     # Without this option it fails in a backward pass, also under torchrun.
     "cross-encoder": _encoder("cross", "--ddp_find_unused_parameters false"),

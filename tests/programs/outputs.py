@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from tests.suite.references import Digests
 
-_TIMES = re.compile(r"runtime|_per_second|^dataloader$")
+_TIMES = re.compile(r"runtime|_per_second|(step|elapsed|remaining)_time|^dataloader$")
 """Keys that are left out. The last is a pickle of torchtitan's, with a buffer that its own resume fills differently."""
 _LAYOUT = re.compile(r"  (devices|num_nodes): .*\n")
 _BY_NAME_ONLY = ("README.md", "training_args.bin")
@@ -50,8 +50,10 @@ def _contents(file: Path) -> str:
             return _contents(whole)
     if file.suffix in (".csv", ".yaml"):
         return _LAYOUT.sub("", file.read_text())
-    if file.name in ("trainer_state.json", "adapter_config.json"):
+    if file.name in ("trainer_state.json", "adapter_config.json") or file.match("*_results.json"):
         return json.dumps(_plain(json.loads(file.read_text())))
+    if file.suffix == ".jsonl":
+        return json.dumps([_plain(json.loads(line)) for line in file.read_text().splitlines()])
     if file.suffix in (".pt", ".pth", ".ckpt"):  # equal values may have different pickles
         saved = torch.load(file, weights_only=False)
         return " ".join(

@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
@@ -17,6 +18,7 @@ from huggingface_hub import snapshot_download
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
+from tests.programs import llama_factory
 from tests.programs.catalog import Program
 from tests.programs.outputs import described
 from tests.scripts.runs import ENVIRONMENT, PATIENCE_S, RANKS, torchrun
@@ -52,23 +54,45 @@ def _download(model: str) -> str:
     return Path(folder).name
 
 
+def _launch(program: Program, folder: Path, arguments: list[str]) -> str:
+    """Run the program under torchrun, which a tool starts by itself, and return what it prints."""
+    if not program.own_launcher:
+        return torchrun(folder, *arguments)
+    line = program.own_launcher.format(command=shlex.join(arguments), ranks=RANKS)
+    path = [Path(sys.executable).parent, llama_factory.PACKAGES / "bin", os.environ["PATH"]]
+    # Unlike the timeout of subprocess, this program also ends the tool's torchrun.
+    ended = subprocess.run(
+        ["timeout", str(PATIENCE_S), *shlex.split(line)],
+        cwd=folder,
+        env=os.environ | {"PATH": os.pathsep.join(map(str, path))},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        errors="replace",
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout
+    return ended.stdout
+
+
 async def under_torchrun(program: Program, folder: Path) -> Digests:
     """Download the program's model, and describe what it leaves under torchrun."""
     arguments = program.arguments(nodes=1, ranks_per_node=RANKS)
+    await asyncio.to_thread(program.install)
 
     async def compute() -> Digests:
         variables = _with_path(_prepare(program, folder), HERE / "reference", ROOT)
         with mock.patch.dict(os.environ, variables):
             try:
-                output = await asyncio.to_thread(torchrun, folder, *arguments)
+                output = await asyncio.to_thread(_launch, program, folder, arguments)
             except subprocess.TimeoutExpired as error:
                 error.add_note((error.output or b"").decode(errors="replace"))
                 raise
         assert "ChildFailedError" not in output, output
         return described(folder / "out")
 
-    sources = [HERE / "samples.py", HERE / "outputs.py", *sorted(HERE.glob("code/*.py"))]
+    sources = [HERE / "samples.py", HERE / "outputs.py", *sorted(HERE.glob("code/*.*"))]
     packages = sorted({f"{one.name} {one.version}" for one in metadata.distributions()})
+    packages.append(llama_factory.REQUIREMENTS)
     revision = _download(program.model) if program.model else ""
     inputs = [*arguments, revision, *packages, *(one.read_text() for one in sources)]
     return await kept(file_for("program", *inputs), compute)
@@ -87,8 +111,9 @@ class Job:
             variables = _with_path(variables, HERE / "probe") | {"HOLDS": str(self._folder)}
         for rank, step in holds.items():
             (self._folder / f"{rank}-{step}").touch()
+        words = program.arguments(nodes=RANKS, ranks_per_node=1)
         spec = {
-            "script": shlex.join(["python", *program.arguments(nodes=RANKS, ranks_per_node=1)]),
+            "script": shlex.join(words if program.own_launcher else ["python", *words]),
             "code": await self.client.upload_code(code),
             "resources": {"workers": RANKS},
             "in_place": True,

@@ -22,6 +22,14 @@ def chat(question: str, answer: int) -> Row:
     return {"messages": [{"role": role, "content": said} for role, said in turns.items()]}
 
 
+def prompt(question: str, answer: int) -> Row:
+    return {"prompt": question}
+
+
+def instruction(question: str, answer: int) -> Row:
+    return {"prompt": question, "response": str(answer)}
+
+
 def preference(question: str, answer: int) -> Row:
     return {"prompt": question, "chosen": f" {answer}", "rejected": f" about {answer + 9}"}
 
@@ -40,6 +48,15 @@ def write_rows(row: Callable[[str, int], Row], folder: Path) -> None:
         terms = [(chance.randrange(50), chance.randrange(50)) for _ in range(count)]
         rows = (row(f"What is {a} plus {b}?", a + b) for a, b in terms)
         (folder / f"{split}.jsonl").write_text("".join(json.dumps(one) + "\n" for one in rows))
+
+
+def write_described_rows(row: Callable[[str, int], Row], folder: Path) -> None:
+    """Write rows, and the file that tells LLaMA-Factory their columns."""
+    write_rows(row, folder)
+    columns = {name: name for name in row("", 0)}
+    layout = {"columns": columns, "ranking": "chosen" in columns}
+    datasets = {split: {"file_name": f"{split}.jsonl", **layout} for split in ROWS}
+    (folder / "dataset_info.json").write_text(json.dumps(datasets))
 
 
 def write_corpus(folder: Path) -> None:
