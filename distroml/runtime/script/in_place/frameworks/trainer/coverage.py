@@ -22,6 +22,11 @@ LOOP = (
     "get_resumed_dataloader",
 )
 """The methods that make up the loop, in the releases that have them. Steering relies on what they do."""
+_FORWARDING = (
+    ("llamafactory.train.dpo.trainer", "get_batch_samples"),
+    ("llamafactory.train.kto.trainer", "get_batch_samples"),
+)
+"""Overrides, by module and name, that only call the Trainer's own method."""
 _KNOWN_OPTIMIZERS = ("torch.optim.", "transformers.optimization", "deepspeed.")
 _COVERED_GENERATING = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
 _ENGINES = ("use_vllm", "use_transformers_paged", "use_transformers_continuous_batching")
@@ -48,7 +53,8 @@ def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> 
     if reason := _why_not_generating(trainer):
         return reason
     for name, method in loop.items():
-        if inspect.getattr_static(trainer, name) is not method:
+        own = inspect.getattr_static(trainer, name)
+        if own is not method and (getattr(own, "__module__", ""), name) not in _FORWARDING:
             return f"{type(trainer).__name__} replaces {name}, which is part of the Trainer's loop"
     if trial is not None:
         return "a search for hyperparameters is not covered"
