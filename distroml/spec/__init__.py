@@ -7,12 +7,13 @@ here, at submit, with a ``NotBuilt`` error; nothing is silently ignored.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from distroml.common.text.suggestions import field_paths
 from distroml.common.text.values import make_whole
 from distroml.errors import UNDECODABLE, InvalidSpec
 from distroml.spec.checks import DATASET_OPTIONS as DATASET_OPTIONS
@@ -729,7 +730,7 @@ def _decoded(body: bytes, document: Any) -> JobSpec:
             return convert_spec(document)
         if isinstance(error, InvalidSpec):
             raise
-        raise wrong_field(error, document, JobSpec) from None
+        _refuse_field(error, document)
     except UNDECODABLE as error:
         raise wrong_syntax(error, body) from None
     return _with_one_node(spec, document)
@@ -740,17 +741,20 @@ def convert_spec(document: Any) -> JobSpec:
     try:
         spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
-        if isinstance(document, dict) and "huggingface" in document:
-            from distroml.spec.frameworks.fine_tunes.unsupported import refuse_unsupported
-
-            refuse_unsupported(document)
-        raise wrong_field(error, document, JobSpec) from None
+        _refuse_field(error, document)
     if spec.huggingface is not None and spec.script is None:
         from distroml.spec.frameworks.trainer_arguments import with_arguments_applied
 
         spec = with_arguments_applied(spec, document)
     check(spec)
     return _with_one_node(spec, document)
+
+
+def _refuse_field(error: msgspec.ValidationError, document: Any) -> NoReturn:
+    from distroml.spec.frameworks.fine_tunes.unsupported import refuse_unsupported
+
+    refuse_unsupported(document, field_paths(JobSpec))
+    raise wrong_field(error, document, JobSpec) from None
 
 
 def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:

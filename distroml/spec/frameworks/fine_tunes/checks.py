@@ -32,6 +32,7 @@ from distroml.spec.frameworks.fine_tunes.section import (
     SEQ2SEQ,
     HuggingFace,
 )
+from distroml.spec.frameworks.fine_tunes.unsupported import refuse_method
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -70,6 +71,7 @@ def check_fine_tune(spec: JobSpec) -> None:
 
 
 def check_choices(section: HuggingFace) -> None:
+    refuse_method("huggingface.task", section.task)
     for path, choices in CHOICES.items():
         if (value := value_at(section, path)) is not None and value not in choices:
             shown = value[:MAX_SHOWN]

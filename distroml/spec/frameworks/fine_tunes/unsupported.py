@@ -1,38 +1,141 @@
-"""The keys of other fine-tuning tools that a job does not have, and what to use instead."""
+"""The keys of other fine-tuning tools that a job does not have, and what to use instead.
+
+The keys are those of Transformers, TRL, axolotl and LLaMA-Factory. Those tools have flat files, so a key is recognized in any
+section where people may put it. Each table is keyed by regular expressions.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from distroml.spec.frameworks.fine_tunes.fields import refuse, written_at
+from distroml.common.text.suggestions import MAX_SHOWN
+from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, written_at
+
+GUIDE: Final = "docs/guides/frameworks/huggingface/other-tools.md"
+_LORA: Final = "huggingface.lora"
+_SECTIONS: Final = ("", "huggingface", ARGS, _LORA, "hyperparameters")
+_MARKS_OF_A_FINE_TUNE: Final = frozenset({"huggingface", "base_model", "model_name_or_path"})
+_KEYS_THAT_NAME_A_METHOD: Final = ("stage", "rl", "task", "trainer", "method")
+
+_FOR_OTHER_TOOLS: Final = {
+    r"(dpo|ipo|kto|orpo|cpo|simpo|rpo|pref|preferences?)(_\w+)?|(un)?desirable_weight|field_(chosen|rejected)"
+    r"|precompute_ref_\w+": "training on preferences",
+    r"(grpo|gdpo|rloo|ppo|vllm)(_\w+)?|use_vllm|num_(generations|iterations)|steps_per_generation"
+    r"|reward_(funcs|weights)": "reinforcement learning",
+    r"rl(hf|_\w+)?|trl|beta|rm|(process_)?reward(_\w+)?|(sync_)?ref_model\w*"
+    r"|max_(prompt|completion)_length": "training on preferences or rewards",
+    r"(image|video|audio|vision)s?(_\w+)?|vlm|(is_)?multimodal|processor_type|media_dir"
+    r"|freeze_(vision_tower|multi_modal_projector|mm_modules)": "training on pictures or sound",
+}
+"""Keys and names of methods, each with the kind of training that it belongs to."""
+
+OUR_NAMES: Final = {
+    "base_model|model_name_or_path": "huggingface.model",
+    "revision_of_model|model_revision": "huggingface.revision",
+    "(overrides_of_)?model_config": "huggingface.config",
+    "torch_dtype": "huggingface.dtype",
+    "bnb_config_kwargs": "huggingface.quantization_config",
+    "quantization_type": "huggingface.quantization_config.bnb_4bit_quant_type",
+    "double_quantization": "huggingface.quantization_config.bnb_4bit_use_double_quant",
+    "micro_batch_size": f"{ARGS}.per_device_train_batch_size",
+    "eval_batch_size": f"{ARGS}.per_device_eval_batch_size",
+    "num_epochs": f"{ARGS}.num_train_epochs",
+    "optimizer": f"{ARGS}.optim",
+    "lr_scheduler": f"{ARGS}.lr_scheduler_type",
+    "sequence_len|cutoff_len|max_seq_length": f"{ARGS}.max_length",
+    "evaluation_strategy": f"{ARGS}.eval_strategy",
+    "val_size": f"{ARGS}.val_set_size",
+    "template": f"{ARGS}.chat_template",
+    "tokens|add_special_tokens": f"{ARGS}.added_tokens",
+    "lora_r|lora_rank": f"{_LORA}.r",
+    "lora_target|lora_target_modules": f"{_LORA}.target_modules",
+    "lora_target_parameters": f"{_LORA}.target_parameters",
+    "lora_modules_to_save|additional_target": f"{_LORA}.modules_to_save",
+    "peft_layers_to_transform": f"{_LORA}.layers_to_transform",
+    "peft_use_dora": f"{_LORA}.use_dora",
+    "peft_use_rslora": f"{_LORA}.use_rslora",
+    "early_stopping_(patience|steps)": "early_stopping.patience",
+}
+"""Keys that a job has under another name."""
 
 _INSTEAD: Final = {
-    r"args\.(output_dir|push_to_hub|hub_\w+|save_only_model)": "'distroml checkpoint export' writes the model",
-    r"args\.(logging_\w+|disable_tqdm)": "every step is logged",
-    r"args\.(report_to|run_name)": "use tracking and name",
-    r"args\.(fsdp\w*|deepspeed|ddp_\w+|parallelism_config)": "use distributed.strategy",
-    r"args\.resume_from_checkpoint": "a job resumes by itself, and init_from.job continues another",
-    r"args\.save_strategy": "use save_steps, or checkpointing.enabled",
-    r"args\.(load_best_model_at_end|metric_for_best_model|greater_is_better)": "use checkpointing.keep_best, and export that step",
-    r"args\.(packing\w*|padding_free)": "'distroml dataset prepare' packs, with --chat or --isolate",
-    r"args\.warmup_ratio": "a warmup_steps below 1 is a share of all steps",
-    r"args\.max_seq_length": "its name is max_length",
-    r"args\.evaluation_strategy": "its name is eval_strategy",
-    r"args\.use_cpu": "use resources.gpus_per_worker",
-    r"args\.model_init_kwargs": "use huggingface.config and huggingface.dtype",
-    r"(args\.)?trust_remote_code": "a model's own code is not run; write an adapter for it",
-    r"lora\.task_type": "it follows from huggingface.task",
+    r"output_dir|overwrite_output_dir|push_to_hub|hub_\w+|save_only_model": "'distroml checkpoint export' writes the model",
+    r"logging_\w+|disable_tqdm|plot_loss": "every step is logged",
+    r"report_to|run_name|(wandb|mlflow)_\w+|use_tensorboard": "use tracking and name",
+    r"fsdp\w*|deepspeed|ddp_\w+|parallelism_config|tensor_parallel_size|dp_\w+_size": "use distributed.strategy",
+    r"resume_from_checkpoint|auto_resume_from_checkpoints": "a job resumes by itself, and init_from.job continues another",
+    r"(neat_|sample_|eval_sample_)?packing\w*|padding_free": "'distroml dataset prepare' packs, with --chat or --isolate",
+    r"datasets|dataset_(name|dir|prepared_path)": "register the data with 'distroml dataset add', and name it in dataset",
+    r"test_datasets|eval_dataset": "use dataset_options.evaluate_on",
+    r"field_messages": "use dataset_options.inputs",
+    r"train_on_(inputs|prompt)": f"its opposites are {ARGS}.assistant_only_loss and completion_only_loss",
+    r"special_tokens": f"use {ARGS}.pad_token and eos_token",
+    r"chat_template_jinja": f"put it into a file, and name that in {ARGS}.chat_template_path",
+    r"adapter|finetuning_type|use_peft": f"a job with the section {_LORA} trains a LoRA, and any other all weights",
+    r"lora_target_linear": f"set {_LORA}.target_modules to all-linear",
+    r"quantization_(bit|method)": "use huggingface.quantization_config.load_in_4bit or load_in_8bit",
+    r"(flash|sdp|flex|eager)_attention|flash_attn": "use huggingface.attn_implementation",
+    r"use_cpu": "use resources.gpus_per_worker",
+    r"model_init_kwargs": "use huggingface.config and huggingface.dtype",
+    r"trust_remote_code": "a model's own code is not run; write an adapter for it",
+    r"task_type|model_type|tokenizer_type": "it follows from the model and huggingface.task",
+    r"stage": "pt and sft are the huggingface.task causal_lm, which is the default",
+    r"plugins|liger_\w+|(use|enable)_liger_kernel|use_unsloth": f"run the tool that has it as a script; see {GUIDE}",
 }
-"""Arguments that those libraries have and a job does not, with what takes their place."""
+"""Keys whose purpose a job serves in another way."""
 
 
-def refuse_unsupported(document: Mapping[str, Any]) -> None:
-    """Raises InvalidSpec for a well-known argument that a job does not have, and says what to do instead."""
-    for path in ("", "args.", "lora."):
-        section = written_at(document, f"huggingface.{path}".rstrip("."))
-        for name in section if isinstance(section, Mapping) else ():
-            for pattern, instead in _INSTEAD.items():
-                if re.fullmatch(pattern, f"{path}{name}"):
-                    refuse(f"huggingface.{path}{name}", f"is not supported: {instead}")
+def refuse_unsupported(document: Any, fields: Iterable[str]) -> None:
+    """Raise InvalidSpec if a fine-tune has a well-known key of another tool, and say what to do instead.
+
+    Args:
+        fields: the dotted paths of all fields that a job has.
+    """
+    if not _is_fine_tune(document):
+        return
+    written, known = list(_keys_of(document)), set(fields)
+    unknown = [(path, name) for path, name, _ in written if path not in known]
+    # What needs another tool comes first, so that nobody renames ten keys before learning that.
+    for path, name, value in written:
+        if name in _KEYS_THAT_NAME_A_METHOD and isinstance(value, str):
+            refuse_method(path, value)
+    for path, name in unknown:
+        if kind := _look_up(_FOR_OTHER_TOOLS, name):
+            refuse(path, f"is not supported: {_use_another_tool(kind)}")
+    for path, name in unknown:
+        if ours := _look_up(OUR_NAMES, name):
+            refuse(path, f"has another name here: {ours}")
+        if instead := _look_up(_INSTEAD, name):
+            refuse(path, f"is not supported: {instead}")
+
+
+def refuse_method(field: str, method: str) -> None:
+    """Raise InvalidSpec if a field names a method that needs another tool, as ``task: dpo`` does."""
+    if kind := _look_up(_FOR_OTHER_TOOLS, method.lower().replace("-", "_")):
+        refuse(field, f"cannot be '{method[:MAX_SHOWN]}': {_use_another_tool(kind)}")
+
+
+def _use_another_tool(kind: str) -> str:
+    return f"for {kind}, run TRL or LLaMA-Factory with 'distroml submit --in-place'; see {GUIDE}"
+
+
+def _is_fine_tune(document: Any) -> bool:
+    """Return whether a document is meant as a fine-tune, which includes the whole file of another tool."""
+    return isinstance(document, Mapping) and (
+        document.get("framework") == "huggingface" or not _MARKS_OF_A_FINE_TUNE.isdisjoint(document)
+    )
+
+
+def _keys_of(document: Mapping[str, Any]) -> Iterator[tuple[str, str, object]]:
+    """Yield the path, name and value of each key in the sections that are searched."""
+    for parent in _SECTIONS:
+        section = written_at(document, parent)
+        for key, value in section.items() if isinstance(section, Mapping) else ():
+            name = str(key)[:MAX_SHOWN]
+            yield f"{parent}.{name}".removeprefix("."), name, value
+
+
+def _look_up(table: Mapping[str, str], name: str) -> str | None:
+    return next((text for pattern, text in table.items() if re.fullmatch(pattern, name)), None)
