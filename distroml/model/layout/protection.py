@@ -211,10 +211,17 @@ def _from_save(spec: JobSpec, scripts: list[ScriptFact]) -> Protection:
     if Resumption.NEEDS_ARGUMENT in known:
         return _everything(
             "Trainer would ignore its saves, unless the script finds one and passes it to train()",
-            "submit it with --on-restart='--resume_from_checkpoint OUTPUT_DIR/checkpoint-*', or use get_last_checkpoint",
+            _advice_for_trainer(spec.script or ""),
         )
     reason = "it is not known whether it loads its save, and if not it loses everything"
     return _since_save(step, reason, _RESUME_ADVICE)
+
+
+def _advice_for_trainer(script: str) -> str:
+    # After its configuration file, LLaMA-Factory takes no options with dashes.
+    if "llamafactory" in script and (".yaml" in script or ".yml" in script):
+        return "submit it with --on-restart='resume_from_checkpoint=OUTPUT_DIR/checkpoint-*'"
+    return "submit it with --on-restart='--resume_from_checkpoint OUTPUT_DIR/checkpoint-*', or use get_last_checkpoint"
 
 
 def _newest_step(saves: list[StoredSave]) -> int | None:

@@ -77,6 +77,13 @@ def test_plain_scripts(save, resumption, on_restart, expected):
     check(protection_of(job, ranks), *expected)
 
 
+def test_llama_factory_is_told_to_resume_in_its_own_syntax():
+    scene = Scene("a").running("a", script="llamafactory-cli train sft.yaml")
+    fact = ScriptFact(recovery=Recovery.RESTART, save=SAVE, resumption=Resumption.NEEDS_ARGUMENT)
+    found = protection_of(scene.job(), [scene.worker(0, script=fact)])
+    check(found, ALL, None, "--on-restart='resume_from_checkpoint=")
+
+
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
