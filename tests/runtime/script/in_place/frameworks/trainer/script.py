@@ -210,6 +210,8 @@ def trl_trainer():
 
     texts = [" ".join(map(str, row["input_ids"].tolist())) + " " for row in rows]
     more = {"processing_class": tokenizer()}
+    if "num_generations" in options:  # Transformers 4 would pass token types to generate()
+        more["processing_class"].model_input_names = ["input_ids", "attention_mask"]
     if "lora" in features:
         more["peft_config"] = LoraConfig(r=2, lora_dropout=0.1, task_type="CAUSAL_LM")
     if "sft" in features:

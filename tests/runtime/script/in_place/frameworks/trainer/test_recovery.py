@@ -46,7 +46,7 @@ CASES = {
     "dpo": Case(SHORT | {"features": ["dpo", "lora"], "logging_steps": 4}, [(0, "top 3"), (1, "evaluation 8")]),
     "dpo with a moving reference": Case(SHORT | {"features": ["dpo"], "sync_ref_model": True, "ref_model_sync_steps": 2}, [(1, "top 7")]),
     "grpo": Case(GENERATING | {"features": ["grpo"], "log_completions": True}, [(1, "reward 2"), (0, "evaluation 7"), (0, "top 9"), (1, "substep 12")]),
-    "grpo with completions for four steps": Case(GENERATING | {"features": ["grpo", "lora"], "steps_per_generation": 4, "num_iterations": 2, "beta": 0.1}, [(1, "top 3"), (0, "update 6"), (1, "reward 8"), (0, "substep 10")]),
+    "grpo with kept completions": Case(GENERATING | {"features": ["grpo", "lora"], "steps_per_generation": 4, "num_iterations": 2, "beta": 0.1}, [(1, "top 3"), (0, "update 6"), (1, "reward 8"), (0, "substep 10")]),
     "rloo": Case(GENERATING | {"features": ["rloo", "lora"], "num_iterations": 3}, [(0, "top 2"), (1, "update 5")]),
 }  # fmt: skip
 
