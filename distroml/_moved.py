@@ -34,7 +34,7 @@ _PICKLED: Final = {
     "runtime.training.group.launched": "runtime.training.communication.launched",
     "runtime.training.group.rendezvous": "runtime.training.communication.rendezvous",
     "runtime.training.state.checkpoint_manager": "runtime.training.checkpointing.manager",
-    "spec.frameworks.huggingface": "spec.frameworks.fine_tunes.section",
+    "spec.frameworks.huggingface": "spec.frameworks.huggingface_section",
     "spec_checks": "spec.checks",
     "spec_datasets": "spec.datasets",
     "spec_strategies": "spec.strategies",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from distroml.model.commands import AnyCommand
     from distroml.model.datasets.dataset import Parsing
     from distroml.model.datasets.task_jobs import Preparation
-    from distroml.spec.frameworks.fine_tunes.section import Arguments
+    from distroml.spec.frameworks.huggingface_section import Arguments
 
 FIRST: Final = 1
 NEWEST: Final = 17

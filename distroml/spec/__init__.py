@@ -24,7 +24,7 @@ from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
 from distroml.spec.fields import Scope, Since
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 from distroml.spec.gpus import VISIBLE_GPUS
 from distroml.spec.health import Health as Health
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags

@@ -18,7 +18,7 @@ from distroml.spec.frameworks.fine_tunes.optimizer_checks import (
     optimizer_family,
 )
 from distroml.spec.frameworks.fine_tunes.schedule import is_fraction
-from distroml.spec.frameworks.fine_tunes.section import (
+from distroml.spec.frameworks.huggingface_section import (
     CAUSAL,
     Arguments,
     HuggingFace,

@@ -25,14 +25,14 @@ from distroml.spec.frameworks.fine_tunes.optimizer_checks import (
     SCHEDULES_WITHOUT_OPTIONS,
     check_optimization,
 )
-from distroml.spec.frameworks.fine_tunes.section import (
+from distroml.spec.frameworks.fine_tunes.unsupported import refuse_method
+from distroml.spec.frameworks.huggingface_section import (
     CAUSAL,
     CLASSIFICATION,
     MASKED,
     SEQ2SEQ,
     HuggingFace,
 )
-from distroml.spec.frameworks.fine_tunes.unsupported import refuse_method
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from distroml.spec.datasets import check_transform, is_built_in
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at
-from distroml.spec.frameworks.fine_tunes.section import (
+from distroml.spec.frameworks.huggingface_section import (
     CAUSAL,
     CLASSIFICATION,
     MASKED,

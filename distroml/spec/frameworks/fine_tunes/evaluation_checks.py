@@ -9,7 +9,7 @@ from distroml.spec.datasets import held_out_of
 from distroml.spec.frameworks.fine_tunes.data_checks import REGRESSION
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
 from distroml.spec.frameworks.fine_tunes.schedule import is_fraction, saves_milestones
-from distroml.spec.frameworks.fine_tunes.section import CLASSIFICATION, Arguments, HuggingFace
+from distroml.spec.frameworks.huggingface_section import CLASSIFICATION, Arguments, HuggingFace
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec

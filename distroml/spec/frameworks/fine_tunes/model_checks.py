@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.suggestions import MAX_SHOWN
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at
-from distroml.spec.frameworks.fine_tunes.section import (
+from distroml.spec.frameworks.huggingface_section import (
     HuggingFace,
     Lora,
     Quantization,

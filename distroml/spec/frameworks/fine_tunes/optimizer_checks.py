@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
-from distroml.spec.frameworks.fine_tunes.section import Arguments, HuggingFace
+from distroml.spec.frameworks.huggingface_section import Arguments, HuggingFace
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from distroml.spec.frameworks.fine_tunes.section import Arguments
+from distroml.spec.frameworks.huggingface_section import Arguments
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec

@@ -65,7 +65,7 @@ from distroml.spec import InitFrom, JobSpec
 from distroml.spec.datasets import dataset_text
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
 from distroml.spec.frameworks.fine_tunes.schedule import total_steps
-from distroml.spec.frameworks.fine_tunes.section import (
+from distroml.spec.frameworks.huggingface_section import (
     CAUSAL,
     CLASSIFICATION,
     MASKED,

@@ -40,7 +40,7 @@ from distroml.runtime.training.state.initialization.pretrained.versions import i
 from distroml.runtime.training.state.values.plain_values import from_plain
 from distroml.spec.frameworks.exports import Export
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_free
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 BASE: Final = "base"
 """Beside an adapter, the folder with the model's config.json. In the adapter's own, it would be taken for a whole model."""

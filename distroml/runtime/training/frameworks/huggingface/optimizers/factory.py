@@ -19,7 +19,7 @@ from distroml.runtime.training.frameworks.huggingface.optimizers.flat_state impo
 from distroml.spec import Hyperparameters
 from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import ADAM_ARGUMENTS, optim_args_of
-from distroml.spec.frameworks.fine_tunes.section import Arguments
+from distroml.spec.frameworks.huggingface_section import Arguments
 
 _FACTORY_ERRORS: Final = (ImportError, ValueError, TypeError, NotImplementedError)
 

@@ -16,7 +16,7 @@ from distroml.spec import Hyperparameters
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
 from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZERS
 from distroml.spec.frameworks.fine_tunes.schedule import warmup_steps
-from distroml.spec.frameworks.fine_tunes.section import Arguments
+from distroml.spec.frameworks.huggingface_section import Arguments
 
 _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
 """Trainer has these in a method, and importing it takes seconds."""

@@ -16,7 +16,7 @@ from distroml.runtime.training.step.weighting.shares import IGNORED
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.data_checks import input_fields
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
-from distroml.spec.frameworks.fine_tunes.section import DEFAULT_MAX_LENGTH
+from distroml.spec.frameworks.huggingface_section import DEFAULT_MAX_LENGTH
 
 Sample = Mapping[str, Any]
 Batch = dict[str, Tensor]

@@ -19,7 +19,7 @@ from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.runtime.training.frameworks.huggingface.tasks.training_template import named_templates
 from distroml.spec.frameworks.chat_templates import INSTALL_TRL, trl_files
 from distroml.spec.frameworks.fine_tunes.fields import ARGS
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 Tokens = tuple[list[int], list[bool]]
 """Their ids, and for each whether it is learned."""

@@ -11,7 +11,7 @@ from typing import Any
 from distroml.runtime.datasets.schema.labels import shown
 from distroml.runtime.datasets.tasks.packing import Unfit
 from distroml.spec.frameworks.fine_tunes.data_checks import MULTI, REGRESSION, SINGLE
-from distroml.spec.frameworks.fine_tunes.section import MAX_LABELS, HuggingFace
+from distroml.spec.frameworks.huggingface_section import MAX_LABELS, HuggingFace
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from distroml.errors import InvalidSpec
 from distroml.runtime.training.frameworks.huggingface.tasks.training_template import named_templates
 from distroml.runtime.training.frameworks.huggingface.weights.source import refusal
 from distroml.spec.frameworks.chat_templates import TOKENIZER_DEFAULT, known_names, template_named
-from distroml.spec.frameworks.fine_tunes.section import CAUSAL, SEQ2SEQ, HuggingFace
+from distroml.spec.frameworks.huggingface_section import CAUSAL, SEQ2SEQ, HuggingFace
 
 
 def load_tokenizer(section: HuggingFace, folder: Path) -> tuple[Any, int]:

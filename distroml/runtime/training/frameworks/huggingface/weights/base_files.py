@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from distroml.spec.frameworks.chat_templates import TOKENIZER_DEFAULT
-from distroml.spec.frameworks.fine_tunes.section import Arguments
+from distroml.spec.frameworks.huggingface_section import Arguments
 
 PREFIX: Final = "original/"
 """Of their names among the files of a state."""

@@ -23,7 +23,7 @@ from distroml.runtime.training.frameworks.huggingface.weights import base_files
 from distroml.runtime.training.frameworks.huggingface.weights.settings import settings_sha256
 from distroml.runtime.training.frameworks.huggingface.weights.source import FIELD, Source
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 FORMAT: Final = 1
 ADAPTER_CONFIG: Final = "adapter_config.json"

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.frameworks.huggingface.weights import base_files, source
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 
 class Origin:

@@ -32,7 +32,7 @@ from distroml.spec.frameworks.fine_tunes.model_checks import (
     QUANTIZED_FORM,
     check_quantized_training,
 )
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 CONFIG_FILE: Final = "base/quantization_config.json"
 """Among a job's files, the ``BitsAndBytesConfig`` with which ``from_pretrained`` gives the base that it trained on."""

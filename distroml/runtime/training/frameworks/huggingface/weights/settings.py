@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace, Lora
+from distroml.spec.frameworks.huggingface_section import HuggingFace, Lora
 
 _LATER_FIELDS: Final = ("quantization_config",)
 """A new field of the section belongs here if it changes the files. All fields of ``lora`` do."""

@@ -16,7 +16,7 @@ from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.datasets.reading import threads, waits
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 FIELD: Final = "huggingface.model"
 SAMPLED_BLOCKS, BLOCK_BYTES = 256, 4096

@@ -22,7 +22,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks import bad_samples, 
 from distroml.runtime.training.frameworks.huggingface.weights import progress, source
 from distroml.runtime.training.frameworks.huggingface.weights.companions import unpacked
 from distroml.spec import convert_spec
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 from tests.runtime.datasets.tasks.chat_models import PLAIN, said
 from tests.runtime.training.frameworks.huggingface import models
 

@@ -27,7 +27,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.training_template im
 )
 from distroml.spec.frameworks import chat_templates
 from distroml.spec.frameworks.chat_templates import template_named, trl_files
-from distroml.spec.frameworks.fine_tunes.section import Arguments, HuggingFace
+from distroml.spec.frameworks.huggingface_section import Arguments, HuggingFace
 from tests.runtime.datasets.tasks.chat_models import said, write_lines, write_model
 from tests.runtime.datasets.tasks.preparations import Preparer
 from tests.runtime.training.frameworks.huggingface import models

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from distroml.runtime.training.frameworks.huggingface.weights.settings import settings_sha256
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 
 def digest(**fields: Any) -> str:

@@ -15,7 +15,7 @@ from huggingface_hub import constants
 
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.training.frameworks.huggingface.weights import source
-from distroml.spec.frameworks.fine_tunes.section import HuggingFace
+from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 COMMIT = "ab" * 20
 
