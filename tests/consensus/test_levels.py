@@ -221,7 +221,7 @@ def _struct(name: str) -> Any:
     from distroml.model.jobs import health, leftovers, saved
     from distroml.model.jobs.accounting import timesheets
     from distroml.model.nodes import host_failures, pools
-    from distroml.spec.frameworks.fine_tunes import section
+    from distroml.spec.frameworks import huggingface_section as section
 
     places = (c, model, spec, dataset, task_jobs, timesheets, host_failures, health, msgspec)
     places += (leftovers, saved, pools, pool_commands, section)

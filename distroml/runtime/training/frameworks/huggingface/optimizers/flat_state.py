@@ -59,12 +59,11 @@ def flatten(slots: Slots, library: str) -> None:
     """Replace each of the library's objects among a parameter's slots by one slot for each of its attributes."""
     for slot in [slot for slot, value in slots.items() if library_of(type(value)) == library]:
         value = slots.pop(slot)
-        parts: Slots
         if hasattr(value, "__tensor_flatten__"):
             names, context = value.__tensor_flatten__()
             parts = {name: getattr(value, name) for name in names} | {_CONTEXT: context}
         else:
-            parts = vars(value)
+            parts = dict(vars(value))
         slots[f"{slot}/{_CLASS}"] = f"{type(value).__module__}:{type(value).__name__}"
         slots.update({f"{slot}/{name}": _contiguous(part) for name, part in parts.items()})
 
