@@ -143,6 +143,8 @@ def is_stream(info: ClassInfo) -> bool:
 
 def is_cache(owner: object, name: str) -> bool:
     """Return whether merely using a library's object changes this attribute."""
+    if name == "_output_capturing_hooks_installed":
+        return True  # a new process that was given this flag of Transformers would never install the hooks
     info = info_of(type(owner))
     if "evaluate.EvaluationModule" in info.ancestors:
         return name != "writer"  # which it has from the first batch until the result is computed

@@ -124,6 +124,10 @@ class Hidden(TrainerCallback):
 class OwnLoss(Trainer):
     def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
         global losses_computed
+        if "hidden states" in features:
+            outputs = model(**inputs, output_hidden_states=True)
+            loss = outputs.loss + outputs.hidden_states[-2].square().mean()
+            return (loss, {"logits": outputs.logits}) if return_outputs else loss
         loss, outputs = super().compute_loss(model, inputs, True, num_items_in_batch)
         if model.training:
             losses_computed += 1

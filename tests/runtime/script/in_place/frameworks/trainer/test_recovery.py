@@ -41,6 +41,7 @@ CASES = {
     "a stream that ends within a step": Case({"features": ["stream"], "max_steps": 6, "gradient_accumulation_steps": 4}, [(1, "update 1"), (0, "update 3")]),
     "a streaming dataset": Case({"features": ["streaming dataset"], "max_steps": 8}, [(0, "top 2"), (0, "update 5")]),
     "a streaming dataset on each rank": Case({"features": ["streaming dataset"], "max_steps": 8, "dataloader_num_workers": 2, "accelerator_config": {"dispatch_batches": False}}, [(1, "update 4")]),
+    "hidden states": Case({"features": ["own loss", "hidden states"], "max_steps": 8}, [(1, "top 5")]),
     "own state": Case({"features": ["own loss", "averaging"], "max_steps": 36, "eval_steps": 30, "save_steps": 30}, [(1, "top 7"), (0, "top 32"), (0, "top 35")]),
     "sft": Case(SHORT | {"features": ["sft", "lora"], "logging_steps": 4} | BEST, [(1, "top 3"), (0, "substep 7"), (0, "trained")]),
     "dpo": Case(SHORT | {"features": ["dpo", "lora"], "logging_steps": 4}, [(0, "top 3"), (1, "evaluation 8")]),
