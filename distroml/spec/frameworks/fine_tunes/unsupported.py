@@ -77,6 +77,7 @@ _INSTEAD: Final = {
     r"lora_target_linear": f"set {_LORA}.target_modules to all-linear",
     r"quantization_(bit|method)": "use huggingface.quantization_config.load_in_4bit or load_in_8bit",
     r"(flash|sdp|flex|eager)_attention|flash_attn": "use huggingface.attn_implementation",
+    r"tf32": "set TORCH_ALLOW_TF32_CUBLAS_OVERRIDE to 1 in env",
     r"use_cpu": "use resources.gpus_per_worker",
     r"model_init_kwargs": "use huggingface.config and huggingface.dtype",
     r"trust_remote_code": "a model's own code is not run; write an adapter for it",
