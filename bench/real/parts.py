@@ -18,7 +18,6 @@ from bench.strategies.workload import in_turn
 from bench.table import Aim, Better, Row, compare
 
 IN_PLACE, HUGGINGFACE, TORCHRUN = "--in-place", "framework: huggingface", "torchrun"
-TRAINERS = {"causal_lm": ("SmolLM2", "SFTTrainer"), "classification": ("DistilBERT", "Trainer")}
 SAVE_EVERY = 10
 """The steps between torchrun's saves, near Young's optimum for a kill every two minutes."""
 LINK_AIMS = {
@@ -120,26 +119,21 @@ async def goodput(bench: Bench[Scale]) -> list[Row]:
     return [rate.row(way, peer) for way in ours for peer in peers]
 
 
-async def like_trainers(bench: Bench[Scale]) -> list[Row]:
-    """Measure a step beside SFTTrainer and Trainer. Fails if the losses differ, or if a kill changes the result."""
-    scale, rows = bench.scale, []
+async def like_trainer(task: str, model: str, peer: str, bench: Bench[Scale]) -> list[Row]:
+    """Measure a step beside a library's trainer. Fails if the losses differ, or if a kill changes the result."""
+    scale, step = bench.scale, Series(bench.say, f"a step of {model}", "s")
     async with cluster_at(bench.directory) as cluster:
-        for task, (model, peer) in TRAINERS.items():
-            step = Series(bench.say, f"a step of {model}", "s")
-            workload = trainers.Workload(
-                cluster, bench.directory / task, task, scale.layers, scale.steps
-            )
-            ways = {HUGGINGFACE: partial(workload.as_job), peer: partial(workload.by_trainer)}
-            for number in range(scale.rounds):
-                outcomes = {way: await ways[way]() for way in in_turn(list(ways), number)}
-                for way, outcome in outcomes.items():
-                    step.add(way, outcome.step_s)
-                difference = trainers.loss_difference(outcomes[HUGGINGFACE], outcomes[peer])
-            if (await workload.as_job(kills=True)).digest != outcomes[HUGGINGFACE].digest:
-                raise Broken(f"a kill changed the result of {model}")
-            bench.say(f"{model}: losses differ by {difference:.1e} at most; a kill changed no bit")
-            rows.append(step.row(HUGGINGFACE, peer, 1.0))
-    return rows
+        workload = trainers.Workload(cluster, bench.directory, task, scale.layers, scale.steps)
+        ways = {HUGGINGFACE: partial(workload.as_job), peer: partial(workload.by_trainer)}
+        for number in range(scale.rounds):
+            outcomes = {way: await ways[way]() for way in in_turn(list(ways), number)}
+            for way, outcome in outcomes.items():
+                step.add(way, outcome.step_s)
+            difference = trainers.loss_difference(outcomes[HUGGINGFACE], outcomes[peer])
+        if (await workload.as_job(kills=True)).digest != outcomes[HUGGINGFACE].digest:
+            raise Broken(f"a kill changed the result of {model}")
+    bench.say(f"{model}: losses differ by {difference:.1e} at most; a kill changed no bit")
+    return [step.row(HUGGINGFACE, peer, 1.0)]
 
 
 async def slow_link(bench: Bench[Scale]) -> list[Row]:
@@ -160,7 +154,8 @@ OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "kill": kill,
     "goodput": goodput,
-    "trainers": like_trainers,
+    "sft": partial(like_trainer, "causal_lm", "SmolLM2", "SFTTrainer"),
+    "classifier": partial(like_trainer, "classification", "DistilBERT", "Trainer"),
     "link": slow_link,
 }
 

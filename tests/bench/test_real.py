@@ -51,9 +51,7 @@ async def test_goodput_counts_new_steps_from_a_kill_halfway_between_two_saves(ru
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(1800)
-async def test_pretrained_models_have_their_trainers_losses_and_the_same_bits_after_a_kill(
-    tmp_path,
-):
-    rows, failures = await parts.run(True, tmp_path, print, only=("trainers",))
-    assert not failures
-    assert [row.peer_name for row in rows] == ["SFTTrainer", "Trainer"]
+@pytest.mark.parametrize("part", ["sft", "classifier"])
+async def test_a_fine_tune_has_its_trainers_losses_and_the_same_bits_after_a_kill(tmp_path, part):
+    rows, failures = await parts.run(True, tmp_path, print, only=(part,))
+    assert (len(rows), failures) == (1, [])
