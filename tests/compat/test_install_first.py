@@ -23,7 +23,7 @@ from tests.compat.releases import LAST
 from tests.compat.rolling import PATIENCE_S
 from tests.compat.versions import ROOT, Package, need_package
 from tests.compat.workload import SHARDED, complete, small_job
-from tests.integration.jobs import until_step
+from tests.integration.jobs import SLOW_NODES, until_step
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -128,6 +128,27 @@ async def test_jobs_run_and_recover_between_installation_and_restart(tmp_path: P
             timeout_s=PATIENCE_S,
         )
         assert [await _result(client, one) for one in training] == undisturbed
+
+
+@pytest.mark.frameworks
+async def test_a_fine_tune_has_the_same_result_after_the_installation(tmp_path: Path) -> None:
+    from tests.runtime.datasets.tasks.chat_models import write_lines
+    from tests.runtime.training.frameworks.huggingface import models
+
+    _install(need_package(LAST.commit).path, site := tmp_path / "site")
+    section = {"model": str(models.llama(tmp_path / "model")), "lora": {"r": 2}}
+    spec = {"framework": "huggingface", "dataset": "chats"}
+    spec |= {"dataset_options": {"evaluate_on": "chats"}}
+    spec |= {"huggingface": section | {"args": {"assistant_only_loss": True}}}
+    rows = write_lines(tmp_path / "chats.jsonl", models.chats(12))
+    environ = Package(LAST.commit, site).environ
+    cluster = LocalCluster(tmp_path, nodes=1, slots=1, environ=environ, arguments=SLOW_NODES)
+    async with cluster, cluster.client(timeout_s=PATIENCE_S) as client:
+        task = await client.add_dataset("chats", rows, workers=1)
+        await client.wait_for_dataset(task["job_id"], PATIENCE_S)
+        before = await _result(client, await complete(client, spec))
+        _install(ROOT, site)
+        assert await _result(client, await complete(client, spec)) == before
 
 
 @pytest.mark.parametrize("role", ["script", pytest.param("worker", marks=pytest.mark.frameworks)])
