@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.suggestions import MAX_SHOWN
-from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse, value_at
+from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
 from distroml.spec.frameworks.huggingface_section import (
     HuggingFace,
     Lora,
@@ -139,8 +139,9 @@ def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
         refuse(
             "huggingface.model", f"must be {base}, whose weights the job of init_from has. {advice}"
         )
+    now, before = (section.quantization_config or Quantization() for section in (own, theirs))
     for name in QUANTIZED_FORM:
-        if value_at(own.quantization_config, name) != value_at(theirs.quantization_config, name):
+        if getattr(now, name) != getattr(before, name):
             refuse(
                 f"{QUANTIZATION}.{name}",
                 f"must be as in the job of init_from, whose frozen weights this one takes over. {advice}",

@@ -42,6 +42,9 @@ CHATS: Fields = {
 TEXTS = CHATS | {"dataset": "$texts", f"{ARGS}.dataset_text_field": "text"}
 EVALUATED = CHATS | {"dataset_options.evaluate_on": "$chats"}
 LORAS = CHATS | {f"{LORA}.r": 2, "huggingface.model": "$biased"}
+FOUR_BITS, EIGHT_BITS = (LORAS | {f"{BITS}.load_in_{bits}bit": True} for bits in (4, 8))
+RANKED = EVALUATED | {f"{ARGS}.metric_for_best_model": "loss"}
+KEPT = MLP | {"checkpointing.keep_best": 1, "checkpointing.best_metric": "eval_loss"}
 MASKED = TEXTS | {"huggingface.model": "$bert", "huggingface.task": "masked_lm"}
 CLASSES = MASKED | {"huggingface.task": "classification"}
 SEQ2SEQ = TEXTS | {
@@ -73,6 +76,10 @@ CHANGES = {
     "hyperparameters.drop_last": Change(True, MLP),
     "checkpointing.enabled": Change(False, MLP),
     "checkpointing.every_n_steps": Change(5, MLP),
+    "checkpointing.keep_best": Change(0, KEPT),
+    "checkpointing.best_metric": Change("loss", KEPT),
+    "checkpointing.best_is": Change("max", KEPT),
+    "checkpointing.export_best": Change(True, KEPT),
     "early_stopping.metric": Change("falling", COUNTING),
     "early_stopping.patience": Change(2, COUNTING),
     "early_stopping.best_is": Change("max", COUNTING),
@@ -94,7 +101,7 @@ CHANGES = {
     "huggingface.labels": Change(["yes", "no"], CLASSES),
     "huggingface.problem_type": Change("regression", CLASSES | {"dataset_options.targets": "number"}, "refused"),
     "huggingface.chat_date": Change("2027-02-02", CHATS | {f"{ARGS}.chat_template_path": "$dated", "huggingface.chat_date": "2026-01-01"}),
-    "huggingface.attn_implementation": Change("eager", CHATS),
+    "huggingface.attn_implementation": Change("eager", CHATS | {"precision": "bf16"}),
     f"{ARGS}.per_device_train_batch_size": Change(2, CHATS),
     f"{ARGS}.gradient_accumulation_steps": Change(2, CHATS),
     f"{ARGS}.num_train_epochs": Change(2, CHATS | {f"{ARGS}.max_steps": None, f"{ARGS}.num_train_epochs": 1}),
@@ -122,6 +129,9 @@ CHANGES = {
     f"{ARGS}.save_steps": Change(5, CHATS),
     f"{ARGS}.saves_per_epoch": Change(1, CHATS),
     f"{ARGS}.save_strategy": Change("epoch", CHATS),
+    f"{ARGS}.load_best_model_at_end": Change(True, EVALUATED),
+    f"{ARGS}.metric_for_best_model": Change("perplexity", EVALUATED),
+    f"{ARGS}.greater_is_better": Change(True, RANKED),
     f"{ARGS}.max_length": Change(12, CHATS),
     f"{ARGS}.dataset_text_field": Change("other", TEXTS),
     f"{ARGS}.dataset_format": Change("alpaca_chat", CHATS | {"dataset": "$alpaca", f"{ARGS}.dataset_format": "alpaca"}),
@@ -148,6 +158,13 @@ CHANGES = {
     f"{LORA}.rank_pattern": Change({"q_proj": 4}, LORAS, "refused"),
     f"{LORA}.alpha_pattern": Change({"q_proj": 32}, LORAS),
     f"{LORA}.init_lora_weights": Change("gaussian", LORAS, "warned"),
+    f"{BITS}.load_in_4bit": Change(True, LORAS, "refused"),
+    f"{BITS}.bnb_4bit_quant_type": Change("nf4", FOUR_BITS, "refused"),
+    f"{BITS}.bnb_4bit_use_double_quant": Change(True, FOUR_BITS, "refused"),
+    f"{BITS}.bnb_4bit_compute_dtype": Change("bfloat16", FOUR_BITS),
+    f"{BITS}.load_in_8bit": Change(True, LORAS, "refused"),
+    f"{BITS}.llm_int8_threshold": Change(1, EVALUATED | EIGHT_BITS),
+    f"{BITS}.llm_int8_skip_modules": Change(["lm_head", "up_proj"], EIGHT_BITS, "refused"),
 }  # fmt: skip
 
 _SCHEDULING, _STRATEGIES = "runtime/coordinator/scheduling", "runtime/training/strategies"
@@ -167,8 +184,7 @@ ELSEWHERE = {
     "integration/test_object_store.py": "checkpointing.store",
     "integration/test_replay.py": "health.rollback_before_steps health.rollback_after_steps",
     "runtime/checkpoint/replicas/test_repair.py": "checkpointing.replicas",
-    "runtime/coordinator/checkpoints/test_retention.py": """checkpointing.keep_last checkpointing.keep_every_n_steps
-        checkpointing.keep_best checkpointing.best_metric checkpointing.best_is checkpointing.export_best""",
+    "runtime/coordinator/checkpoints/test_retention.py": "checkpointing.keep_last checkpointing.keep_every_n_steps",
     "runtime/coordinator/gpu_allocation/test_allocation.py": "resources.gpu_model",
     "runtime/coordinator/lifecycle/test_planned_changes.py": "resources.spares",
     "runtime/coordinator/lifecycle/test_time_limit.py": "time_limit_s",
@@ -186,12 +202,10 @@ ELSEWHERE = {
     "runtime/training/frameworks/test_loading.py": "framework",
     f"{_FINE_TUNES}/optimizers/test_factory.py": f"{ARGS}.optim_target_modules",
     f"{_FINE_TUNES}/tasks/test_tasks.py": f"{ARGS}.pad_token",
-    f"{_FINE_TUNES}/test_evaluation.py": f"{ARGS}.eval_strategy {ARGS}.load_best_model_at_end {ARGS}.save_total_limit",
+    f"{_FINE_TUNES}/test_evaluation.py": f"{ARGS}.eval_strategy {ARGS}.save_total_limit",
     f"{_FINE_TUNES}/test_like_trainer.py": f"{ARGS}.activation_checkpointing {ARGS}.gradient_checkpointing",
     f"{_FINE_TUNES}/weights/test_frozen_base.py": "huggingface.revision",
     f"{_FINE_TUNES}/weights/test_model_options.py": f"{LORA}.layers_pattern",
-    f"{_FINE_TUNES}/weights/test_quantization.py": f"""{BITS}.load_in_4bit {BITS}.load_in_8bit {BITS}.bnb_4bit_quant_type
-        {BITS}.bnb_4bit_use_double_quant {BITS}.bnb_4bit_compute_dtype {BITS}.llm_int8_threshold {BITS}.llm_int8_skip_modules""",
     "runtime/training/gradients/test_sync.py": "distributed.reduction",
     f"{_HEALTH}/audits/test_audits.py": "health.audit_every_n_steps health.repeat_not_finite",
     f"{_HEALTH}/divergence/test_check.py": "health.on_divergence health.max_skips",
@@ -212,7 +226,6 @@ ELSEWHERE = {
     "runtime/worker/startup/test_kernels.py": "resources.deterministic_kernels",
     "runtime/workspace/isolation/test_jobs.py": "secrets resources.memory_bytes resources.cpus",
     "runtime/workspace/workdir/test_one_node.py": "keep",
-    "spec/frameworks/fine_tunes/test_schedule.py": f"{ARGS}.metric_for_best_model {ARGS}.greater_is_better",
     "stacks/test_own_stack.py": "environment python",
 }  # fmt: skip
 """Tests by their paths, with fields that leave a calm job's result as it is or that need a setup of their own."""

@@ -59,15 +59,23 @@ class Jobs:
         return self._ended[text]
 
     def result(self, *layers: Fields) -> tuple[Any, ...]:
-        """Return a job's final state, its evaluations, and the steps that it has saved."""
+        """Return a job's losses, its evaluations, and the steps that it has saved and would export.
+
+        The digest of its state would not do, since that has the settings too, whether they took effect or not.
+        """
         job = self.run(*layers)
         assert job["outcome"] == "COMPLETED", job["reason"]
         series = self._client.metrics(job["job_id"], name="eval_loss")["series"]
-        saved = self._client.checkpoints(job["job_id"])["checkpoints"]
+        saved = self._client.checkpoints(job["job_id"])
+        (losses,) = self._client.metrics(job["job_id"], name="loss")["series"]
         return (
-            job["result"]["state_digest"],
+            losses["values"],
             [(each["steps"], each["values"]) for each in series],
-            [checkpoint["step"] for checkpoint in saved],
+            (
+                [checkpoint["step"] for checkpoint in saved["checkpoints"]],
+                saved["best_step"],
+                saved["export_best"],
+            ),
         )
 
     def refusal(self, *layers: Fields) -> str:
