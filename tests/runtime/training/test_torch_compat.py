@@ -94,6 +94,7 @@ NOT_OF_TORCH = {
         "_indices",
     },
     "runtime/training/state/values/variables/native.py": {"_collections"},
+    "runtime/training/state/values/variables/policy.py": {"_output_capturing_hooks_installed"},
 }
 """Members of DistroML's own classes and of those of other frameworks, and ends of words."""
 OF_KERAS = "runtime/training/frameworks/tensorflow/keras_compat.py"
