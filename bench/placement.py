@@ -15,8 +15,9 @@ from bench.processes import Broken
 from bench.table import Aim, Row, compare
 from distroml.model.nodes.locations import Location
 from distroml.runtime.coordinator.scheduling.backfill import Tenure
-from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
 
 OPTIONS = frozenset({"rounds"})

@@ -17,7 +17,8 @@ from distroml.model import Generation, Member
 from distroml.model.datasets.dataset import Extent, Parsing
 from distroml.model.jobs.owners import owners_in_order
 from distroml.runtime.coordinator.scheduling.owners import ownership
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, place
+from distroml.runtime.coordinator.scheduling.placement import Request, place
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.order.lanes import LaneOrder
 from distroml.runtime.datasets.order.mixing import MixedOrder

@@ -6,9 +6,10 @@ from distroml.consensus.accounting.usage import takes_gpus, usage_of
 from distroml.consensus.state import ClusterState
 from distroml.model import WAITING, JobStatus
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
-from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.queue_window import present_part
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 
 def schedule_in(whole: ClusterState) -> Schedule:

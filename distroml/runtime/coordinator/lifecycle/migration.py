@@ -36,10 +36,10 @@ from distroml.runtime.coordinator.lifecycle.resizing import (
     unusable_gpus,
 )
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
-from distroml.runtime.coordinator.monitoring.worker_versions import by_version, free_slots
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
-from distroml.runtime.coordinator.scheduling.placement import Host
 from distroml.runtime.coordinator.scheduling.topology.holders import hold_all_pieces
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.runtime.coordinator.scheduling.topology.versions import by_version, free_slots
 from distroml.runtime.coordinator.scheduling.topology.wishes import (
     free_room,
     most_ranks,

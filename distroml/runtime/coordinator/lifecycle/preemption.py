@@ -26,10 +26,10 @@ from distroml.runtime.coordinator.decisions import Decision, Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
 from distroml.runtime.coordinator.gpu_allocation.room import GpuRoom
 from distroml.runtime.coordinator.monitoring.facts import admitted_s
-from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.capacity import Capacities, Capacity
 from distroml.runtime.coordinator.scheduling.placement import Placement, Request
 from distroml.runtime.coordinator.scheduling.scheduler import FOREIGN, Head, Schedule
+from distroml.runtime.coordinator.scheduling.topology.versions import by_version
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts
 
 MAX_RECLAIMS: Final = 4

@@ -19,13 +19,11 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.health.hosts import asked_to_move, no_better
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
-from distroml.runtime.coordinator.monitoring.worker_versions import free_slots, of_version
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.runtime.coordinator.scheduling.placement import (
-    Host,
     Placement,
     are_gpus_known,
     place_gpu_spares,
@@ -38,6 +36,8 @@ from distroml.runtime.coordinator.scheduling.topology.holders import (
     copies_of,
     hold_all_pieces,
 )
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.runtime.coordinator.scheduling.topology.versions import free_slots, of_version
 from distroml.runtime.coordinator.scheduling.topology.wishes import free_room, outside, wish_of
 
 

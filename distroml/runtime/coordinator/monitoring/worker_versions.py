@@ -1,19 +1,15 @@
-"""Keeps workers of different versions apart while a cluster is upgraded: a generation has those of one version only.
+"""Placeholder workers that stop older leaders from using slots that they would misjudge. Pure.
 
-Pure. Each node reports the version of its workers (``control.protocol``). ``scheduler`` places a
-gang on nodes of one version, ``resizing`` gives a running job only newcomers of its own version,
-and ``lifecycle.migration`` has it save a checkpoint if it can only continue with another one.
-
-First-version leaders know nothing of this. To keep them from mixing versions, upgraded nodes report
-their slots as taken by placeholder workers for as long as first-version nodes with slots exist.
+Leaders of the first version do not know about worker versions. To keep them from mixing versions, upgraded
+nodes report their slots as taken by placeholder workers for as long as first-version nodes with slots exist.
 Newer leaders ignore the placeholders. A node that cannot start workers does the same, since older
 leaders do not know ``NodeReport.unfit``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -22,45 +18,11 @@ from distroml.model import GONE, levels
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
 
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
-
 RESERVED: Final = "slots-of-upgraded-nodes"
 """The job id of placeholder workers in a report."""
 UNFIT: Final = "no-worker-can-start"
 """The same for unfit nodes; second-version leaders ignore ``RESERVED`` but count this one."""
 _ONLY_ADAPTERS: Final = "until the upgrade is finished, a node needs torch: "
-
-
-def by_version(hosts: Iterable[Host]) -> dict[int, list[Host]]:
-    """The hosts by the version of their workers, the newest first."""
-    hosts = list(hosts)
-    versions = sorted({host.worker_protocol for host in hosts}, reverse=True)
-    if len(versions) == 1:
-        return {versions[0]: hosts}
-    return {one: [host for host in hosts if host.worker_protocol == one] for one in versions}
-
-
-def free_slots(hosts: Iterable[Host]) -> dict[int, int]:
-    """Slots that newcomers can have, by the version of workers."""
-    return {
-        version: sum(max(0, host.free) for host in alike if not host.closed)
-        for version, alike in by_version(hosts).items()
-    }
-
-
-def shortage(wanted: int, hosts: Iterable[Host]) -> str:
-    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
-    free = free_slots(hosts)
-    if len(free) < 2 or sum(free.values()) < wanted:
-        return ""
-    return (
-        f"workers of different versions do not train together, and {max(free.values())} of these slots at most are on "
-        "nodes of one version: it starts when more nodes are upgraded"
-    )
-
-
-# --- under a leader of an earlier version -----------------------------------------------------------------------
 
 
 def must_reserve(
@@ -108,8 +70,3 @@ def unreserved(report: NodeReport) -> NodeReport:
     real = (one for one in report.workers if one.job_id not in (RESERVED, UNFIT))
     unfit = "" if report.unfit.startswith(_ONLY_ADAPTERS) else report.unfit
     return replace(report, workers=tuple(real), unfit=unfit)
-
-
-def of_version(hosts: Mapping[str, Host], version: int | None) -> dict[str, Host]:
-    """Nodes whose workers have that version."""
-    return {name: host for name, host in hosts.items() if host.worker_protocol == version}

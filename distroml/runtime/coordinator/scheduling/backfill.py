@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from distroml.model import ASSIGNED, Job
 from distroml.runtime.coordinator.monitoring.facts import Facts, Now, ReconcilerSettings, lasted_s
-from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.placement import Request
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 MAX_ATTEMPTS: Final = 32

@@ -8,8 +8,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
-from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.topology.connectivity import largest, reachable_groups
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts, room
 
 

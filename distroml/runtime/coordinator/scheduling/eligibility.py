@@ -4,38 +4,34 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Set
-from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
 from distroml.common.missing_packages import lack_of
+from distroml.consensus.state import ClusterState
 from distroml.model import GONE, WAITING, Job, JobStatus
 from distroml.model.nodes.inventory import EXTRAS, PODMAN, TORCH, TORCH_FOR_ADAPTERS, Inventory
 from distroml.model.nodes.locations import location_of
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
-from distroml.runtime.coordinator.scheduling.needs import Needs, framework_packages, needs_of
+from distroml.runtime.coordinator.scheduling.needs import (
+    Barred,
+    Needs,
+    framework_packages,
+    needs_of,
+)
+from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
 from distroml.runtime.coordinator.scheduling.occupancy import is_alive, may_go_on
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.reasons import TO_RELAX
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks, wish_of
 from distroml.spec import JobSpec
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.node_labels import NAME_LABEL, Term, selector_text, terms_of
 
-if TYPE_CHECKING:
-    from distroml.consensus.state import ClusterState
-    from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
-    from distroml.runtime.coordinator.scheduling.placement import Host
-
 _SET_ASIDE = "set aside: {} ('distroml nodes' shows why)"
 _NO_TORCH = "no usable torch on {} ('distroml nodes' shows why; a job may also bring its own)"
-
-
-class Barred(NamedTuple):
-    nodes: frozenset[str] = frozenset()
-    why: str = ""
-    """For the job's own project to read."""
 
 
 def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:

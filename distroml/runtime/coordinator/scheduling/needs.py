@@ -36,6 +36,12 @@ _OWN_PYTHON: Final = re.compile(r"\s*(python3?|\S+\.py)(\s|\Z)")
 _OTHER_PYTHON: Final = re.compile(r"\s*(\S*/python[\d.]*|python3\.\d+)t?\s")
 
 
+class Barred(NamedTuple):
+    nodes: frozenset[str] = frozenset()
+    why: str = ""
+    """For the job's own project to read."""
+
+
 class Needs(NamedTuple):
     """Jobs with equal needs can run on the same nodes."""
 

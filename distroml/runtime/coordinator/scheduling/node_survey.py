@@ -34,8 +34,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     reported_to_hold,
 )
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.scheduling.eligibility import Barred
-from distroml.runtime.coordinator.scheduling.needs import Needs
+from distroml.runtime.coordinator.scheduling.needs import Barred, Needs
 from distroml.runtime.coordinator.scheduling.occupancy import (
     Assignments,
     Changed,
@@ -44,7 +43,7 @@ from distroml.runtime.coordinator.scheduling.occupancy import (
     leftover_workers,
     possible_workers,
 )
-from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 _SHUTS_DOWN, _HEARD_AGAIN = "it is shutting down", "heard again"
 

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 MAX_NAMED: Final = 4
 """Nodes that are named; more are counted."""

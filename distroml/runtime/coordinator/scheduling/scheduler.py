@@ -34,7 +34,6 @@ from distroml.consensus.accounting.usage import Usage, exceeded
 from distroml.model.projects import Project
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, named
 from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
-from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.backfill import (
     MAX_ATTEMPTS,
     MAX_WAITERS,
@@ -55,7 +54,6 @@ from distroml.runtime.coordinator.scheduling.pending_reason import (
     remedy,
 )
 from distroml.runtime.coordinator.scheduling.placement import (
-    Host,
     Placement,
     Request,
     place_alike,
@@ -65,11 +63,13 @@ from distroml.runtime.coordinator.scheduling.placement import (
 )
 from distroml.runtime.coordinator.scheduling.topology.connectivity import distance, reachable_from
 from distroml.runtime.coordinator.scheduling.topology.free_slots import Pools, pools_of
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.reasons import (
     condition,
     never_fits,
     scattered,
 )
+from distroml.runtime.coordinator.scheduling.topology.versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 FOREIGN: Final = "a job of another project"

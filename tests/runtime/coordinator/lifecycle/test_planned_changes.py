@@ -14,8 +14,8 @@ from distroml.runtime.coordinator.decisions import Decision, WriteManifest
 from distroml.runtime.coordinator.lifecycle import resizing
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.monitoring.facts import Now
-from distroml.runtime.coordinator.monitoring.worker_versions import of_version
-from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.runtime.coordinator.scheduling.topology.versions import of_version
 from distroml.spec import JobSpec, Resources
 from tests.builders import checkpoint, form, members, node
 from tests.runtime.coordinator.scenes import Scene, commit, names, only, reasons, shard, why_waiting

@@ -15,8 +15,9 @@ from distroml.runtime.coordinator.monitoring.worker_versions import (
     must_reserve,
     unreserved,
 )
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, describe
+from distroml.runtime.coordinator.scheduling.placement import Request, describe
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import Resources
 from tests.builders import Log, members, node
 from tests.runtime.coordinator.scenes import Scene, commit, names, only, reasons

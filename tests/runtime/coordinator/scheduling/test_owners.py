@@ -16,7 +16,8 @@ from distroml.model import commands as c
 from distroml.model.jobs.owners import owners_problem
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.coordinator.scheduling.owners import deals_in_order, ownership
-from distroml.runtime.coordinator.scheduling.placement import Host, Placement, resize
+from distroml.runtime.coordinator.scheduling.placement import Placement, resize
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import JobSpec, Resources, convert_spec
 from tests.builders import Log, form, members, node, submit
 from tests.runtime.coordinator.lifecycle.test_planned_changes import elastic

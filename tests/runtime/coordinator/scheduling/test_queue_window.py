@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from distroml.consensus.state import ClusterState
 from distroml.model import JobStatus
 from distroml.model.commands import AnyCommand, CancelJob, Entry
-from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.queue_window import (
     PresentPart,
     contenders,
@@ -20,6 +20,7 @@ from distroml.runtime.coordinator.scheduling.queue_window import (
     queue_window,
 )
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import InitFrom
 from tests.builders import Log, form, imports, members, node, submit
 

@@ -16,8 +16,9 @@ from distroml.runtime.coordinator.scheduling.occupancy import (
     leftover_workers,
     possible_workers,
 )
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, describe, place
+from distroml.runtime.coordinator.scheduling.placement import Request, describe, place
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from tests.builders import Log, form, members, node, running, submit
 
 

@@ -7,12 +7,9 @@ An unreachable node can still run jobs that fit on it alone.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Set
-from typing import TYPE_CHECKING
 
 from distroml.model.reports import ALL_NODES
-
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 
 def reachable_groups(hosts: Collection[Host]) -> list[frozenset[str]]:

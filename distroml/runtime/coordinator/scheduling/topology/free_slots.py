@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from distroml.model.nodes.locations import Domain, Location, outermost_first
-from distroml.runtime.coordinator.monitoring.worker_versions import by_version
-
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
+from distroml.runtime.coordinator.scheduling.topology.versions import by_version
 
 
 class Slots:

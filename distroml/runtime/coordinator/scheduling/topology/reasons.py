@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from distroml.model.nodes.locations import PLURALS, Location, domain_text
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, most_ranks
-
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
 
 TO_RELAX: Final = "leave out topology.required"
 

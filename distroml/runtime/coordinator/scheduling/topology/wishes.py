@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from distroml.model.nodes.locations import Domain, Location
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import JobSpec
-
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
 
 
 class Wish(Struct, frozen=True, kw_only=True):

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from distroml.model import Member
 from distroml.model.nodes.locations import TIERS, Location
-from distroml.runtime.coordinator.scheduling.placement import Host, Placement, Request, place
+from distroml.runtime.coordinator.scheduling.placement import Placement, Request, place
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
 from distroml.runtime.coordinator.scheduling.topology.holders import Affinity
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.topology import Topology

@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from distroml.model.reports import ALL_NODES, Reach
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, describe
+from distroml.runtime.coordinator.scheduling.placement import Request, describe
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
 from distroml.runtime.coordinator.scheduling.topology.connectivity import (
     reachable_from,
     reachable_groups,
 )
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import Resources
 from tests.runtime.coordinator.scenes import Scene, reasons
 

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from distroml.model import Member
 from distroml.model.nodes.locations import TIERS, Location
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, place, without
+from distroml.runtime.coordinator.scheduling.placement import Request, place, without
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
 
 SEEDS = range(60)

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.model import Member
-from distroml.runtime.coordinator.scheduling.placement import Host, Request, place
+from distroml.runtime.coordinator.scheduling.placement import Request, place
+from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.spec import Resources
 from tests.runtime.coordinator.scenes import Scene
 
