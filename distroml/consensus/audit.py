@@ -1,8 +1,8 @@
-"""The audit trail as a part of the replicated state: who asked for what, and what came of it.
+"""The audit trail in the replicated state: who requested what, and with which outcome.
 
-Records are kept in buckets, one for each project and action, with refusals apart. Limits always
-take from the fullest buckets. So no number of submitted jobs pushes out the record of a new token,
-and no project pushes out the few records of another.
+Records are stored in one bucket per project and action, with separate buckets for refusals. Eviction always takes from
+the fullest buckets, so job submissions cannot push out the record of a new token, and a busy project cannot push out
+the few records of another.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ REMOVED: Final = "(removed)"
 
 
 class AuditRecord(Struct, frozen=True, gc=False, order=True, kw_only=True):
-    """One command that somebody asked for."""
+    """The audit trail's record of one requested command."""
 
     number: int
-    """Counts all records: a command about jobs of several projects has one in each."""
+    """The record's sequence number. A command that affects several projects has a record in each."""
     index: int
     at: float
     who: str
@@ -37,21 +37,21 @@ class AuditRecord(Struct, frozen=True, gc=False, order=True, kw_only=True):
 
 
 Buckets = dict[str, tuple[AuditRecord, ...]]
-"""By action; each has its oldest record first."""
+"""Audit trail records by action, oldest first."""
 
 
 class Audit(Struct, frozen=True, gc=False, kw_only=True):
-    """The records that are kept."""
+    """The immutable, size-limited audit trail."""
 
     scopes: dict[str, Buckets] = {}
-    """By the project whose admins may read them. Scopes that are no project are for cluster admins."""
+    """The buckets by the project whose admins may read them. Other scopes are for cluster admins."""
     written: int = 0
     kept: int = 0
     latest: tuple[AuditRecord, ...] = ()
     """The records of the last command that had any."""
 
     def with_record(self, scope: str, record: AuditRecord) -> Audit:
-        """With one more record. Only its bucket is copied."""
+        """Return the trail with ``record`` appended. Only the affected bucket is copied."""
         name = record.action if record.outcome == OK else f"{record.action} refused"
         buckets = self.scopes.get(scope, {})
         before = buckets.get(name, ())
@@ -60,23 +60,32 @@ class Audit(Struct, frozen=True, gc=False, kw_only=True):
             scopes=self.scopes | {scope: buckets | {name: after}},
             written=self.written + 1,
             kept=self.kept + len(after) - len(before),
-            latest=(*(one for one in self.latest if one.index == record.index), record),
+            latest=(
+                *(previous for previous in self.latest if previous.index == record.index),
+                record,
+            ),
         )
         return audit if audit.kept <= MAX_RECORDS else audit._trimmed()
 
     def followed_by(self, later: Audit) -> Audit:
-        """With the records of a trail that began empty where this one ends. Together they must fit ``MAX_RECORDS``."""
-        scopes, kept = self.scopes.copy(), self.kept
+        """Return the trail with the records of ``later`` appended.
+
+        ``later`` must have started empty where this trail ends, and together they must fit ``MAX_RECORDS``.
+        """
+        scopes, count = self.scopes.copy(), self.kept
         for scope, added in later.scopes.items():
             buckets = scopes[scope] = scopes.get(scope, {}).copy()
             for name, records in added.items():
                 before = buckets.get(name, ())
                 buckets[name] = (before + records)[-MAX_BUCKET_RECORDS:]
-                kept += len(buckets[name]) - len(before)
-        return replace(later, scopes=scopes, kept=kept)
+                count += len(buckets[name]) - len(before)
+        return replace(later, scopes=scopes, kept=count)
 
     def without_project(self, project: str) -> Audit:
-        """With a removed project's records out of reach of a later project of that name."""
+        """Return the trail with a removed project's records moved to the ``REMOVED`` scope.
+
+        This hides them from a later project of the same name.
+        """
         if project not in self.scopes:
             return self
         scopes = self.scopes.copy()
@@ -86,7 +95,10 @@ class Audit(Struct, frozen=True, gc=False, kw_only=True):
         return self._with_scopes(scopes)
 
     def _trimmed(self) -> Audit:
-        """With a tenth less, so that this is rare. Each bucket gets an equal share of what smaller ones leave."""
+        """Return the trail trimmed to 90% of its limit, so that trimming is rare.
+
+        Each bucket gets an equal share of the space that smaller buckets leave.
+        """
         by_size = sorted(
             (len(records), records[-1].number, scope, name)
             for scope, buckets in self.scopes.items()
@@ -94,12 +106,12 @@ class Audit(Struct, frozen=True, gc=False, kw_only=True):
         )
         room = MAX_RECORDS * 9 // 10
         scopes: dict[str, Buckets] = {}
-        for place, (size, _, scope, name) in enumerate(by_size):
-            if share := min(size, room // (len(by_size) - place)):
+        for position, (size, _, scope, name) in enumerate(by_size):
+            if share := min(size, room // (len(by_size) - position)):
                 scopes.setdefault(scope, {})[name] = self.scopes[scope][name][-share:]
                 room -= share
         return self._with_scopes(scopes)
 
     def _with_scopes(self, scopes: dict[str, Buckets]) -> Audit:
-        kept = sum(len(records) for buckets in scopes.values() for records in buckets.values())
-        return replace(self, scopes=scopes, kept=kept)
+        count = sum(len(records) for buckets in scopes.values() for records in buckets.values())
+        return replace(self, scopes=scopes, kept=count)

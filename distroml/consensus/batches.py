@@ -1,10 +1,11 @@
-"""Submits that follow each other in the log are applied together, with one copy of the state's large tables.
+"""Applies consecutive job submissions as a batch, copying the large state tables only once.
 
-Pure. A state never changes, so each entry copies the table of jobs, that of keys and a bucket of the audit trail. With
-thousands of jobs that costs more than all the rest of a submit.
+States are immutable, so a single entry copies the job table, the key table and a bucket of the audit trail. With
+thousands of jobs, that dominates the cost of a submission.
 
-Outcomes, events and the state after a batch are exactly those of ``machine.apply_entry``, however a node cuts the log into
-batches. The states *within* a batch are ahead: their jobs, keys, outcomes and audit records are already those of its end.
+Outcomes, events and the final state are exactly those of ``machine.apply_entry``, however a node splits the log into
+batches. The intermediate states, though, already contain the jobs, keys, outcomes and audit trail records of the whole
+batch. All functions are pure.
 """
 
 from __future__ import annotations
@@ -23,31 +24,29 @@ from distroml.consensus.state import MAX_JOBS, ClusterState, ProposerRecord
 from distroml.model.commands import Entry, SubmitJob
 
 MAX_ENTRIES: Final = 256
-"""Of one batch."""
+"""The maximum number of entries in a batch."""
 
 
 def batch_size(state: ClusterState, entries: Sequence[Entry], previous_at: float) -> int:
-    """How many of the first entries can be applied together.
+    """Return how many leading entries can be applied as one batch.
 
-    Nothing is evicted within a batch, since listeners look for what was removed in the state before. And the entry after
-    which nodes compare their states is in none.
-
-    Args:
-        previous_at: the timestamp of the entry that led to ``state``.
+    A batch never causes an eviction, because listeners look up removed items in the previous state. It also excludes
+    any entry after which nodes compare their states. ``previous_at`` is the timestamp of the entry that produced
+    ``state``.
     """
     room = min(MAX_ENTRIES, MAX_JOBS - len(state.jobs), MAX_RECORDS - state.audit.kept)
     span = span_of(previous_at)
-    alike = takewhile(
-        lambda one: type(one.command) is SubmitJob and span_of(one.at) == span,
+    batchable = takewhile(
+        lambda entry: type(entry.command) is SubmitJob and span_of(entry.at) == span,
         entries[: max(room, 0)],
     )
-    return len(list(alike))
+    return len(list(batchable))
 
 
 def apply_batch(state: ClusterState, first_index: int, entries: Sequence[Entry]) -> list[Applied]:
-    """Apply consecutive entries, no more than ``batch_size`` allows. ``state`` stays as it is."""
-    has_keys = any(getattr(one.command, "key", None) is not None for one in entries)
-    proposers = {one.proposer for one in entries} & state.proposers.keys()
+    """Apply consecutive entries, at most ``batch_size`` of them, without modifying ``state``."""
+    has_keys = any(getattr(entry.command, "key", None) is not None for entry in entries)
+    proposers = {entry.proposer for entry in entries} & state.proposers.keys()
     draft = replace(
         state,
         jobs=state.jobs.copy(),
@@ -61,8 +60,11 @@ def apply_batch(state: ClusterState, first_index: int, entries: Sequence[Entry])
         draft = results[-1].state
     audit = state.audit.followed_by(draft.audit)
     return [
-        replace(one, state=replace(one.state, audit=replace(audit, latest=one.state.audit.latest)))
-        for one in results
+        replace(
+            result,
+            state=replace(result.state, audit=replace(audit, latest=result.state.audit.latest)),
+        )
+        for result in results
     ]
 
 

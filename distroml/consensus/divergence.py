@@ -1,8 +1,8 @@
-"""Checks that all nodes derive the same state from the same log, and defines what a node does if they do not. Pure.
+"""Detects nodes that derive different states from the same log, and decides which must stop serving.
 
-They must, whatever their versions. Each node periodically computes a digest of its state, after the
-same entry as the others, and includes it in its reports. The timestamps in the log determine which
-entries are used, so this needs no coordination. Nodes also compare where the log has come to rest.
+States must be identical across nodes and versions. Each node periodically computes a digest of its state and includes
+it in its reports. Log timestamps determine after which entries, so all nodes pick the same ones without coordination.
+Nodes also compare states when the log is idle.
 """
 
 from __future__ import annotations
@@ -17,28 +17,31 @@ from distroml.common.lru import trim
 EVERY_S: Final = 30.0
 """Interval between comparisons, by the log's timestamps. A digest of many jobs takes a second."""
 REST_S: Final = 2.0
-"""A state that has not changed for this long is compared too, at most once in `EVERY_S`."""
+"""The idle time after which a state is also compared, at most once per `EVERY_S`."""
 _KEPT: Final = 8
-"""Number of own digests that are kept, for nodes that apply the log later."""
+"""The number of local digests retained for comparison with lagging nodes."""
 
 _log = logging.getLogger(__name__)
 
 
 def span_of(at: float) -> int:
-    """The number of the interval that a timestamp is in. States are compared after the first entry of each."""
+    """Return the number of the comparison interval that contains a timestamp.
+
+    States are compared after the first entry of each interval.
+    """
     return int(at // EVERY_S)
 
 
 class Divergence(NamedTuple):
-    """Why a node must not serve requests from its state."""
+    """A state mismatch that prevents this node from serving requests."""
 
     reason: str
     outvoted: bool
-    """A majority of the voters agree on another state. Otherwise it is not known yet who is right."""
+    """Whether a majority of voters agree on another state. If not, it is unknown who is right."""
 
 
 class Comparison:
-    """This node's digests, and those that other nodes have reported."""
+    """A comparison of this node's state digests with those that other nodes report."""
 
     def __init__(self) -> None:
         self._span = 0
@@ -47,7 +50,7 @@ class Comparison:
         self._differing: dict[str, int] = {}
         self._agreeing: dict[str, int] = {}
         self._resting = (0, 0.0)
-        """The index of the state, and when it is compared if it stays."""
+        """The current state's index, and the time to compare it if no entry follows."""
         self._next_at_rest_s = float("-inf")
 
     @property
@@ -61,8 +64,10 @@ class Comparison:
         return next(reversed(self._own.items()), (0, ""))
 
     def due(self, at: float) -> bool:
-        """Whether all nodes compare their states after the entry with this timestamp. Call it for
-        each entry, in order."""
+        """Return whether nodes compare their states after the entry with this timestamp.
+
+        Must be called for every entry, in order.
+        """
         span = span_of(at)
         if span <= self._span:
             return False
@@ -70,7 +75,10 @@ class Comparison:
         return True
 
     def due_at_rest(self, index: int, now_s: float) -> bool:
-        """Whether the state at ``index`` is compared now, since no entry has followed. Call it several times a second."""
+        """Return whether the log has been idle at ``index`` long enough to compare states.
+
+        Call this several times per second.
+        """
         if index != self._resting[0]:
             self._resting = (index, max(now_s + REST_S, self._next_at_rest_s))
         if index in self._own or now_s < self._resting[1]:
@@ -86,20 +94,23 @@ class Comparison:
             self._compare(node)
 
     def heard(self, node: str, index: int, sha256: str) -> None:
-        """Record what another node reports of its own state."""
+        """Record the state digest that another node reported."""
         if self._heard.get(node) != (index, sha256):
             self._heard[node] = (index, sha256)
             self._compare(node)
 
     def keep(self, nodes: Mapping[str, object]) -> None:
-        """Drop all nodes except these."""
+        """Forget all nodes that are not in ``nodes``."""
         for name in self._heard.keys() - nodes.keys():
             del self._heard[name]
             self._differing.pop(name, None)
             self._agreeing.pop(name, None)
 
     def dissent(self, name: str, voters: Collection[str]) -> Divergence | None:
-        """None while no voter differs from this node, which is called ``name``, or most voters agree with it."""
+        """Return the divergence of the local node ``name`` from the voters, if any.
+
+        Returns None if no voter differs from the node, or if a majority agrees with it.
+        """
         against = sorted(node for node in self._differing if node in voters)
         if not against:
             return None
@@ -107,19 +118,21 @@ class Comparison:
         backing = sum(node == name or self._agreeing.get(node, 0) >= index for node in voters)
         if 2 * backing > len(voters):
             return None
-        theirs = Counter(self._heard[node] for node in against if self._heard[node][0] == index)
+        other_digests = Counter(
+            self._heard[node] for node in against if self._heard[node][0] == index
+        )
         return Divergence(
             f"The replicated state of node '{name}' differs from that of {', '.join(against)} after entry {index}.",
-            outvoted=2 * max(theirs.values(), default=0) > len(voters),
+            outvoted=2 * max(other_digests.values(), default=0) > len(voters),
         )
 
     def _compare(self, node: str) -> None:
         index, sha256 = self._heard[node]
-        ours = self._own.get(index)
-        if ours == sha256:
+        local_digest = self._own.get(index)
+        if local_digest == sha256:
             self._differing.pop(node, None)  # a snapshot has replaced its state since
             self._agreeing[node] = index
-        elif ours is not None:
+        elif local_digest is not None:
             if node not in self._differing:
                 _log.error(
                     "the replicated state of node %s differs from that of this node after entry %d; please report this",

@@ -1,9 +1,8 @@
-"""The state machine: ``apply_entry(state, index, entry) -> Applied``, pure and total.
+"""The replicated state machine: the pure function ``apply_entry(state, index, entry)``.
 
-Runs on every node for every committed entry, in order. It never raises for a command: an impossible
-one gives an ``Outcome`` with an error, the same on every node, and leaves the jobs as they were.
-What a command does is up to its handler (``handlers``, one module per noun); this module has what
-all commands have in common: each takes effect once.
+Every node runs it on every committed entry, in order. An invalid command never raises: it yields the same error
+``Outcome`` on every node and leaves the jobs unchanged. The effect of each command is defined in ``handlers``; this
+module ensures that it takes effect only once.
 """
 
 from __future__ import annotations
@@ -65,7 +64,10 @@ class Applied(Struct, frozen=True):
 
 
 def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = False) -> Applied:
-    """Apply one decoded entry: at most once per (proposer, incarnation, sequence). For ``in_place`` see ``Context``."""
+    """Apply a decoded log entry, at most once per (proposer, incarnation, sequence).
+
+    See ``Context`` for ``in_place``.
+    """
     state, context = replace(state, index=index), Context(index, entry.at, in_place)
     if not entry.proposer:
         # The log's initial entry, which is never retried.
@@ -92,6 +94,7 @@ def apply_entry(state: ClusterState, index: int, entry: Entry, in_place: bool = 
 
 
 def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Applied:
+    """Run a command's handler, unless its idempotency key shows that it has already run."""
     index = context.index
     try:
         accounts.check_author(state, command)
@@ -118,10 +121,11 @@ def _once(state: ClusterState, context: Context, command: c.AnyCommand) -> Appli
 def _remember(
     state: ClusterState, context: Context, entry: Entry, record: ProposerRecord, outcome: Outcome
 ) -> ClusterState:
+    """Store an entry's outcome for deduplication, and drop those that its proposer has settled."""
     settled = max(record.settled, entry.settled)
     outcomes = record.outcomes if context.in_place else record.outcomes.copy()
     if outcomes and min(outcomes) < settled:  # the entries of a burst mostly settle nothing
-        outcomes = {seq: kept for seq, kept in outcomes.items() if seq >= settled}
+        outcomes = {seq: stored for seq, stored in outcomes.items() if seq >= settled}
     outcomes[entry.sequence] = outcome
     while len(outcomes) > MAX_OUTSTANDING:
         oldest = min(outcomes)
@@ -132,6 +136,7 @@ def _remember(
 
 
 def _replayed(state: ClusterState, command: c.AnyCommand) -> Outcome | None:
+    """Return the stored outcome for a command's idempotency key, or None if there is none."""
     if not isinstance(command, c.Write) or command.key is None:
         return None
     record = state.keys.get(command.key)

@@ -1,11 +1,11 @@
-"""Gets a command into the log exactly once, from any node.
+"""Proposes commands from any node, so that each takes effect exactly once.
 
-``propose`` wraps the command in an ``Entry`` named by (node, incarnation, sequence) and offers it to the leader,
-again after a while or when the leader changes, until this node's own replica applies it. Repeats do no harm: the
-state machine applies a name once. So the outcome is known as soon as the entry is applied here, which also gives
-the caller read-your-writes on this node.
+``propose`` wraps a command in an ``Entry`` identified by (node, incarnation, sequence) and sends it to the leader. It
+retries after a delay or a leader change until the local replica applies the entry. Retries are safe because the state
+machine deduplicates by that identity. Waiting for the local replica also gives the caller read-your-writes consistency
+on this node.
 
-Names are only unique once the cluster knows this incarnation, so nothing else is proposed before ``RegisterNode``.
+Identities are unique only once the cluster knows this incarnation, so ``RegisterNode`` is always proposed first.
 """
 
 from __future__ import annotations
@@ -46,17 +46,20 @@ MAX_IN_FLIGHT = 1024
 """Limit on client writes awaiting their outcome on this node; far below
 ``state.MAX_OUTSTANDING``."""
 MAX_OWN_IN_FLIGHT = 512
-"""The same for what the node itself proposes: a flood of clients must not keep it from forming generations."""
+"""Separate limit on the node's own proposals, so that client load cannot block new generations."""
 MAX_DECISION_BYTES = 512 * 1024
-"""Limit of an encoded entry that no client wrote: ``spec.MAX_WORKERS`` ranks and as many spares, with GPUs, take up to 260 KiB."""
+"""The size limit of an encoded entry that does not come from a client.
+
+``spec.MAX_WORKERS`` ranks and as many spares, with GPUs, take up to 260 KiB.
+"""
 RETRY = Backoff(first_s=0.5, limit_s=2.0)
 """Delays before an entry is resent to the leader, in case it was lost in transit. The longest is also
 used once this node's own log has accepted the entry: it can then be lost only through a change of
 leader, of which we are notified, or through an abandoned leadership transfer."""
 RETRY_TOGETHER_S = 0.01
-"""Entries that are due within this time are offered together, since finding them scans all of them."""
+"""The window within which retries are batched, since finding due entries scans all of them."""
 _CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
-"""Writes that come in numbers and free nothing. They must not take the last disk space from those that do."""
+"""Bulk writes that are refused when the disk is full, to leave room for writes that free space."""
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +79,7 @@ class _Links(Protocol):
 
 
 class _Proposal:
-    """An entry that waits for its outcome."""
+    """A proposed entry that is waiting for its outcome."""
 
     __slots__ = (
         "data", "deadline", "due_s", "offered", "outcome", "pause_s", "sequence", "term", "timeout_s",
@@ -91,7 +94,7 @@ class _Proposal:
         self.offered = False
         self.pause_s = RETRY.first_s
         self.due_s = deadline
-        """When it is offered again or given up, by the loop's clock."""
+        """The event loop time of the next retry or of the timeout."""
 
 
 class Proposer:
@@ -100,8 +103,9 @@ class Proposer:
     Args:
         refusal: exception class(es) that ``raft.append`` raises when it cannot take an entry now.
         level: the cluster's level, as far as this node has applied the log.
-        trouble: why this node's log stands still, if it does.
-        round_trip_s: to the leader. An entry takes two to come back, and is not sent again within three.
+        trouble: returns why this node's log is stalled, or "".
+        round_trip_s: the round-trip time to the leader. A commit takes two round trips, so an
+            entry is not resent within three.
     """
 
     def __init__(
@@ -130,7 +134,7 @@ class Proposer:
         self._clock = clock
         self._sequence = 0
         self._waiting: dict[int, _Proposal] = {}
-        """By sequence, in the order in which they were made."""
+        """The pending proposals by sequence number, oldest first."""
         self._writes_waiting = 0
         self._timer: asyncio.TimerHandle | None = None
         self.registered = False
@@ -141,15 +145,15 @@ class Proposer:
     async def propose(
         self, command: AnyCommand, timeout_s: float = 10.0, *, term: int | None = None
     ) -> Outcome:
-        """Get ``command`` applied and return the state machine's outcome.
+        """Propose ``command``, wait until this node has applied it, and return its outcome.
 
         Args:
-            term: offer it only while this node leads in this term. For a leader's decisions: a
+            term: propose only while this node leads in this term. For a leader's decisions: a
                 leader that was partitioned must not pass stale ones to its successor.
 
         Raises:
-            Unavailable: no leader took it in time, or the disk has no space for it; nothing was done.
-            OutcomeUnknown: a leader was offered it, but its outcome did not come in time.
+            Unavailable: no leader received it in time, or the disk has no space for it; nothing was done.
+            OutcomeUnknown: it was sent to a leader, but its outcome did not arrive in time.
             TooManyRequests: this node has reached its limit of pending proposals.
             InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if
                 no client wrote it).
@@ -189,7 +193,7 @@ class Proposer:
             self._writes_waiting -= is_write
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener: resolves the proposal that produced this entry."""
+        """Resolve the pending proposal for an applied entry. Registered as a replica listener."""
         if entry is None or entry.proposer != self._name or entry.incarnation != self._incarnation:
             return
         proposal = self._waiting.get(entry.sequence)
@@ -197,16 +201,15 @@ class Proposer:
             proposal.outcome.set_result(outcome)
 
     def on_leader_change(self) -> None:
-        """Offer everything that waits to the new leader at once."""
+        """Resend all pending proposals to the new leader immediately."""
         for proposal in list(self._waiting.values()):
             self._offer_again(proposal)
 
     def on_forwarded(self, peer: str, body: bytes) -> None:
-        """Take an entry that a follower forwards, if this node leads; otherwise its proposer offers it elsewhere.
+        """Append an entry that a follower forwarded. A non-leader drops it, and the proposer retries.
 
-        The entry is decoded and re-encoded, because other nodes might fail on fields that this one
-        ignores. An entry that this node could not propose itself belongs to a level that it has not
-        seen yet, and is dropped.
+        The entry is decoded and re-encoded, because other nodes might fail on fields that this node ignores. An entry
+        that needs a feature level this node has not seen yet is dropped.
         """
         if not self._raft.is_leader:
             self.forwarded_dropped += 1
@@ -236,7 +239,7 @@ class Proposer:
         return data
 
     def _offer_again(self, proposal: _Proposal) -> None:
-        """Offer an entry, for the first time or again, or give it up. Schedules the next attempt."""
+        """Send a proposal to the leader and schedule its retry, or fail it if it has expired."""
         if proposal.outcome.done():
             return
         loop = asyncio.get_running_loop()
@@ -253,7 +256,10 @@ class Proposer:
         self._wake_by(proposal.due_s)
 
     def _wake_by(self, due_s: float) -> None:
-        """All proposals share one timer: nearly all are resolved before they are due."""
+        """Ensure that the retry timer fires by ``due_s``.
+
+        All proposals share one timer, because nearly all are resolved before they are due.
+        """
         if self._timer is not None:
             if self._timer.when() <= due_s:
                 return

@@ -1,8 +1,7 @@
-"""Which checkpoints of a job must not be deleted, whatever a policy or a client says. Pure.
+"""Pure functions that find the checkpoints which neither a policy nor a client may delete.
 
-Used by the handlers, which make the final check, and by ``checkpoints.retention``, which
-decides. A checkpoint is indispensable if a restart of the run, the files of another checkpoint, or
-a job that starts from it depends on it, or if all later ones are not finite.
+The retention policy plans with them, and the handlers make the final check. A checkpoint is protected if a restart of
+the run, another checkpoint or another job depends on it, or if all later checkpoints are non-finite.
 """
 
 from __future__ import annotations
@@ -17,39 +16,47 @@ from distroml.spec.health import given_skips
 
 
 def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
-    """Steps of the job's checkpoints that must stay, each with the reason.
+    """Map the step of each protected checkpoint of a job to the reason why it is protected.
 
     Checkpoints that are only referenced by another one are not included: ``leaving`` can delete
     both together.
     """
-    found: dict[int, str] = {}
-    directories = {one.directory: one.step for one in job.checkpoints}
+    reasons: dict[int, str] = {}
+    directories = {checkpoint.directory: checkpoint.step for checkpoint in job.checkpoints}
     for other in state.jobs.values():
         if other.initial is not None and not other.terminal:
             step = directories.get(other.initial.directory)
             if step is not None:
-                found[step] = f"job '{other.job_id}' begins with it"
+                reasons[step] = f"job '{other.job_id}' begins with it"
     if job.terminal:
-        return found
+        return reasons
     readers = (job.generation, job.outgoing) if job.status in ADMITTED else ()
     for generation in readers:
         if generation is not None and generation.checkpoint_step is not None:
             source = job.source_of(generation)
             if source is not None and source.directory in directories:
-                found[source.step] = f"generation {generation.number} may have to read it"
+                reasons[source.step] = f"generation {generation.number} may have to read it"
     newest = job.newest_checkpoint()
     if newest is not None:
-        found[newest.step] = "it is the newest one of a run that goes on"
+        reasons[newest.step] = "it is the newest one of a run that goes on"
     finite = job.newest_finite_checkpoint()
     if finite is not None and finite is not newest:
-        found[finite.step] = "it is the last finite one of a run that goes on"
-    return dict.fromkeys(_before_spikes(job), "a spike may roll the run back to it") | found
+        reasons[finite.step] = "it is the last finite one of a run that goes on"
+    return dict.fromkeys(_before_spikes(job), "a spike may roll the run back to it") | reasons
 
 
 def _before_spikes(job: Job) -> list[int]:
-    """The newest that all rollbacks in a row could go back to, and the one that will take its place."""
+    """Return the steps of the checkpoints to retain for rollbacks after loss spikes.
+
+    These are the newest checkpoint that is old enough for ``max_rollbacks`` consecutive rollbacks, and the one that
+    will replace it.
+    """
     rule = job.spec.health
-    steps = [one.step for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED]
+    steps = [
+        checkpoint.step
+        for checkpoint in job.checkpoints
+        if checkpoint.status is CheckpointStatus.COMMITTED
+    ]
     if rule.on_divergence != "rollback" or not steps:
         return []
     skips = merged(job.health.run.skips, given_skips(job.spec))
@@ -59,7 +66,10 @@ def _before_spikes(job: Job) -> list[int]:
 
 
 def begun_with_jobs(state: ClusterState) -> dict[str, str]:
-    """The jobs, removed ones too, with whose checkpoint a job begins that has not ended; each with the id of such a job."""
+    """Map each job whose checkpoint initializes an active job to the id of one such active job.
+
+    The keys may include removed jobs.
+    """
     return {
         job.initial.directory.partition("/")[0]: job.job_id
         for job in state.jobs.values()
@@ -68,18 +78,24 @@ def begun_with_jobs(state: ClusterState) -> dict[str, str]:
 
 
 def leaving(checkpoints: Sequence[Checkpoint], steps: Collection[int]) -> tuple[Checkpoint, ...]:
-    """The ``steps`` that may be deleted together. Anything that a kept checkpoint refers to is
-    kept, transitively."""
-    going = [one for one in checkpoints if one.step in steps]
+    """Return the checkpoints among ``steps`` that can be deleted together.
+
+    Any checkpoint that a retained checkpoint refers to, directly or transitively, is excluded.
+    """
+    deletable = [checkpoint for checkpoint in checkpoints if checkpoint.step in steps]
     while True:
-        names = {one.directory for one in going}
-        needed = referred(one for one in checkpoints if one.directory not in names)
-        left = [one for one in going if one.directory not in needed]
-        if len(left) == len(going):
-            return tuple(going)
-        going = left
+        names = {checkpoint.directory for checkpoint in deletable}
+        needed = referred(
+            checkpoint for checkpoint in checkpoints if checkpoint.directory not in names
+        )
+        unreferenced = [
+            checkpoint for checkpoint in deletable if checkpoint.directory not in needed
+        ]
+        if len(unreferenced) == len(deletable):
+            return tuple(deletable)
+        deletable = unreferenced
 
 
 def referred(checkpoints: Iterable[Checkpoint]) -> frozenset[str]:
-    """Directories that hold files with tensors of ``checkpoints``."""
-    return frozenset(directory for one in checkpoints for directory in one.refers_to)
+    """Return the directories of other checkpoints whose tensor files ``checkpoints`` refer to."""
+    return frozenset(directory for checkpoint in checkpoints for directory in checkpoint.refers_to)

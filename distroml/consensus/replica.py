@@ -1,4 +1,4 @@
-"""The live copy of ``ClusterState`` on one node: what Raft applies to and everyone else reads from.
+"""A node's live copy of ``ClusterState``, which Raft updates and all other components read.
 
 Feeds each committed entry to the pure state machine, keeps the newest state, and notifies listeners
 what changed. Listeners run inside the event loop's turn and must only record the change and wake
@@ -23,12 +23,15 @@ from distroml.model.commands import Entry, Outcome, SubmitJob, decode_entry
 MAX_EVENTS_PER_JOB = 256
 """Recent events kept per job so that a stream that reconnects misses none."""
 MAX_EVENTS = 100_000
-"""Recent events kept in all; the jobs that changed longest ago lose theirs first."""
+"""The total number of recent events retained. The least recently changed jobs lose theirs first."""
 MAX_REPLAY_WORK = 15_000_000
-"""Changes of jobs since the last snapshot, each times the number of jobs, which it copies or searches: about a second and
-a half of a restart. Submits do not count, since they are applied in batches."""
+"""The replay cost that triggers a Raft snapshot; about 1.5 seconds of restart time.
+
+Each job change costs the size of the job table, which it copies or searches. Submissions do not count, because they are
+applied in batches.
+"""
 MAX_RECORDS_AT_ONCE = 256
-"""Jobs, keys and nodes of a state whose snapshot is still encoded in the event loop."""
+"""The most jobs, leftovers, keys and nodes for which a Raft snapshot is encoded in the event loop."""
 
 _log = logging.getLogger(__name__)
 
@@ -36,36 +39,39 @@ Listener = Callable[[Entry | None, Outcome, tuple[Event, ...]], None]
 
 
 class Replica:
-    """Implements ``raft.StateMachine`` over ``ClusterState``."""
+    """The ``raft.types.StateMachine`` that holds this node's ``ClusterState`` and recent events."""
 
     def __init__(self) -> None:
         self.state = ClusterState()
         self._listeners: list[Listener] = []
         self._syncs: list[Callable[[], None]] = []
         self._events: dict[str, list[Event]] = {}
-        """By job, the one that changed last at the end."""
+        """Recent events by job, with the most recently changed job last."""
         self._events_kept = 0
         self._applied_at = 0.0
         """The timestamp of the last entry."""
         self._replay_work = 0
         self._coming: dict[int, Entry] = {}
         self._batch: dict[int, machine.Applied] = {}
-        """By index, like ``_coming``: the results of the entries of a batch that listeners have yet to hear of."""
+        """The precomputed results of the current batch that listeners have yet to receive, by index."""
 
     def listen(self, listener: Listener) -> None:
-        """Call ``listener(entry, outcome, events)`` after each applied entry.
+        """Register ``listener(entry, outcome, events)`` to be called after each applied entry.
 
-        Without an entry a snapshot replaced the state: anything may have changed. After a submit, the state may already
-        have the jobs of the submits that follow it (``batches``).
+        If ``entry`` is None, a Raft snapshot replaced the state and anything may have changed. After a submission, the
+        state may already contain later jobs of the same batch (see ``batches``).
         """
         self._listeners.append(listener)
 
     def before_snapshot(self, sync: Callable[[], None]) -> None:
-        """Call ``sync`` before a snapshot is taken or installed: no restart replays the entries before it."""
+        """Register ``sync`` to be called when a Raft snapshot is taken or installed.
+
+        This is the last chance to persist the effects of earlier entries, which no restart replays.
+        """
         self._syncs.append(sync)
 
     def announce(self, entries: Sequence[tuple[int, bytes]]) -> None:
-        """Raft is about to call ``apply`` with each of these, before anything else runs."""
+        """Decode the entries that Raft is about to apply, so that submissions can be batched."""
         self._coming = {}
         with contextlib.suppress(*UNDECODABLE):  # ``apply`` reports it when its turn comes
             for index, data in entries:
@@ -76,7 +82,7 @@ class Replica:
         return bool(self._batch)
 
     def apply(self, index: int, data: bytes) -> None:
-        """Apply one committed entry. Total: what cannot be done becomes a refused outcome.
+        """Apply one committed entry and notify the listeners. Invalid commands yield an error outcome.
 
         Raises:
             UnreadableEntry: this version cannot decode the entry; the state is unchanged. Leaders
@@ -103,7 +109,7 @@ class Replica:
         return self._replay_work >= MAX_REPLAY_WORK
 
     def snapshot(self) -> bytes:
-        """The state's encoding, for a Raft snapshot."""
+        """Serialize the state for a Raft snapshot."""
         return encode_state(self._state_for_snapshot())
 
     def snapshot_later(self) -> Callable[[], bytes] | None:
@@ -114,7 +120,7 @@ class Replica:
         return partial(encode_state, self._state_for_snapshot(), paced)
 
     def restore(self, index: int, blob: bytes) -> None:
-        """Replace the state by a snapshot's.
+        """Replace the state with that of a Raft snapshot, if the snapshot is newer.
 
         Raises:
             ValueError: the blob is not a state that this version reads.
@@ -131,7 +137,7 @@ class Replica:
             self._sync()
 
     def recent_events(self, job_id: str) -> Iterable[Event]:
-        """The last events of a job in order, at most ``MAX_EVENTS_PER_JOB``."""
+        """Return a job's most recent events in order, at most ``MAX_EVENTS_PER_JOB``."""
         return tuple(self._events.get(job_id, ()))
 
     def _begin_batch(self, index: int, first: Entry) -> None:
@@ -144,7 +150,8 @@ class Replica:
             size = batches.batch_size(self.state, entries, self._applied_at)
             results = batches.apply_batch(self.state, index, entries[:size]) if size > 1 else []
         except Exception:
-            # One by one, then: only the entry that raises may count as empty, as on nodes that cut batches elsewhere.
+            # Apply the entries one by one. Only the entry that raises may become a no-op, or nodes that batch
+            # differently would diverge.
             self._coming, results = {}, []
         self._batch = dict(enumerate(results, index))
 
@@ -164,11 +171,11 @@ class Replica:
             if event.type == "removed":
                 self._drop_events(event.job_id)
                 continue
-            kept = self._events.pop(event.job_id, None) or []
-            self._events_kept += len(kept) < MAX_EVENTS_PER_JOB
-            kept.append(event)
-            del kept[:-MAX_EVENTS_PER_JOB]  # a deque would take 760 bytes for a job's first event
-            self._events[event.job_id] = kept
+            recent = self._events.pop(event.job_id, None) or []
+            self._events_kept += len(recent) < MAX_EVENTS_PER_JOB
+            recent.append(event)
+            del recent[:-MAX_EVENTS_PER_JOB]  # a deque would take 760 bytes for a job's first event
+            self._events[event.job_id] = recent
         while self._events_kept > MAX_EVENTS:
             self._drop_events(next(iter(self._events)))
 

@@ -1,8 +1,7 @@
-"""``ClusterState``: everything the log has agreed on, as one immutable value.
+"""``ClusterState``, the immutable replicated state, and its serialization for Raft snapshots.
 
-``consensus.machine.apply`` makes the next value from the last one; readers (API, coordinator,
-supervisor) hold whichever value they took and never see it change. Its encoding here is what a
-snapshot contains.
+``consensus.machine.apply_entry`` derives each state from the previous one. Readers such as the API, the coordinator and
+the agent can hold a state and never see it change.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ _RAW_MAP = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 
 
 class ProposerRecord(Struct, frozen=True, array_like=True):
-    """Results a proposer may still ask for again, by sequence."""
+    """A proposer's unsettled outcomes by sequence number, used to deduplicate its retries."""
 
     incarnation: int
     settled: int = 0
@@ -87,82 +86,86 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     accounts: Accounts = Accounts()
     audit: Audit = Audit()
     projects: dict[str, Project] = {}
-    """The default project is here only once it was changed; ``project`` finds it always."""
+    """Projects by name. The default project appears only once modified, but ``project`` always finds it."""
     start_debts: dict[str, float] = {}
-    """By project: slots per weight that it was given lately. Among equal shares the lowest debt starts first."""
+    """Each project's recently granted slots per weight. Among equal shares, the lowest starts first."""
     notifications: Notifications = Notifications()
     worker_groups: WorkerGroups = {}
     project_totals: dict[str, ProjectTotals] = {}
     node_failures: dict[str, int] = {}
-    """By node: how many failures of jobs began there."""
+    """The number of job failures that originated on each node."""
     uid: str = ""
-    """Random, unlike the setting ``cluster_id``: distinguishes clusters in one database. Empty until one is used."""
+    """A random id, unlike ``cluster_id``, that distinguishes clusters in a database; empty until needed."""
     datasets: dict[str, Catalog] = {}
-    """By project."""
+    """The dataset catalog of each project."""
     dataset_tasks: dict[str, DatasetTask] = {}
-    """By the id of their job. That of a running task is in ``jobs``."""
+    """Dataset tasks by job id. The job of a running task is always in ``jobs``."""
     roster: Roster = Roster()
     """The hosts that the files of datasets are placed on."""
     claims: dict[str, str] = {}
-    """By project, the oldest first: the QUEUED job for which slots were kept free. It keeps its turn until it starts."""
+    """The queued job for which each project has slots reserved until it starts, oldest claim first."""
     leftovers: dict[str, Leftover] = {}
-    """By the id of the job that they were of."""
+    """The records of removed and evicted jobs, by job id."""
     last_backup: LastBackup | None = None
     files_read_at: float = 0.0
-    """When a backup last reported that it reads files. Garbage waits for it."""
+    """The time when a backup last reported reading files. Garbage collection waits for the backup."""
     refoundings: tuple[Refounding, ...] = ()
-    """The last ones, the oldest first."""
+    """The most recent restores and revivals, oldest first."""
     saved_views: dict[str, dict[str, SavedView]] = {}
-    """By project and name."""
+    """Saved views by project and name."""
     pools: dict[str, Pool] = {}
     unconfirmed_restore: UnconfirmedRestore | None = None
     dropped_leftovers: dict[str, Dropped] = {}
-    """By project."""
+    """Each project's totals of the leftover records that were dropped at the limits."""
 
     @property
     def may_act_outside(self) -> bool:
-        """Whether the cluster may change hosts at a provider, delete or overwrite in shared stores, and notify others.
+        """Whether the cluster may manage hosts, delete or overwrite in shared stores, and notify others.
 
-        A restored cluster may be a drill beside the original, which still owns all of that.
+        An unconfirmed restore may be a drill next to the original cluster, which still owns those resources.
         """
         return self.unconfirmed_restore is None
 
     loose: dict[str, LooseFiles] = {}
-    """What nodes have found on their disks that nothing else here covers, by id."""
+    """The records of files on nodes' disks that nothing else in the state covers, by id."""
 
     def project(self, name: str) -> Project | None:
-        """The project of that name, if there is one."""
+        """Return the named project, or None if it does not exist."""
         return self.projects.get(name, _DEFAULT if name == DEFAULT_PROJECT else None)
 
     def known_job(self, job_id: str) -> Job | None:
         """Return the job with this id, even if it was evicted. A job that somebody removed is not known."""
         if (job := self.jobs.get(job_id)) is not None:
             return job
-        left = self.leftovers.get(job_id)
-        return left.job if left and left.evicted else None
+        leftover = self.leftovers.get(job_id)
+        return leftover.job if leftover and leftover.evicted else None
 
     def evicted_jobs(self) -> list[Job]:
         """Return the abridged records of the jobs that were evicted."""
-        return [one.job for one in self.leftovers.values() if one.evicted and one.job]
+        return [
+            leftover.job
+            for leftover in self.leftovers.values()
+            if leftover.evicted and leftover.job
+        ]
 
     def file_owner(self, job_id: str) -> Job | None:
         """Return the record that lists a job's files, even if the job was removed or evicted."""
-        left = self.leftovers.get(job_id)
-        return self.jobs.get(job_id, left.job if left else None)
+        leftover = self.leftovers.get(job_id)
+        return self.jobs.get(job_id, leftover.job if leftover else None)
 
     def file_owners(self) -> list[Job]:
         """Return all jobs, followed by the removed and evicted ones that still have files."""
         return [*self.jobs.values(), *jobs_with_files(self.leftovers)]
 
     def active_jobs(self) -> list[Job]:
-        """Jobs that have not ended, in the order of submission."""
+        """Return the unfinished jobs in submission order."""
         active = [job for job in self.jobs.values() if job.status not in TERMINAL]
         return sorted(active, key=attrgetter("submit_index"))
 
     def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
-        """Slots that ranks of current generations occupy, by node; ``but_for`` leaves one job out.
+        """Return the number of slots that ranks occupy on each node, excluding job ``but_for``.
 
-        Spares and the survivors of a failed generation occupy none: they give way where ranks need it.
+        Spares and survivors of a failed generation do not count, because they yield their slots to ranks.
         """
         used: dict[str, int] = {}
         for job in self.jobs.values():
@@ -170,13 +173,15 @@ class ClusterState(Struct, frozen=True, kw_only=True):
                 members = job.generation.members
                 if job.outgoing is not None:
                     both = (*members, *job.outgoing.members)
-                    members = tuple({(one.node, one.rank): one for one in both}.values())
+                    members = tuple(
+                        {(member.node, member.rank): member for member in both}.values()
+                    )
                 for member in members:
                     used[member.node] = used.get(member.node, 0) + 1
         return used
 
     def nodes_in_use(self) -> set[str]:
-        """Those with ranks or spares, or where a job that recovers may have survivors."""
+        """Return the nodes that have ranks, spares or possible survivors of a recovering job."""
         return {
             member.node
             for job in self.jobs.values()
@@ -186,7 +191,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         }
 
     def gpus_used(self) -> dict[tuple[str, str], str]:
-        """The job whose rank has a GPU, by node and UUID. As with slots, spares and survivors have none."""
+        """Map (node, GPU UUID) to the job whose rank uses that GPU. Spares and survivors do not count."""
         return {
             (member.node, uuid): job.job_id
             for job in self.jobs.values()
@@ -197,7 +202,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         }
 
     def counts(self) -> dict[JobStatus, int]:
-        """Number of jobs in each status, zeros included."""
+        """Return the number of jobs in each status, including zeros."""
         counts = dict.fromkeys(JobStatus, 0)
         for job in self.jobs.values():
             counts[job.status] += 1
@@ -206,20 +211,23 @@ class ClusterState(Struct, frozen=True, kw_only=True):
 
 class _Image(Struct, frozen=True):
     format: int
-    """Version of the format: the level of the cluster, since what a state consists of changes only with the level."""
+    """The format version. It equals the feature level, since the schema changes only with the level."""
     state: msgspec.Raw
 
 
 Pace = Callable[[Iterable[Any]], Iterable[Any]]
-"""Such as ``pacing.paced``. With one, a thread works record by record: a single call of msgspec holds the GIL to its end."""
+"""An iterator wrapper, such as ``pacing.paced``, that lets a thread pause between records.
+
+A single msgspec call on the whole state would hold the GIL until it finished.
+"""
 
 
 def encode_state(state: ClusterState, pace: Pace | None = None) -> bytes:
-    """Deterministic MessagePack of a state: equal states give equal bytes, on nodes of all versions."""
+    """Serialize a state to MessagePack. Equal states yield equal bytes on all nodes and versions."""
     if pace is not None:
         return b"".join(_encoded_parts(state, pace))  # a long join releases the GIL
-    written = msgspec.Raw(_encoded(state.level, state))
-    return msgspec.msgpack.encode(_Image(state.level, written))
+    encoded = msgspec.Raw(_encoded(state.level, state))
+    return msgspec.msgpack.encode(_Image(state.level, encoded))
 
 
 def _encoded(level: int, value: object) -> bytes:
@@ -227,14 +235,14 @@ def _encoded(level: int, value: object) -> bytes:
 
 
 def _encoded_parts(state: ClusterState, pace: Pace) -> Iterator[bytes]:
-    maps = {name: held for name, held in asdict(state).items() if isinstance(held, dict)}
+    maps = {name: value for name, value in asdict(state).items() if isinstance(value, dict)}
     rest = _encoded(state.level, replace(state, **{name: {} for name in maps}))
     fields = _RAW_MAP.decode(rest)
     yield msgspec.msgpack.encode(_Image(state.level, msgspec.Raw(_map_header(len(fields)))))
-    for name, written in fields.items():
+    for name, encoded in fields.items():
         yield msgspec.msgpack.encode(name)
         if name not in maps:
-            yield bytes(written)
+            yield bytes(encoded)
             continue
         yield _map_header(len(maps[name]))
         for key, record in pace(maps[name].items()):
@@ -242,14 +250,14 @@ def _encoded_parts(state: ClusterState, pace: Pace) -> Iterator[bytes]:
 
 
 def _map_header(length: int) -> bytes:
-    """MessagePack's fixmap, map 16 or map 32."""
+    """Return the MessagePack header (fixmap, map 16 or map 32) for a map of this length."""
     if length < 16:
         return bytes([0x80 | length])
     return b"\xde" + length.to_bytes(2) if length < 2**16 else b"\xdf" + length.to_bytes(4)
 
 
 def decode_state(data: bytes, pace: Pace | None = None) -> ClusterState:
-    """Read a snapshot's state back.
+    """Deserialize the state in a Raft snapshot.
 
     Raises:
         ValueError: the bytes are not a state of a format that this version reads.
@@ -268,20 +276,22 @@ def decode_state(data: bytes, pace: Pace | None = None) -> ClusterState:
     )
 
 
-def _decoded_by_job(written: msgspec.Raw, pace: Pace) -> ClusterState:
-    fields, decode = _RAW_MAP.decode(written), msgspec.msgpack.Decoder(Job).decode
+def _decoded_by_job(encoded: msgspec.Raw, pace: Pace) -> ClusterState:
+    fields, decode = _RAW_MAP.decode(encoded), msgspec.msgpack.Decoder(Job).decode
     jobs = _RAW_MAP.decode(fields.pop("jobs", _map_header(0)))
     leftovers = _RAW_MAP.decode(fields.pop("leftovers", _map_header(0)))
     decode_leftover = msgspec.msgpack.Decoder(Leftover).decode
     return replace(
         msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=ClusterState),
         jobs={job_id: decode(job) for job_id, job in pace(jobs.items())},
-        leftovers={job_id: decode_leftover(one) for job_id, one in pace(leftovers.items())},
+        leftovers={
+            job_id: decode_leftover(leftover) for job_id, leftover in pace(leftovers.items())
+        },
     )
 
 
 def digest_state(state: ClusterState, pace: Pace = iter) -> str:
-    """SHA-256 of a state, to compare replicas: equal states give equal digests."""
+    """Return the SHA-256 digest of a state, for comparing replicas."""
     rest = replace(state, jobs={}, keys={})
     digest = hashlib.sha256(encode_state(rest, pace))
     for part in pace(chain(state.jobs.items(), state.keys.items())):

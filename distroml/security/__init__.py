@@ -1,4 +1,4 @@
-"""Authentication: the cluster's key, certificates, and what is read from them.
+"""Authentication primitives: cluster keys, certificates, tokens and identity providers.
 
-How a connection uses them belongs to whoever opens it (``consensus``, ``http``).
+The code that opens a connection (``consensus``, ``http``) decides how to use them.
 """

@@ -1,6 +1,6 @@
-"""All that a secured cluster needs to start, in one directory: a CA, node certificates and an admin token.
+"""Creates the credentials of a secured cluster: a CA, node certificates and an admin token.
 
-What is there is kept, so a deployment can do this at every start, and again after it was interrupted.
+The operation is idempotent, so a deployment can run it at every start and after an interruption.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ RENEW_BEFORE: Final = timedelta(days=90)
 
 
 class ClusterFiles(Struct, frozen=True):
-    """Where everything is. The CA's key is not listed, because no node needs it."""
+    """The paths of a cluster's credentials. The CA's key is omitted because no node needs it."""
 
     ca: Path
     admin_token: Path
@@ -35,7 +35,7 @@ class ClusterFiles(Struct, frozen=True):
 def bootstrap(
     directory: Path, nodes: Mapping[str, Sequence[str]], *, cluster: str = "distroml"
 ) -> ClusterFiles:
-    """Create what is missing in ``directory``, and renew certificates that lack a host or expire soon.
+    """Create missing credentials, and renew node certificates that expire soon or omit a host.
 
     Args:
         nodes: for each node's name, the hosts at which clients reach its API.
@@ -45,15 +45,15 @@ def bootstrap(
         ConfigError: a name or host is wrong, the CA is another cluster's, or a file cannot be used.
     """
     certificates.require_extra()
-    hosts = {name: certificates.checked_hosts(given) for name, given in nodes.items()}
+    hosts = {name: certificates.checked_hosts(node_hosts) for name, node_hosts in nodes.items()}
     pairs = {name: certificates.node_files(directory, name) for name in nodes}
     files = ClusterFiles(directory / "ca.crt", directory / "admin-token", pairs)
     with locked(directory):
         if not files.ca.exists():
             _make_authority(directory, cluster)
-        if (found := certificates.describe_file(files.ca).cluster) != cluster:
+        if (ca_cluster := certificates.describe_file(files.ca).cluster) != cluster:
             raise ConfigError(
-                f"{files.ca} is the CA of cluster '{found}', not '{cluster}'; use another directory."
+                f"{files.ca} is the CA of cluster '{ca_cluster}', not '{cluster}'; use another directory."
             )
         for name, pair in pairs.items():
             _ensure_node(files.ca, name, pair, hosts[name])
@@ -87,7 +87,7 @@ def _ensure_node(ca: Path, name: str, pair: Made, hosts: list[str]) -> None:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Make a private directory, and let one caller at a time work in it."""
+    """Create a private directory and hold an exclusive lock on it, if the file system supports locks."""
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = os.open(directory / ".lock", os.O_RDWR | os.O_CREAT, 0o600)

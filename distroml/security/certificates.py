@@ -29,7 +29,7 @@ NODE_DAYS: Final = 825
 MAX_DAYS: Final = 36_500
 MAX_HOSTS: Final = 100
 CLOCK_SKEW: Final = timedelta(minutes=10)
-"""A certificate is valid from a little before it was made: clocks differ."""
+"""The time by which certificates are backdated to tolerate clock skew."""
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 EXTRA_HINT: Final = (
     "certificates need the package 'cryptography': pip install 'distroml[tls]' (only where they are made; "
@@ -38,7 +38,7 @@ EXTRA_HINT: Final = (
 
 
 class Made(Struct, frozen=True):
-    """Files that were written."""
+    """The paths of a certificate and its private key."""
 
     certificate: Path
     private_key: Path
@@ -59,7 +59,7 @@ class Description(Struct, frozen=True, kw_only=True):
 
 
 def require_extra() -> None:
-    """Raises ConfigError that names the extra if ``cryptography`` is not installed."""
+    """Raise ConfigError with an installation hint if ``cryptography`` is not installed."""
     try:
         import cryptography.x509  # noqa: F401
     except ImportError:
@@ -67,7 +67,7 @@ def require_extra() -> None:
 
 
 def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> Made:
-    """``ca.crt`` and ``ca.key`` of a new CA, which can sign node certificates and nothing else.
+    """Create ``ca.crt`` and ``ca.key`` for a new CA that can sign only leaf certificates.
 
     Raises:
         ConfigError: ``cryptography`` is missing, an argument is wrong, or files exist and ``force`` is not set.
@@ -77,9 +77,9 @@ def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> 
     from cryptography.hazmat.primitives.asymmetric import ec
 
     _check(cluster, "cluster", limit=255)
-    made = Made(directory / "ca.crt", directory / "ca.key")
+    pair = Made(directory / "ca.crt", directory / "ca.key")
     _make_directory(directory)
-    _check_absent(made, force)
+    _check_absent(pair, force)
     key = ec.generate_private_key(ec.SECP256R1())
     name = _subject(f"DistroML {cluster} CA")
     now = datetime.now(UTC)
@@ -88,14 +88,14 @@ def make_authority(directory: Path, *, cluster: str, days: int, force: bool) -> 
     builder = builder.add_extension(_usage(signs_certificates=True), critical=True)
     uri = x509.UniformResourceIdentifier(cluster_uri(cluster))
     builder = builder.add_extension(x509.SubjectAlternativeName([uri]), critical=False)
-    _write_pair(made, _sign(builder, key, key.public_key()), key, force)
-    return made
+    _write_pair(pair, _sign(builder, key, key.public_key()), key, force)
+    return pair
 
 
 def make_node(
     directory: Path, name: str, *, hosts: Sequence[str], days: int, force: bool
 ) -> tuple[Made, Description]:
-    """A certificate and key for node ``name``, signed by the CA in ``directory``.
+    """Create a certificate and key for node ``name``, signed by the CA in ``directory``.
 
     Args:
         hosts: names and addresses at which clients reach the node's API; none: those of the certificate
@@ -108,10 +108,10 @@ def make_node(
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    made = node_files(directory, name)
+    pair = node_files(directory, name)
     authority, authority_key, cluster = _load_authority(directory)
-    _check_absent(made, force)
-    names = [_host(host) for host in hosts or _hosts_in(made.certificate) or LOCAL_HOSTS]
+    _check_absent(pair, force)
+    names = [_host(host) for host in hosts or _hosts_in(pair.certificate) or LOCAL_HOSTS]
     if len(names) > MAX_HOSTS:
         raise ConfigError(f"--host is given {len(names)} times; at most {MAX_HOSTS} fit.")
     key = ec.generate_private_key(ec.SECP256R1())
@@ -128,23 +128,23 @@ def make_node(
     uri = x509.UniformResourceIdentifier(node_uri(cluster, name))
     builder = builder.add_extension(x509.SubjectAlternativeName([uri, *names]), critical=False)
     certificate = _sign(builder, authority_key, authority_key.public_key())
-    _write_pair(made, certificate, key, force)
-    return made, _describe(certificate)
+    _write_pair(pair, certificate, key, force)
+    return pair, _describe(certificate)
 
 
 def node_files(directory: Path, name: str) -> Made:
-    """Where a node's certificate and key go. Raises ConfigError for a name that cannot be used."""
+    """Return the paths of a node's certificate and key. Raises ConfigError for an invalid name."""
     _check(name, "name", limit=63)
     return Made(*(directory / f"{_file_name(name)}.{end}" for end in ("crt", "key")))
 
 
 def checked_hosts(hosts: Sequence[str]) -> list[str]:
-    """The hosts as a certificate spells them, each once. Raises ConfigError for what is no host."""
+    """Normalize and deduplicate hosts for a certificate. Raises ConfigError for an invalid host."""
     return list(dict.fromkeys(str(_host(host).value) for host in hosts))
 
 
 def belong_together(pair: Made, ca: Path) -> bool:
-    """Whether the key is the certificate's, and the CA has signed that."""
+    """Return whether the key matches the certificate and the CA has signed the certificate."""
     from cryptography import x509
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -160,7 +160,10 @@ def belong_together(pair: Made, ca: Path) -> bool:
 
 
 def _hosts_in(certificate: Path) -> Sequence[str]:
-    """A running node takes a renewed certificate at once: without these, it would lose its clients."""
+    """Return the hosts in an existing certificate, or nothing if it cannot be read.
+
+    A renewal must preserve them: a running node loads the new certificate at once and would lose its clients.
+    """
     try:
         return describe_file(certificate).hosts
     except ConfigError:
@@ -168,7 +171,7 @@ def _hosts_in(certificate: Path) -> Sequence[str]:
 
 
 def describe_file(path: Path) -> Description:
-    """As ``describe``, for a file that is still to be read."""
+    """Read a PEM file and describe its first certificate. Raises ConfigError on failure."""
     return describe(recoded(read_public(path, what="certificate", field="dir")), path)
 
 
@@ -324,7 +327,7 @@ def _lifetime(days: int) -> timedelta:
 
 
 def _file_name(name: str) -> str:
-    """A node's name as a file name: names given as host:port have a colon, and none may leave the directory."""
+    """Convert a node name, such as host:port, to a file name that cannot escape its directory."""
     file_name = "".join(c if c.isalnum() or c in "._-" else "_" for c in name).lstrip(".")
     if not file_name or file_name == "ca":
         raise ConfigError(f"'{name}' cannot be a node's name here: choose another.", field="name")
@@ -338,8 +341,8 @@ def _make_directory(directory: Path) -> None:
         raise ConfigError(f"{directory} cannot be made: {error.strerror}.", field="dir") from None
 
 
-def _check_absent(made: Made, force: bool) -> None:
-    for path in (made.certificate, made.private_key):
+def _check_absent(pair: Made, force: bool) -> None:
+    for path in (pair.certificate, pair.private_key):
         if path.exists() and not force:
             raise ConfigError(
                 f"{path} exists; --force replaces it (what was signed with an old CA key is then void)."
@@ -349,7 +352,7 @@ def _check_absent(made: Made, force: bool) -> None:
 
 
 def _write_pair(
-    made: Made, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, force: bool
+    pair: Made, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, force: bool
 ) -> None:
     from cryptography.hazmat.primitives import serialization
 
@@ -359,9 +362,9 @@ def _write_pair(
         serialization.NoEncryption(),
     )
     # The key first: a certificate without its key would look complete.
-    write_new(made.private_key, key_pem, mode=0o600, force=force)
+    write_new(pair.private_key, key_pem, mode=0o600, force=force)
     pem = certificate.public_bytes(serialization.Encoding.PEM)
-    write_new(made.certificate, pem, mode=0o644, force=force)
+    write_new(pair.certificate, pem, mode=0o644, force=force)
 
 
 def write_new(path: Path, data: bytes, *, mode: int, force: bool) -> None:

@@ -1,4 +1,4 @@
-"""What the claims of an identity provider's token mean here: a name, and roles in projects."""
+"""Maps the claims of an identity provider's token to a user name and project roles."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PROJECT_ROLE: Final = re.compile(rf"(\*|[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}):({'|
 
 
 class Grant(Struct, frozen=True):
-    """The members of a group have a role in a project."""
+    """A rule that gives the members of a group a role in a project."""
 
     group: str
     project: str
@@ -25,16 +25,16 @@ class Grant(Struct, frozen=True):
 
 
 def project_role(text: str) -> tuple[str, Role] | None:
-    """Parse a text such as ``vision:submit``; None for anything of another form."""
-    found = _PROJECT_ROLE.fullmatch(text)
-    return (found[1], Role(found[2])) if found else None
+    """Parse a string such as ``vision:submit`` into (project, role), or return None if invalid."""
+    match = _PROJECT_ROLE.fullmatch(text)
+    return (match[1], Role(match[2])) if match else None
 
 
 def roles_of(claims: Mapping[str, Any], path: str, grants: Sequence[Grant]) -> dict[str, Role]:
-    """The highest role in each project that the claim at ``path`` gives.
+    """Return the highest role per project that the claim at ``path`` grants.
 
-    Without ``grants`` its values are roles themselves. With them they never are: at many providers anybody can
-    make a group and call it ``*:admin``.
+    Without ``grants``, the claim's values are parsed as roles. With ``grants``, they are only group names, because many
+    providers let anyone create a group named ``*:admin``.
     """
     claim = _claim_at(claims, path)
     names = _names_in(claim)
@@ -52,7 +52,7 @@ def roles_of(claims: Mapping[str, Any], path: str, grants: Sequence[Grant]) -> d
 
 
 def why_no_roles(claims: Mapping[str, Any], path: str) -> str:
-    """What a token that gives no role has in the claim at ``path``."""
+    """Return a message that explains why the claim at ``path`` grants no role."""
     if names := _names_in(_claim_at(claims, path)):
         return f"The token's claim '{path}' has {_shown(names)}; none of that gives a role."
     if path in _names_in(claims.get("_claim_names")) or claims.get("hasgroups"):
@@ -64,10 +64,10 @@ def why_no_roles(claims: Mapping[str, Any], path: str) -> str:
 
 
 def name_of(claims: Mapping[str, Any]) -> str:
-    """What to call the caller in lists of jobs and in the audit trail."""
+    """Return the caller's display name for job lists and the audit trail."""
     email = claims.get("email") if claims.get("email_verified") is True else None
     names = (email, claims.get("preferred_username"), claims["sub"])
-    name = next(one for one in names if one and isinstance(one, str))
+    name = next(candidate for candidate in names if candidate and isinstance(candidate, str))
     if name in (ANYBODY.name, NOBODY.name):  # these stand for callers without credentials
         name = f"oidc:{name}"
     return printable(name)[:MAX_NAME_CHARS]
@@ -84,7 +84,10 @@ def _shown(names: Iterable[str]) -> str:
 
 
 def _claim_at(claims: object, path: str) -> object:
-    """Dots lead into objects, but names have dots too, as in ``https://example.org/groups``."""
+    """Return the claim at a dotted path, or None.
+
+    Claim names may contain dots themselves, as in ``https://example.org/groups``.
+    """
     if not isinstance(claims, Mapping):
         return None
     if path in claims:

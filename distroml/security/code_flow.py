@@ -22,26 +22,26 @@ class Tokens(Struct):
 
 
 def challenge_of(verifier: str) -> dict[str, str]:
-    """The fields of the first request by which the last one can prove that it is from the same client."""
+    """Return the PKCE challenge fields of an authorization request for ``verifier``."""
     challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest())
     return {"code_challenge": challenge.decode().rstrip("="), "code_challenge_method": "S256"}
 
 
 def is_offered(endpoints: Endpoints) -> bool:
-    """Whether the provider has this flow, at a page that is safe for passwords."""
+    """Return whether the provider supports this flow with an HTTPS or loopback sign-in page."""
     page = endpoints.authorization_endpoint
     return bool(page and is_confidential(page) and endpoints.token_endpoint)
 
 
 def page_of(endpoints: Endpoints, wish: Mapping[str, str], redirect_uri: str, state: str) -> str:
-    """The URL at which the user signs in."""
+    """Return the authorization URL at which the user signs in."""
     page = endpoints.authorization_endpoint or ""
     query = {**wish, "response_type": "code", "redirect_uri": redirect_uri, "state": state}
     return f"{page}{'&' if '?' in page else '?'}{urlencode(query)}"
 
 
 def exchange_of(code: str, redirect_uri: str, verifier: str) -> dict[str, str]:
-    """The form that gets tokens for a code, without the client's fields."""
+    """Return the form that exchanges an authorization code for tokens, without the client's fields."""
     return {
         "grant_type": "authorization_code",
         "code": code,

@@ -26,7 +26,7 @@ from distroml.errors import ConfigError
 KEY_BYTES: Final = 32
 MAX_KEY_BYTES: Final = 256
 MIN_DISTINCT_BYTES: Final = 16
-"""Of 32 random bytes about 30 differ; fewer than this many come only from a pattern or a typed word."""
+"""The minimum number of distinct bytes in a key, to reject patterns. A random key has about 30."""
 MAX_KEYS: Final = 2
 """The key in use and, while it is being replaced, one more that is accepted."""
 MAX_FILE_BYTES: Final = 64 * 1024
@@ -37,7 +37,7 @@ URI_SCHEME: Final = "distroml://"
 
 
 class ClusterKeys:
-    """The keys of a key file: the first is used, all are accepted. Empty: there is no key."""
+    """The keys in a cluster key file: the first is active, and all are accepted. Falsy if empty."""
 
     __slots__ = ("all", "path")
 
@@ -53,12 +53,12 @@ class ClusterKeys:
 
 
 def key_id(key: bytes) -> str:
-    """Eight characters by which people compare keys; reveals nothing about the key itself."""
+    """Return an eight-character id for comparing keys, which reveals nothing about the key."""
     return hmac.digest(key, b"distroml cluster key id", "sha256").hex()[:8]
 
 
 def new_key() -> str:
-    """The text of a new key file."""
+    """Generate a random cluster key and return the contents of its key file."""
     return (
         f"{KEY_HEADING}: the same file on every node, readable by its owner only.\n"
         f"{secrets.token_hex(KEY_BYTES)}\n"
@@ -66,7 +66,7 @@ def new_key() -> str:
 
 
 def load_cluster_keys(path: Path, *, field: str = "cluster_key_file") -> ClusterKeys:
-    """The keys of a file: one or two lines of hexadecimal digits or base64; ``#`` begins a comment line.
+    """Load a key file: one or two lines of hexadecimal or base64, plus ``#`` comment lines.
 
     Raises:
         ConfigError: the file cannot be read, is open to other users, or a line is not a valid key.
@@ -99,7 +99,7 @@ def load_cluster_keys(path: Path, *, field: str = "cluster_key_file") -> Cluster
 def parse_key(
     line: str, where: str, hint: str, field: str | None = None, copied: str = ""
 ) -> bytes:
-    """Decode one key. Raises a ConfigError that names ``where`` it stood if it is malformed or weak."""
+    """Decode one key. Raises ConfigError, naming ``where``, if it is malformed or weak."""
     try:
         key = _decode_key(unwrapped(line))
     except (binascii.Error, ValueError):
@@ -129,7 +129,7 @@ def _decode_key(line: str) -> bytes:
 def read_private(
     path: Path, *, what: str, field: str | None, max_bytes: int = MAX_FILE_BYTES, group: bool = True
 ) -> bytes:
-    """The bytes of a file that only its owner may open, and with ``group`` its group may read.
+    """Read a file that must be private to its owner, or readable by its group if ``group`` is set.
 
     Raises:
         ConfigError: it cannot be read, is not a regular file, is too large, or others may read or
@@ -148,7 +148,7 @@ def read_private(
 
 
 def read_public(path: Path, *, what: str, field: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
-    """The bytes of a small file.
+    """Read a small file without checking its permissions.
 
     Raises:
         ConfigError: it cannot be read, is not a regular file or is too large.
@@ -181,12 +181,12 @@ def _read(path: Path, what: str, field: str | None, max_bytes: int) -> tuple[byt
 
 
 def cluster_uri(cluster_id: str) -> str:
-    """The URI in the certificate of a cluster's CA."""
+    """Return the URI that identifies a cluster in its CA's certificate."""
     return URI_SCHEME + quote(cluster_id, safe="")
 
 
 def node_uri(cluster_id: str, name: str) -> str:
-    """The URI (subject alternative name) by which a certificate names a node: ``distroml://CLUSTER/node/NAME``.
+    """Return the URI that identifies a node in its certificate: ``distroml://CLUSTER/node/NAME``.
 
     Names are percent-encoded, so none can look like another one.
     """
@@ -194,7 +194,10 @@ def node_uri(cluster_id: str, name: str) -> str:
 
 
 def read_uri(uri: str) -> tuple[str, str | None] | None:
-    """(cluster id, node name) of a URI made by the functions above; the name is None for a CA's."""
+    """Parse a certificate URI into (cluster id, node name), or return None if it is not ours.
+
+    The node name is None for a CA's URI.
+    """
     if not uri.startswith(URI_SCHEME):
         return None
     cluster, *rest = uri.removeprefix(URI_SCHEME).split("/")

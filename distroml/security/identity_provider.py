@@ -1,4 +1,4 @@
-"""An OpenID Connect provider as both sides know it: nodes check its tokens, and clients ask it for them."""
+"""OpenID Connect settings, discovery and requests, shared by nodes and clients."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from distroml.security.claims import Grant
 from distroml.security.trust import is_confidential, trusting
 
 TIMEOUT_S: Final = 5.0
-"""Less than a client waits for a silent node."""
+"""The timeout of a request to the provider; shorter than a client's timeout for a silent node."""
 MAX_RESPONSE_BYTES: Final = 2**20
 MAX_ERROR_CHARS: Final = 300
 _T = TypeVar("_T")
 
 
 class OidcSettings(Struct, frozen=True, kw_only=True):
-    """Whose tokens a node accepts, and what their claims mean."""
+    """The OpenID Connect provider whose tokens a node accepts, and how their claims map to roles."""
 
     issuer: str
     client_id: str
@@ -32,11 +32,11 @@ class OidcSettings(Struct, frozen=True, kw_only=True):
     session_s: int = 0
     """How long a browser stays signed in; 0: as long as its token lasts."""
     authorities: str = ""
-    """PEM; empty: those of the system."""
+    """The PEM certificates of the trusted CAs; empty to use the system's."""
 
 
 class Endpoints(Struct, frozen=True, kw_only=True):
-    """What is used of the discovery document."""
+    """The fields of the provider's discovery document that DistroML uses."""
 
     issuer: str
     jwks_uri: str
@@ -53,21 +53,21 @@ class _OAuthError(Struct):
 
 
 class ProviderRefused(Unauthorized):
-    """An OAuth error response; ``code`` is such as ``invalid_grant``."""
+    """An OAuth error response from the provider, with a ``code`` such as ``invalid_grant``."""
 
     def __init__(self, code: str, description: str | None) -> None:
-        said = f"{code}: {description}" if description else code
+        detail = f"{code}: {description}" if description else code
         advice = (
             " The client must be a public one; for Google, set oidc_public_client_secret."
-            if "client_secret" in said
+            if "client_secret" in detail
             else ""
         )
-        super().__init__(f"The identity provider refused ({said[:MAX_ERROR_CHARS]}).{advice}")
+        super().__init__(f"The identity provider refused ({detail[:MAX_ERROR_CHARS]}).{advice}")
         self.code = code
 
 
 async def discover(issuer: str, authorities: str = "") -> Endpoints:
-    """The provider's endpoints. Raises as ``ask`` does."""
+    """Fetch the provider's discovery document. Raises Unavailable if it is unreachable or invalid."""
     url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
     endpoints = await ask(url, Endpoints, authorities)
     if endpoints.issuer.rstrip("/") != issuer.rstrip("/"):
@@ -78,11 +78,11 @@ async def discover(issuer: str, authorities: str = "") -> Endpoints:
 async def ask(
     url: str, kind: type[_T], authorities: str = "", form: Mapping[str, str] | None = None
 ) -> _T:
-    """GET a document, or POST ``form`` for one. No redirect is followed.
+    """Send a GET, or a POST of ``form``, and decode the JSON response. Redirects are not followed.
 
     Raises:
-        ProviderRefused: it refused the form.
-        Unavailable: it cannot be reached in a safe way, or its response is invalid.
+        ProviderRefused: the provider rejected the form.
+        Unavailable: the provider cannot be reached securely, or its response is invalid.
     """
     status, raw = await _exchange(url, authorities, form)
     try:
@@ -99,14 +99,14 @@ async def ask(
 async def _exchange(
     url: str, authorities: str, form: Mapping[str, str] | None
 ) -> tuple[int, bytes]:
-    import aiohttp  # costs more than the rest of the command line
+    import aiohttp  # importing it takes longer than the rest of the CLI
 
     if not is_confidential(url):
         raise _unusable(url, "it is neither https:// nor on this machine")
     timeout, method = aiohttp.ClientTimeout(total=TIMEOUT_S), "GET" if form is None else "POST"
     try:
         async with (
-            # HTTPS_PROXY counts: many clusters have no other way out.
+            # Honor HTTPS_PROXY: many clusters have no other route to the internet.
             aiohttp.ClientSession(timeout=timeout, trust_env=url.startswith("https:")) as session,
             session.request(
                 method,

@@ -1,4 +1,4 @@
-"""Follows the files of certificates and keys while a node runs, and warns of what is in use."""
+"""Reloads certificates and keys while a node runs, and warns of invalid or expiring ones."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ TITLES: Final = {
     "links_ca": "the CA of the links",
     "cluster_key": "the cluster key",
 }
-"""By ``CredentialFact.use``."""
+"""The display name for each ``CredentialFact.use``."""
 
 
 class Renewable(Protocol):
-    """What was read from files that may be replaced."""
+    """Credentials that can be reloaded when their files change."""
 
     refused: str
-    """Why what they hold now is not used; ``keep_current`` sets it."""
+    """The reason why the files' current contents were rejected, set by ``keep_current``."""
 
     def reload(self, now: float) -> bool:
-        """Use what the files hold now; returns whether that is new.
+        """Reload the files, and return whether their contents had changed.
 
         Raises:
-            ConfigError: it cannot be used; what was in use stays.
+            ConfigError: the files are invalid; the previous credentials stay in use.
         """
 
     def in_use(self) -> dict[Path, CredentialFact]:
-        """By the file that it came from."""
+        """Describe the credentials in use, by source file."""
 
 
 class ClusterKeyFile:
-    """Makes ``keys`` follow their file."""
+    """A ``Renewable`` that updates ``keys`` in place from the cluster key file."""
 
     def __init__(self, keys: ClusterKeys, path: Path) -> None:
         self._keys, self._path = keys, path
@@ -65,8 +65,11 @@ async def keep_current(
     log: logging.Logger,
     interval_s: float = RELOAD_INTERVAL_S,
 ) -> None:
-    """Follow the files, and log each problem once, as in "``who`` keeps its previous ``what``"."""
-    said: set[str] = set()
+    """Reload credentials periodically, and log each problem once.
+
+    ``who`` and ``what`` appear in messages such as "``who`` keeps its previous ``what``".
+    """
+    logged: set[str] = set()
     while True:
         try:
             if await asyncio.to_thread(files.reload, time.time()):
@@ -77,9 +80,9 @@ async def keep_current(
         except ConfigError as error:
             files.refused = error.detail
         troubles = set(_troubles(files, f"{who} keeps its previous {what}", time.time()))
-        for trouble in sorted(troubles - said):
+        for trouble in sorted(troubles - logged):
             log.warning("%s", trouble)
-        said = troubles
+        logged = troubles
         await asyncio.sleep(interval_s)
 
 
@@ -92,7 +95,7 @@ def _troubles(files: Renewable, keeps: str, now: float) -> Iterator[str]:
 
 
 def expiry(fact: CredentialFact, now: float) -> str:
-    """A warning that it has expired or soon will; empty otherwise."""
+    """Return a warning if a credential has expired or expires soon, or "" otherwise."""
     if fact.expires_at is None or fact.expires_at - now > EXPIRY_WARNING_S:
         return ""
     verb = "expires" if fact.expires_at > now else "expired"
@@ -100,5 +103,5 @@ def expiry(fact: CredentialFact, now: float) -> str:
 
 
 def utc(at: float) -> str:
-    """A time as certificates are shown with."""
+    """Format a Unix timestamp in UTC, to the minute."""
     return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,4 +1,4 @@
-"""The certificate that a node's API shows to clients, and its replacement while the node runs."""
+"""The TLS certificate of a node's API, which can be replaced while the node runs."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class _Loaded(NamedTuple):
     valid_from: float
     expires_at: float
     digest: bytes
-    """Of both files. Times and sizes do not show every change, such as a symbolic link that was repointed."""
+    """The digest of both files. Times and sizes would miss changes such as a repointed symlink."""
 
 
 class ServerCertificate:
     """A certificate (with its chain) and key in two PEM files.
 
-    One that has expired is taken at the start: the node still has to vote and to run its workers.
+    An expired certificate is accepted at startup: the node still has to vote and to run its workers.
 
     Args:
         setting: ``https`` or ``tls``, for errors that name ``https_cert`` or ``tls_key``.
@@ -48,7 +48,7 @@ class ServerCertificate:
 
     @property
     def context(self) -> ssl.SSLContext:
-        """For the next connection."""
+        """The SSL context for new connections."""
         return self._loaded.context
 
     @property
@@ -59,7 +59,7 @@ class ServerCertificate:
         return {self.path: CredentialFact(use="api", expires_at=self.expires_at)}
 
     def covers(self, host: str) -> bool:
-        """Whether clients accept it for this name or address."""
+        """Return whether the certificate is valid for this host name or address."""
         try:
             _handshake(self.context, self._loaded.certificate, host.rstrip("."))
         except ValueError:  # a mismatch, or a name that TLS cannot carry
@@ -67,10 +67,10 @@ class ServerCertificate:
         return True
 
     def reload(self, now: float) -> bool:
-        """Use what the files hold now; returns whether that is new.
+        """Reload the certificate and key, and return whether they had changed.
 
         Raises:
-            ConfigError: it cannot be used; the previous certificate stays.
+            ConfigError: the files are invalid; the previous certificate stays in use.
         """
         pair = self._read()
         if _digest(*pair) == self._loaded.digest:
@@ -109,7 +109,7 @@ class ServerCertificate:
         return _Loaded(context, certificates[0], valid_from, expires_at, _digest(chain, key))
 
     def _refuse_passphrase(self) -> NoReturn:
-        """OpenSSL would ask at the terminal, and wait."""
+        """Reject an encrypted key, for which OpenSSL would block on a terminal prompt."""
         raise ConfigError(
             f"private key {self._key_path} has a passphrase; 'openssl pkey -in OLD -out NEW' removes it.",
             field=self._key_field,
@@ -117,14 +117,19 @@ class ServerCertificate:
 
 
 def _validity(context: ssl.SSLContext, certificate: str) -> tuple[float, float]:
-    shown = _handshake(context, certificate)
-    return ssl.cert_time_to_seconds(shown["notBefore"]), ssl.cert_time_to_seconds(shown["notAfter"])
+    fields = _handshake(context, certificate)
+    return ssl.cert_time_to_seconds(fields["notBefore"]), ssl.cert_time_to_seconds(
+        fields["notAfter"]
+    )
 
 
 def _handshake(
     context: ssl.SSLContext, certificate: str, host: str | None = None
 ) -> dict[str, Any]:
-    """What a client is shown. A handshake in memory needs no X.509 library and proves that the context can serve."""
+    """Run a handshake in memory and return the certificate fields that a client sees.
+
+    This needs no X.509 library, and it proves that the context can serve connections.
+    """
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = host is not None
     trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME

@@ -1,4 +1,4 @@
-"""The text of a token: ``dml_<id>_<secret>``.
+"""Creates, hashes and redacts API tokens of the form ``dml_<id>_<secret>``.
 
 The prefix lets people and secret scanners recognize one. The id is public. It is the beginning of
 the secret's SHA-256, so it also shows when a token was copied wrongly. The secret is 192 random
@@ -20,18 +20,18 @@ _FORM: Final = re.compile(f"{PREFIX}([0-9a-f]{{{ID_DIGITS}}})_([0-9a-f]{{{2 * SE
 
 
 def new_token() -> str:
-    """A random token. It works once a cluster has its hash."""
+    """Generate a random token. It becomes valid once a cluster stores its hash."""
     return token_from(secrets.token_bytes(SECRET_BYTES))
 
 
 def token_from(unguessable: bytes) -> str:
-    """Make the token whose secret is the first ``SECRET_BYTES`` of these."""
+    """Create the token whose secret is the first ``SECRET_BYTES`` of ``unguessable``."""
     secret = unguessable[:SECRET_BYTES].hex()
     return f"{PREFIX}{id_of(digest(secret))}_{secret}"
 
 
 def hash_of(token: str) -> str:
-    """The SHA-256 of a token's secret.
+    """Validate a token's format and return the SHA-256 of its secret.
 
     Raises:
         ValueError: it is not a complete token.
@@ -43,15 +43,15 @@ def hash_of(token: str) -> str:
 
 
 def redacted(text: str) -> str:
-    """The text without the secrets of any tokens in it."""
+    """Return ``text`` with the secret of every token redacted."""
     return _FORM.sub(rf"{PREFIX}\1_REDACTED", text)
 
 
 def id_of(sha256: str) -> str:
-    """The id of the token that has this hash."""
+    """Return the id of the token with this hash."""
     return sha256[:ID_DIGITS]
 
 
 def digest(secret: str) -> str:
-    """What is stored in place of a secret."""
+    """Return the SHA-256 hex digest that is stored in place of a secret."""
     return hashlib.sha256(secret.encode(errors="replace")).hexdigest()

@@ -1,4 +1,4 @@
-"""Where a secret may be sent: to this machine, or over TLS to a server whose authority is trusted."""
+"""Checks that secrets are sent only over loopback, or over TLS to a server with a trusted CA."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from distroml.errors import ConfigError
 from distroml.security.credentials import read_public
 
 MAX_BUNDLE_BYTES: Final = 2**20
-"""Enough for all public authorities in one file."""
+"""The size limit of a CA bundle; enough for all public CAs."""
 _CERTIFICATE: Final = re.compile(
     rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----"
 )
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is literally a loopback name or address, without resolving it."""
+    """Return whether a host is literally a loopback name or address, without resolving it."""
     if host == "localhost":
         return True
     try:
@@ -31,7 +31,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_confidential(url: str) -> bool:
-    """Whether nobody on the network can read or change a request to ``url``."""
+    """Return whether ``url`` is safe for secrets: it uses HTTPS, or HTTP to a loopback host."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -42,12 +42,12 @@ def is_confidential(url: str) -> bool:
 
 
 def certificates_in(pem: bytes) -> list[str]:
-    """The certificates of a PEM file, without the comments and keys between them."""
-    return [found.decode() for found in _CERTIFICATE.findall(recoded(pem))]
+    """Extract the certificates from PEM data, ignoring comments and keys."""
+    return [certificate.decode() for certificate in _CERTIFICATE.findall(recoded(pem))]
 
 
 def read_authorities(path: Path, *, field: str) -> str:
-    """The certificates of a CA file, as PEM.
+    """Read and validate a CA file, and return its certificates as PEM.
 
     Raises:
         ConfigError: it cannot be read, or has none.
@@ -65,5 +65,5 @@ def read_authorities(path: Path, *, field: str) -> str:
 
 
 def trusting(authorities: str) -> ssl.SSLContext | bool:
-    """aiohttp's ``ssl`` argument: trust only these authorities or, if there are none, those of the system."""
+    """Return aiohttp's ``ssl`` argument that trusts only these CAs, or the system's if empty."""
     return ssl.create_default_context(cadata=authorities) if authorities else True

@@ -1,1 +1,1 @@
-"""Who used what, as part of the replicated state: quota usage, shares, timesheets and timelines. Pure."""
+"""Resource accounting in the replicated state: quotas, fair shares, timesheets and timelines."""

@@ -1,6 +1,6 @@
-"""The slot and GPU time that projects have used, by day. Pure.
+"""Pure functions that track each project's slot and GPU time per day.
 
-What a job holds changes only with the job, so each change adds the time since the one before.
+A job's usage changes only when the job does, so each change adds the time since the previous one.
 """
 
 from __future__ import annotations
@@ -13,20 +13,23 @@ from distroml.model.jobs.accounting.timesheets import DayOfUse
 
 DAY_S: Final = 86_400
 MAX_DAYS: Final = 366
-"""How many days with use a project keeps; the oldest is evicted."""
+"""The number of days with usage that are stored per project; the oldest is evicted."""
 UNUSED: Final = DayOfUse()
 _MAX_TIME_S: Final = 2**53
 
 
 def day_of(at: float) -> int:
-    """The number of the day in UTC."""
+    """Return the UTC day of a timestamp, in days since the Unix epoch."""
     return int(at // DAY_S)
 
 
 def with_use(
     days: Mapping[int, DayOfUse], held: Usage, since: float, until: float
 ) -> dict[int, DayOfUse]:
-    """``days`` with the time in which so much was held. Two nodes' clocks may differ, so it may be none."""
+    """Return a copy of ``days`` that adds the use of ``held`` from ``since`` to ``until``.
+
+    Clock skew between nodes can make the interval negative, in which case nothing is added.
+    """
     if not (abs(since) < _MAX_TIME_S and abs(until) < _MAX_TIME_S):  # also NaN
         return dict(days)
     added, last = dict(days), day_of(until)

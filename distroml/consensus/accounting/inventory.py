@@ -1,6 +1,6 @@
-"""The inventory: everything that the cluster stores, with its owner, size and place. Pure.
+"""The inventory of everything the cluster stores, with owner, size and location.
 
-It is a view of the replicated state, so every node has the same one and nothing has to be kept in step with it.
+The inventory is a pure function of the replicated state, so it is identical on every node and needs no synchronization.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Kind = Literal[
 
 
 class Item(Struct, frozen=True, gc=False, kw_only=True):
-    """What one owner stores of one kind in one place. Sizes are those of one copy."""
+    """One owner's stored data of one type in one location. Sizes exclude replicas."""
 
     owner: str
     """A job's id, or a version of a dataset; empty if it is unknown."""
@@ -35,16 +35,19 @@ class Item(Struct, frozen=True, gc=False, kw_only=True):
     kind: Kind
     size_bytes: int
     counted_bytes: int
-    """What counts against the project's quota."""
+    """The bytes that count against the project's quota."""
     store: str = LOCAL
     node: str = ""
     """The node that has the only copy of loose files."""
     loose_id: str = ""
-    """Its key in ``ClusterState.loose``, if it is there."""
+    """The item's key in ``ClusterState.loose``; empty if it has none."""
 
 
 def items(state: ClusterState) -> Iterator[Item]:
-    """List all that is stored. Code that jobs of a project share is listed once, under the first of them."""
+    """Yield every item that the cluster stores.
+
+    Code shared by several jobs of a project is listed once, under the first of them.
+    """
     listed_code: set[tuple[str, str | None]] = set()
     for job in state.jobs.values():
         yield from _saves_of(job)
@@ -52,9 +55,11 @@ def items(state: ClusterState) -> Iterator[Item]:
         if job.code_bytes and (code := (job.project, job.spec.code)) not in listed_code:
             listed_code.add(code)
             yield _counted(job.job_id, job.project, "code", job.code_bytes, LOCAL)
-    for job_id, left in state.leftovers.items():
-        if left.size_bytes:
-            yield _counted(job_id, left.project, "leftovers", left.size_bytes, left.store)
+    for job_id, leftover in state.leftovers.items():
+        if leftover.size_bytes:
+            yield _counted(
+                job_id, leftover.project, "leftovers", leftover.size_bytes, leftover.store
+            )
     for catalog in state.datasets.values():
         for version in catalog.all_versions():
             yield Item(
@@ -65,38 +70,41 @@ def items(state: ClusterState) -> Iterator[Item]:
                 counted_bytes=0,
                 store=version.url,
             )
-    for name, one in state.loose.items():
-        yield loose_item(state, name, one)
+    for name, loose in state.loose.items():
+        yield loose_item(state, name, loose)
 
 
 def checkpoints_on_disks(job: Job) -> list[Checkpoint]:
-    """List the checkpoints that a job needs in the store ``local``, the newest first. They are repaired and backed up."""
+    """Return the checkpoints that a job needs in the ``local`` store, newest first.
+
+    These are the checkpoints that get repaired and backed up.
+    """
     initial = () if job.initial is None or job.terminal else (job.initial,)
     return [
-        one
-        for one in (*reversed(job.checkpoints), *initial)
-        if one.store == LOCAL and one.status is CheckpointStatus.COMMITTED
+        checkpoint
+        for checkpoint in (*reversed(job.checkpoints), *initial)
+        if checkpoint.store == LOCAL and checkpoint.status is CheckpointStatus.COMMITTED
     ]
 
 
 def leftovers_without_list(state: ClusterState) -> dict[str, Leftover]:
-    """Select the leftovers on the nodes' disks of which an earlier version recorded only directories and a size."""
+    """Return the local leftovers for which an older version recorded only directories and a size."""
     return {
-        job_id: one
-        for job_id, one in state.leftovers.items()
-        if one.job is None and one.size_bytes and one.store == LOCAL
+        job_id: leftover
+        for job_id, leftover in state.leftovers.items()
+        if leftover.job is None and leftover.size_bytes and leftover.store == LOCAL
     }
 
 
-def loose_item(state: ClusterState, name: str, one: LooseFiles) -> Item:
-    """Describe a record of loose files as an item."""
+def loose_item(state: ClusterState, name: str, loose: LooseFiles) -> Item:
+    """Convert a record of loose files to an inventory item."""
     return Item(
-        owner=one.directory.job_id,
-        project=one.project,
-        kind=one.directory.kind.value,
-        size_bytes=one.directory.size_bytes,
-        counted_bytes=one.counted_bytes if _counts(state, one) else 0,
-        node=one.node if one.is_only_copy else "",
+        owner=loose.directory.job_id,
+        project=loose.project,
+        kind=loose.directory.kind.value,
+        size_bytes=loose.directory.size_bytes,
+        counted_bytes=loose.counted_bytes if _counts(state, loose) else 0,
+        node=loose.node if loose.is_only_copy else "",
         loose_id=name,
     )
 
@@ -122,86 +130,104 @@ def _counted(owner: str, project: str, kind: Kind, size_bytes: int, store: str) 
     )
 
 
-def _counts(state: ClusterState, one: LooseFiles) -> bool:
-    return bool(one.project) and not one.discarded and not is_lost(state, one)
+def _counts(state: ClusterState, loose: LooseFiles) -> bool:
+    """Return whether loose files count against their project's quota."""
+    return bool(loose.project) and not loose.discarded and not is_lost(state, loose)
 
 
 def project_bytes(state: ClusterState, projects: Container[str]) -> Counter[str]:
-    """Sum up the ``counted_bytes`` of these projects. It builds no items, since each submit under a quota calls it."""
+    """Return the total ``counted_bytes`` of each of ``projects``.
+
+    This avoids building items, because every submission under a storage quota calls it.
+    """
     jobs = (job for job in state.jobs.values() if job.spec.project in projects)
     return stored_bytes(jobs, state.leftovers.values()) + loose_bytes(state)
 
 
 def leftover_bytes(state: ClusterState) -> Counter[str]:
-    """Sum up what only removed and evicted jobs store, by project."""
+    """Return the bytes stored only for removed and evicted jobs, by project."""
     sharing_code = [job for job in state.jobs.values() if job.code_bytes] if state.leftovers else []
     return stored_bytes(sharing_code, state.leftovers.values()) - stored_bytes(sharing_code)
 
 
 def loose_bytes(state: ClusterState) -> Counter[str]:
-    """Sum up the ``counted_bytes`` of loose files, by project."""
+    """Return the total ``counted_bytes`` of loose files, by project."""
     counted: Counter[str] = Counter()
-    for one in state.loose.values():
-        if _counts(state, one):
-            counted[one.project] += one.counted_bytes
+    for loose in state.loose.values():
+        if _counts(state, loose):
+            counted[loose.project] += loose.counted_bytes
     return counted
 
 
-def is_lost(state: ClusterState, one: LooseFiles) -> bool:
-    """Whether the only copy was on a node that is no longer listed, such as a host that its provider took back."""
-    return one.is_only_copy and one.node not in state.nodes
+def is_lost(state: ClusterState, loose: LooseFiles) -> bool:
+    """Return whether the only copy of the files was on a node that is no longer in the cluster."""
+    return loose.is_only_copy and loose.node not in state.nodes
 
 
 def only_copies(state: ClusterState, node: str | None = None) -> dict[str, LooseFiles]:
-    """Select the loose files that would be lost with this node, or with any one node, by their ids."""
+    """Return the unreplicated loose files on ``node``, or on all nodes if it is None, by id."""
     return {
-        name: one
-        for name, one in state.loose.items()
-        if one.is_only_copy and node in (None, one.node)
+        name: loose
+        for name, loose in state.loose.items()
+        if loose.is_only_copy and node in (None, loose.node)
     }
 
 
 def only_copies_by_node(state: ClusterState) -> dict[str, list[LooseFiles]]:
     """Group all ``only_copies`` by their nodes."""
     by_node: dict[str, list[LooseFiles]] = {}
-    for one in only_copies(state).values():
-        by_node.setdefault(one.node, []).append(one)
+    for loose in only_copies(state).values():
+        by_node.setdefault(loose.node, []).append(loose)
     return by_node
 
 
 def loose_trees(state: ClusterState) -> list[str]:
-    """Name the replicated copies of loose files, which are kept, repaired and backed up."""
-    return list(dict.fromkeys(one.tree for one in state.loose.values() if one.tree))
+    """Return the trees of replicated loose files, which are retained, repaired and backed up."""
+    return list(dict.fromkeys(loose.tree for loose in state.loose.values() if loose.tree))
 
 
 def recorded_runs(state: ClusterState) -> dict[str, str]:
     """Map run ids to job ids, for the runs whose loose files are kept even though their job may have been evicted."""
-    evicted = (one.job for one in state.leftovers.values() if one.evicted and one.job)
-    directories = (one.directory for one in state.loose.values())
+    evicted = (
+        leftover.job for leftover in state.leftovers.values() if leftover.evicted and leftover.job
+    )
+    directories = (loose.directory for loose in state.loose.values())
     return {job.run_id: job.job_id for job in evicted} | {
-        one.name: one.job_id for one in directories if one.kind is not LooseKind.UNLISTED
+        directory.name: directory.job_id
+        for directory in directories
+        if directory.kind is not LooseKind.UNLISTED
     }
 
 
 def is_searched(state: ClusterState, node: Node, report: NodeReport | None) -> bool:
-    """Whether ``state`` has all loose files of a drained node. A node that has not said so during this drain may have more."""
+    """Return whether ``state`` lists all loose files of a drained node.
+
+    The node may have more until it reports a successful search during the current drain.
+    """
     if report is None or report.incarnation != node.incarnation:
         return False
     search = report.condition.search if report.condition else None
-    if search is None:  # an older version will never say
+    if search is None:  # older versions never report a search
         return state.level < Feature.LOOSE_FILES
     is_of_drain = search.drained_at == node.changed_at
     return is_of_drain and search.index <= state.index and not search.problem
 
 
 def queued_commits(state: ClusterState) -> dict[str, str]:
-    """Map each node that still retries a commit to one such job. A copy of loose files would not make them the job's own."""
+    """Map each node that is still retrying a commit to one of the affected jobs.
+
+    Replicating these files as loose files is no substitute: only the commit makes them part of the job.
+    """
     jobs = (job for job in state.jobs.values() if job.unstored)
-    return {one.node: job.job_id for job in jobs for one in job.unstored if one.is_queued}
+    return {commit.node: job.job_id for job in jobs for commit in job.unstored if commit.is_queued}
 
 
 def missing_handovers(state: ClusterState, report: Callable[[str], NodeReport | None]) -> int:
-    """Count the records and commits that drained nodes have yet to hand over, and one for each idle one that has yet to search its disks."""
+    """Count the handovers that drained nodes have yet to complete.
+
+    The count includes each unreplicated record of loose files, each node with a queued commit, and each idle node that
+    has not searched its disks yet.
+    """
     drained = {
         name: node for name, node in state.nodes.items() if node.drained and node.status not in GONE
     }
@@ -210,23 +236,31 @@ def missing_handovers(state: ClusterState, report: Callable[[str], NodeReport | 
     committing = len(drained.keys() & queued_commits(state))
     idle = drained.keys() - state.nodes_in_use()
     unsearched = sum(not is_searched(state, drained[name], report(name)) for name in idle)
-    return committing + unsearched + sum(one.node in drained for one in only_copies(state).values())
+    return (
+        committing
+        + unsearched
+        + sum(loose.node in drained for loose in only_copies(state).values())
+    )
 
 
 def is_handing_over(
     state: ClusterState, node: Node, report: NodeReport | None, own: Collection[LooseFiles]
 ) -> bool:
-    """Whether waiting for a drained node would save files. ``own`` are its ``only_copies``."""
+    """Return whether waiting for a drained node would save files.
+
+    ``own`` holds the node's ``only_copies``.
+    """
     if not node.drained or node.status in GONE:
         return False
     search = report.condition.search if report and report.condition else None
     has_answered = is_searched(state, node, report) or bool(search and search.problem)
-    return not has_answered or any(not one.problem for one in own)
+    return not has_answered or any(not loose.problem for loose in own)
 
 
 def describe(records: Collection[LooseFiles]) -> str:
-    """Sum up some records for people, as in ``3 files, 1.2 GiB``."""
-    directories = [one.directory for one in records]
+    """Return a human-readable summary of loose files, such as ``3 files, 1.2 GiB``."""
+    directories = [loose.directory for loose in records]
     return files_and_size(
-        sum(one.file_count for one in directories), sum(one.size_bytes for one in directories)
+        sum(directory.file_count for directory in directories),
+        sum(directory.size_bytes for directory in directories),
     )

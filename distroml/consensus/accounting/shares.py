@@ -1,6 +1,7 @@
-"""How projects share the tables of the state that have a limit: entries are evicted from whoever has more than an equal part. Pure.
+"""Fair eviction from the size-limited state tables that projects share.
 
-What one project does not use of its part, the others share (max-min fairness). So a project alone may fill a table.
+Entries are evicted from projects that exceed an equal share. Any unused share is divided among the others (max-min
+fairness), so a single project may fill a table. All functions are pure.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from distroml.model.levels import Feature
 
 
 def equal_part(sizes: Iterable[int], room: int) -> int:
-    """The most that each project may have if all together are to fit into ``room``."""
+    """Return the largest per-project size at which all projects together fit into ``room``."""
     ordered = sorted(sizes)
-    for place, size in enumerate(ordered):
-        part = room // (len(ordered) - place)
+    for position, size in enumerate(ordered):
+        part = room // (len(ordered) - position)
         if size > part:
             return part
         room -= size
@@ -27,9 +28,10 @@ def equal_part(sizes: Iterable[int], room: int) -> int:
 def beyond_their_part(
     sizes: Mapping[str, int], room: int, entries: Iterable[tuple[str, str, int]]
 ) -> Iterator[str]:
-    """The first of ``entries`` (name, project, size) whose projects have too much.
+    """Yield the names of the entries to evict from projects that exceed their fair share.
 
-    Each of those gives up a hundredth of its part more than it has to, so that not every new entry causes an eviction.
+    ``entries`` are (name, project, size) in eviction order. Each such project loses an extra 1% of its share, so that
+    not every new entry causes an eviction.
     """
     part = equal_part(sizes.values(), room)
     excess = {name: size - part + part // 100 for name, size in sizes.items() if size > part}
@@ -40,10 +42,13 @@ def beyond_their_part(
 
 
 def keys_to_forget(state: ClusterState, keys: Mapping[str, KeyRecord], limit: int) -> list[str]:
-    """Of more idempotency keys than ``limit``, those that go. A key belongs to the project of the job that it is about."""
+    """Return the idempotency keys to evict when there are more than ``limit``.
+
+    A key counts against the project of its job.
+    """
     if state.level < Feature.SHARED_LIMITS or not state.projects:
         return list(islice(keys, len(keys) - limit))
-    jobs = map(state.jobs.get, [one.outcome.job_id or "" for one in keys.values()])
+    jobs = map(state.jobs.get, [record.outcome.job_id or "" for record in keys.values()])
     projects = [job.spec.project if job else "" for job in jobs]
     entries = ((key, project, 1) for key, project in zip(keys, projects, strict=True))
     return list(beyond_their_part(Counter(projects), limit - limit // 100, entries))

@@ -1,6 +1,6 @@
-"""Adds each change of a job to its timeline. Pure; like timesheets, it uses only times from the log.
+"""Pure functions that record job changes in the job's timeline, using only log timestamps.
 
-The limits decide what the replicated state holds, so other ones need another level.
+The limits here determine the contents of the replicated state, so changing one requires a new feature level.
 """
 
 from __future__ import annotations
@@ -22,18 +22,25 @@ from distroml.model.jobs.accounting.timesheets import Loss, TimePart
 from distroml.model.levels import Feature
 
 MAX_PERIODS: Final = 256
-"""A failure makes three."""
+"""The maximum number of periods in a timeline. One failure adds three."""
 MAX_RANGES: Final = 2048
-"""Of moved ranks, in all periods. The newest period stays whatever it has."""
+"""The maximum number of ranges of moved ranks over all periods. The newest period is never dropped."""
 MAX_COMMITS: Final = 64
 MAX_REASON_CHARS: Final = 240
 MAX_ENDED_REASONS: Final = 48
-"""Thousands of ended jobs are kept, so their older periods lose the text."""
+"""The number of recent periods that retain their reason once a job has finished.
+
+Older reasons are dropped because the state holds thousands of finished jobs.
+"""
 WITH_RANKS: Final = (TimePart.STARTING, TimePart.TRAINING, TimePart.RECOVERING)
 
 
 def timeline_of(job: Job) -> Timeline:
-    """Only the present period for a job that has not changed since its submission, or since the upgrade."""
+    """Return a job's timeline.
+
+    If the job has not changed since its submission, or since the upgrade that added timelines, the result has only the
+    current period.
+    """
     if job.timeline is not None:
         return job.timeline
     part = part_of(job)
@@ -49,7 +56,7 @@ def timeline_of(job: Job) -> Timeline:
 
 
 def recorded(level: int, before: Job, job: Job) -> Job:
-    """``job`` with the change from ``before`` in its timeline."""
+    """Return ``job`` with the change from ``before`` recorded in its timeline."""
     if level < Feature.TIMELINES or before.terminal:
         return job
     timeline = known = timeline_of(before)
@@ -86,7 +93,11 @@ def _with_period(timeline: Timeline, before: Job, job: Job, ranks: Generation | 
         period = replace(period, generation=ranks.number, world_size=len(ranks.members))
     if ranks is not None and ranks.number != last.generation:
         nodes = {member.rank: member.node for member in ranks.members}
-        left = (one for one in nodes_by_rank(places).items() if nodes.get(one[0]) != one[1])
+        left = (
+            placement
+            for placement in nodes_by_rank(places).items()
+            if nodes.get(placement[0]) != placement[1]
+        )
         period = replace(period, reason=_short(ranks.reason), before=as_ranges(left))
         places = as_ranges(nodes.items())
     if job.waits_for_store:
@@ -105,12 +116,15 @@ def _mark(before: Job, job: Job) -> FailureMark:
 
 
 def _with_reason(timeline: Timeline, ranks: Generation) -> Timeline:
-    """The reason of a script's generation later gets what came of the restart."""
+    """Update the reason in the periods of a generation.
+
+    For scripts, the outcome of a restart is added to the generation's reason later.
+    """
     periods = tuple(
-        replace(one, reason=_short(ranks.reason))
-        if one.generation == ranks.number and one.reason
-        else one
-        for one in timeline.periods
+        replace(period, reason=_short(ranks.reason))
+        if period.generation == ranks.number and period.reason
+        else period
+        for period in timeline.periods
     )
     return replace(timeline, periods=periods)
 
@@ -118,7 +132,7 @@ def _with_reason(timeline: Timeline, ranks: Generation) -> Timeline:
 def _bounded(timeline: Timeline) -> Timeline:
     periods = timeline.periods
     first = max(0, len(periods) - MAX_PERIODS)
-    ranges = sum([len(one.before) for one in periods[first:]])
+    ranges = sum([len(period.before) for period in periods[first:]])
     while ranges > MAX_RANGES and first < len(periods) - 1:
         ranges -= len(periods[first].before)
         first += 1
@@ -126,12 +140,12 @@ def _bounded(timeline: Timeline) -> Timeline:
 
 
 def _of_ended(timeline: Timeline) -> Timeline:
-    older = (replace(one, reason="") for one in timeline.periods[:-MAX_ENDED_REASONS])
+    older = (replace(period, reason="") for period in timeline.periods[:-MAX_ENDED_REASONS])
     return replace(timeline, periods=(*older, *timeline.periods[-MAX_ENDED_REASONS:]))
 
 
 def _short(reason: str) -> str:
-    """Its end stays, which says how the run goes on."""
+    """Shorten a reason in the middle, because its end says how the run continues."""
     if len(reason) <= MAX_REASON_CHARS:
         return reason
     half = MAX_REASON_CHARS // 2

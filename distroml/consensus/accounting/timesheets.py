@@ -1,6 +1,6 @@
-"""Adds each change of a job to its timesheet and to the totals of its project. Pure.
+"""Pure functions that add job changes to the job's timesheet and its project's totals.
 
-Only times from the log are used, so all nodes have the same sums and a restart loses none.
+Only log timestamps are used, so the sums are identical on all nodes and survive restarts.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _AFTER_FAILURE: Final = (TimePart.WAITING, TimePart.RECOVERING)
 
 
 def part_of(job: Job) -> TimePart | None:
-    """What a job spends its time on now; None once it has ended."""
+    """Return the category that a job's time currently counts toward, or None if it has finished."""
     if job.waits_for_store and job.status in ASSIGNED:
         return TimePart.WAITING
     if job.status in _PART_BY_STATUS:
@@ -48,12 +48,12 @@ def part_of(job: Job) -> TimePart | None:
 
 
 def timesheet_of(job: Job) -> Timesheet:
-    """An empty one for a job that has not changed since its submission, or since the upgrade."""
+    """Return a job's timesheet, or an empty one if no change has been recorded yet."""
     return job.timesheet or Timesheet(since=job.changed_at)
 
 
 def elapsed(job: Job, until: float) -> Totals:
-    """What the job's current part adds to its totals if it ends at ``until``."""
+    """Return the totals that the job's current period adds if it ends at ``until``."""
     part = part_of(job)
     if part is None:
         return Totals()
@@ -64,7 +64,10 @@ def elapsed(job: Job, until: float) -> Totals:
 
 
 def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
-    """Count the change from the version of a job in ``state`` to ``job``. The caller stores the job."""
+    """Update timesheet and project totals for the change from the job in ``state`` to ``job``.
+
+    Returns the new state and the new job. The caller must store the job in the state.
+    """
     before = state.jobs[job.job_id]
     if state.level < Feature.TIMESHEETS or before.terminal:
         return state, job
@@ -97,14 +100,17 @@ def _follows_failure(job: Job) -> bool:
 
 
 def _failure(job: Job, trained_s: float) -> Totals:
-    """The newest failure, and the training time between its first sign and its detection."""
+    """Return the loss for the latest failure: the training time from first symptom to detection."""
     incident = job.incidents[-1]
     detection_s = min(trained_s, max(0.0, incident.decided_at - incident.observed_at))
     return Totals(losses={incident.cause.kind: Loss(failures=1, seconds=detection_s)})
 
 
 def _setback(job: Job, earlier: Setback | None) -> Setback:
-    """If a recovery fails too, the steps are lost once, to the failure that came first."""
+    """Return the setback to track after a job's latest failure.
+
+    If a recovery fails too, the lost steps are counted once and attributed to the first failure.
+    """
     incident = job.incidents[-1]
     if earlier is not None and earlier.highest_step >= incident.highest_step:
         return earlier
@@ -112,7 +118,10 @@ def _setback(job: Job, earlier: Setback | None) -> Setback:
 
 
 def _has_resumed(job: Job) -> bool:
-    """A script shows where it has resumed only with its first step."""
+    """Return whether a job is training again after a failure.
+
+    A script's resume step is known only once it reports its first step.
+    """
     if job.spec.script is not None and _follows_failure(job):
         return job.incidents[-1].first_step_at is not None
     return part_of(job) is TimePart.TRAINING
@@ -126,7 +135,7 @@ def _resume_step(job: Job) -> int | None:
 
 
 def _resumption(job: Job, setback: Setback, so_far: Totals) -> Totals:
-    """The steps that have to be done again, at the mean pace of the run, and a script's time until its first step."""
+    """Return the loss from resuming: repeated steps at the run's mean pace, plus a script's warm-up."""
     loss = Loss(seconds=_warm_up_s(job))
     resume_step = _resume_step(job)
     if resume_step is not None and resume_step < setback.highest_step:
@@ -137,7 +146,10 @@ def _resumption(job: Job, setback: Setback, so_far: Totals) -> Totals:
 
 
 def _warm_up_s(job: Job) -> float:
-    """A script counts as training from its start, but has yet to load its state then."""
+    """Return the time from a script's restart to its first step.
+
+    The script already counts as training during this time, although it is still loading its state.
+    """
     last = job.incidents[-1]
     if job.spec.script is None or last.first_step_at is None or last.recovered_at is None:
         return 0.0
@@ -145,7 +157,7 @@ def _warm_up_s(job: Job) -> float:
 
 
 def _useful_s(totals: Totals) -> float:
-    """The training time that no failure has taken."""
+    """Return the training time that was not lost to failures."""
     spent_s = 0.0
     # Not ``sum``: it rounds differently from Python 3.12 on, and all nodes must get bitwise identical results.
     for part in (TimePart.TRAINING, *_AFTER_FAILURE):
@@ -154,7 +166,7 @@ def _useful_s(totals: Totals) -> float:
 
 
 def with_node_failure(state: ClusterState, cause: Cause) -> ClusterState:
-    """Also drops the counts of nodes that the cluster has removed."""
+    """Count a failure against the node that caused it, and drop the counts of removed nodes."""
     node = cause.node
     if node is None or cause.kind in BLAMELESS:
         return state

@@ -1,6 +1,6 @@
-"""What projects use, and what their quotas leave of it. Pure.
+"""Pure functions that compute resource usage and compare it with project quotas.
 
-The scheduler decides by these figures, the handlers make the final check, and the API shows them.
+The scheduler plans with these values, the handlers make the final check, and the API shows them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NOUNS: Final = {"slots": "slot", "gpus": "GPU", "running_jobs": "running job"}
 
 
 class Usage(Struct, frozen=True, gc=False):
-    """What jobs occupy while they run."""
+    """The resources that running jobs occupy."""
 
     slots: int = 0
     gpus: int = 0
@@ -41,24 +41,30 @@ _NOTHING: Final = Usage()
 
 
 def takes_gpus(spec: JobSpec) -> bool:
-    """Whether each of its workers counts as a GPU. Those of a script also do if it names GPUs."""
+    """Return whether each worker of a job counts as one GPU.
+
+    This includes scripts that select GPUs through an environment variable or a secret.
+    """
     if spec.script is None or spec.resources.gpus_per_worker:
         return spec.backend == "nccl"
     return VISIBLE_GPUS in spec.secrets or str(spec.env.get(VISIBLE_GPUS, "")) not in ("", "-1")
 
 
 def of_workers(count: int, *, gpus: bool, jobs: int = 0) -> Usage:
-    """What so many workers occupy."""
+    """Return the usage of ``count`` workers."""
     return Usage(count, count if gpus else 0, jobs)
 
 
 def least_of(spec: JobSpec) -> Usage:
-    """What a job needs in order to start."""
+    """Return the minimum resources that a job needs to start."""
     return of_workers(spec.resources.fewest, gpus=takes_gpus(spec), jobs=1)
 
 
 def usage_of(job: Job) -> Usage:
-    """What a job's ranks count for. One that recovers keeps that, and a rank that moves counts once."""
+    """Return the quota usage of a job's ranks.
+
+    A recovering job retains its usage, and a rank that is moving counts once.
+    """
     if job.status not in ADMITTED:
         return Usage()
     ranks = len(job.generation.members) if job.generation else 0
@@ -68,24 +74,24 @@ def usage_of(job: Job) -> Usage:
 
 
 def total(usages: Iterable[Usage]) -> Usage:
-    """Their sum, without a new value for each of hundreds."""
+    """Return the sum of ``usages`` without allocating intermediate objects."""
     slots = gpus = running_jobs = 0
-    for one in usages:
-        slots += one.slots
-        gpus += one.gpus
-        running_jobs += one.running_jobs
+    for usage in usages:
+        slots += usage.slots
+        gpus += usage.gpus
+        running_jobs += usage.running_jobs
     return Usage(slots, gpus, running_jobs)
 
 
 def spares_of(job: Job) -> Usage:
-    """What a job's spares count for."""
+    """Return the quota usage of a job's spare workers."""
     if job.status not in ADMITTED or job.generation is None:
         return Usage()
     return of_workers(len(job.generation.spares), gpus=takes_gpus(job.spec))
 
 
 def exceeded(quota: Quota, wanted: Usage, used: Usage = _NOTHING) -> str:
-    """The first limit that ``wanted`` and ``used`` together exceed, such as ``4 slots``; else empty."""
+    """Return the first limit that ``wanted`` plus ``used`` exceeds, such as ``4 slots``, or ""."""
     for name, noun in _NOUNS.items():
         limit, more = getattr(quota, name), getattr(wanted, name)
         if limit is not None and more and getattr(used, name) + more > limit:
@@ -94,20 +100,23 @@ def exceeded(quota: Quota, wanted: Usage, used: Usage = _NOTHING) -> str:
 
 
 def workers_allowed(quota: Quota, usage: Usage, wanted: int, *, gpus: bool) -> int:
-    """How many of ``wanted`` more workers a quota allows."""
+    """Return how many additional workers a quota allows, up to ``wanted``."""
     by_slots = math.inf if quota.slots is None else quota.slots - usage.slots
     by_gpus = math.inf if quota.gpus is None or not gpus else quota.gpus - usage.gpus
     return max(0, int(min(wanted, by_slots, by_gpus)))
 
 
 def stored_bytes(jobs: Iterable[Job], leftovers: Iterable[Leftover] = ()) -> Counter[str]:
-    """Bytes of checkpoints, kept files and code, by project. Copies do not count, and shared code counts once."""
+    """Return the bytes of checkpoints, stored files and code, by project.
+
+    Replicas do not count, and shared code counts once.
+    """
     stored: Counter[str] = Counter()
     code: defaultdict[str, dict[str | None, int]] = defaultdict(dict)
-    for one in leftovers:
-        stored[one.project] += one.size_bytes
-        if one.job and one.job.code_bytes:
-            code[one.project][one.job.spec.code] = one.job.code_bytes
+    for leftover in leftovers:
+        stored[leftover.project] += leftover.size_bytes
+        if leftover.job and leftover.job.code_bytes:
+            code[leftover.project][leftover.job.spec.code] = leftover.job.code_bytes
     for job in jobs:
         size_bytes = job.folder.size_bytes if job.folder else 0
         for checkpoint in job.checkpoints:

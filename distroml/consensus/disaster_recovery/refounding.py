@@ -1,7 +1,8 @@
-"""Founds a cluster anew from a state of itself, in the raft directory of a node that does not run.
+"""Bootstraps a cluster again from an earlier state, in the Raft directory of a stopped node.
 
-The new log begins behind a snapshot in which that node is the only voter. It is of a later **timeline**: links refuse nodes of
-another one, and a node that meets a later one stops for good (`reconfiguration.hear`).
+The new log starts after a Raft snapshot in which that node is the only voter. It belongs to a later **cluster
+timeline**: links reject nodes of a different timeline, and a node that meets a later one stops permanently
+(`reconfiguration.hear`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from distroml.consensus.raft.storage.wal import Identity
 
 
 class StoredLog(msgspec.Struct, frozen=True):
-    """What a node has on its disk. Its last entries may never have been committed."""
+    """The Raft snapshot and log on a node's disk. The last entries may be uncommitted."""
 
     snapshot: Snapshot | None
     entries: list[tuple[int, bytes]]
@@ -31,12 +32,15 @@ class StoredLog(msgspec.Struct, frozen=True):
     known_committed: int
     timeline: int
     voters: tuple[str, ...]
-    """Empty on a learner whose log does not show them."""
+    """The voters' names; empty on a learner whose log does not list them."""
     membership: Membership
 
 
 def read_log(raft_directory: Path, *, cluster_id: str, name: str) -> StoredLog:
-    """Changes nothing. Raises StorageCorrupt, StorageInUse or OSError."""
+    """Read a stopped node's Raft directory without modifying it.
+
+    Raises StorageCorrupt, StorageInUse or OSError.
+    """
     image, snapshot, founders = inspect_storage(
         raft_directory, Identity(cluster_id, name), RealDisk()
     )
@@ -71,17 +75,14 @@ def refound(
     after_timeline: int,
     revived: bool = False,
 ) -> None:
-    """Make the directory hold `state` as of entry `index`, or what it held before, whenever we die.
+    """Atomically replace the Raft directory with a single-voter log that holds `state` at `index`.
 
-    A log that is there is kept in its subdirectory `before-TIMELINE`.
+    Any existing log is preserved in the subdirectory `before-TIMELINE`. `revived` means that former voters may still be
+    running, so nodes continue to dial every peer named in their flags.
 
-    Args:
-        revived: former voters may still run, so nodes keep dialing all that their flags name.
-
-    Raises:
-        StorageCorrupt, StorageInUse, OSError
+    Raises StorageCorrupt, StorageInUse or OSError.
     """
-    # By the clock, so that of two that begin from the same state the later one wins.
+    # Use the clock, so that the later of two restores from the same state wins.
     timeline = max(after_timeline + 1, time.time_ns() // 1000)
     membership = Membership((Voter(name),), term, index, timeline, revived)
     snapshot = Snapshot.take(index, term, [name], state, membership)

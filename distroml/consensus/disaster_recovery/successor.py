@@ -1,9 +1,9 @@
-"""The state with which a cluster is founded anew, from a backup or from the log of one survivor. Pure.
+"""Derives the initial state of a cluster that is rebuilt from a backup or a survivor's log.
 
-The lost cluster continued after that state, and nobody knows how far. What it left in stores, databases, trackers and on
-the disks of nodes that come back is named by log index, generation and incarnation. So all these numbers leap beyond
-any that it can have reached. The leap grows with the time that has passed: it also clears an earlier restore of the
-same backup.
+The lost cluster ran past that state for an unknown time. The data it left in stores, databases, trackers and on
+returning nodes is named by log index, generation and incarnation, so these counters jump beyond any value it could have
+reached. The jump grows with the elapsed time, so it also skips the values used by an earlier restore of the same
+backup. All functions are pure.
 """
 
 from __future__ import annotations
@@ -36,16 +36,19 @@ from distroml.model.commands.pausing import PauseJob
 from distroml.model.worker_groups import WorkerGroup
 
 LEAP: Final = 1000
-"""Generations and incarnations leap by this, and by one more for each second: no job or node restarts that often."""
+"""The minimum jump of generations and incarnations.
+
+One is added per elapsed second, since no job or node restarts that often.
+"""
 ENTRIES_PER_LEAP: Final = 100_000
-"""More than a log takes in a second."""
+"""The log indexes skipped per unit of the jump; more than a log can append in a second."""
 MAX_AGE_S: Final = 10**9
-"""Whatever the clocks say, generations must fit 31 bits."""
+"""The cap on a state's age, so that generations fit 31 bits even if a clock is wrong."""
 MAX_REFOUNDINGS: Final = 16
 
 
 def leap_after(age_s: float) -> int:
-    """By how much the numbers of a state of this age leap."""
+    """Return how far to advance the generations and incarnations of a state of this age."""
     return LEAP + int(min(max(age_s, 0.0), MAX_AGE_S))
 
 
@@ -60,15 +63,17 @@ def successor(
     saves: Mapping[str, ScriptSave] | None = None,
     later_jobs: Sequence[Job] = (),
 ) -> ClusterState:
-    """All nodes are lost, and jobs that had ranks recover, at no cost to their ``max_restarts``.
+    """Return the initial state of a cluster that is rebuilt from ``state``.
+
+    All nodes are marked lost. Jobs that had ranks recover without using up ``max_restarts``.
 
     Args:
         request: see ``Refounding``.
-        reason: for people, as a clause.
+        reason: a human-readable clause for status messages.
         as_of: when the lost cluster had ``state``.
-        checkpoints: by job, those that it has now, where the lost cluster has saved further ones or rolled it back.
-        saves: by job, what its script saved later.
-        later_jobs: those that were submitted later and have files in shared stores, which become leftovers.
+        checkpoints: the current checkpoints of each job that saved or rolled back after ``state``.
+        saves: the files that each script saved after ``state``, by job.
+        later_jobs: jobs submitted after ``state`` whose files in shared stores become leftovers.
     """
     leap = leap_after(at - as_of)
     state = replace(state, index=state.index + leap * ENTRIES_PER_LEAP)
@@ -114,6 +119,7 @@ def successor(
 
 
 def _endings(state: ClusterState, reason: str, at: float) -> list[c.AnyCommand]:
+    """Return the commands that raise the level, mark all nodes lost and fail active generations."""
     cause = Cause(kind=FailureKind.NODE_LEFT, error=reason)
     return [
         c.RaiseLevel(level=levels.NEWEST),  # its only node knows that level
@@ -151,18 +157,21 @@ def _preparations(state: ClusterState) -> list[str]:
 
 
 def _with_later_jobs(state: ClusterState, jobs: Sequence[Job], at: float) -> ClusterState:
-    """Record these jobs as leftovers that own their whole directories. At the limit, they displace no other record."""
+    """Record jobs as leftovers that own their whole directories, without evicting other leftovers."""
     state, _ = with_leftovers_of(state, jobs, at, evicted=False, needed=state.leftovers)
     whole = {
-        job.job_id: replace(one, directories=(job.job_id,))
+        job.job_id: replace(leftover, directories=(job.job_id,))
         for job in jobs
-        if (one := state.leftovers.get(job.job_id))
+        if (leftover := state.leftovers.get(job.job_id))
     }
     return replace(state, leftovers=state.leftovers | whole)
 
 
 def _with_save(job: Job, save: ScriptSave, index: int, at: float) -> Job:
-    """Give a script its later save. If it started only after the state, it waits in the queue as after a pause."""
+    """Attach a save that a script made after the restored state.
+
+    If the job had not started in that state, it waits in the queue as it would after a pause.
+    """
     job = replace(job, folder=replace(save.folder, index=index))
     if job.generation is not None:
         return job
@@ -173,7 +182,7 @@ def _with_save(job: Job, save: ScriptSave, index: int, at: float) -> Job:
 
 
 def _with_checkpoints(job: Job, checkpoints: tuple[Checkpoint, ...] | None) -> Job:
-    if not checkpoints:  # none at all if the lost cluster has rolled it back to its beginning
+    if not checkpoints:  # empty if the lost cluster rolled the job back to its start
         return job if checkpoints is None else replace(job, checkpoints=())
     newest = checkpoints[-1]
     return replace(
@@ -185,7 +194,7 @@ def _with_checkpoints(job: Job, checkpoints: tuple[Checkpoint, ...] | None) -> J
 
 
 def _with_time_left(job: Job, age_s: float) -> Job:
-    """A job with a time limit has as much of it left as it had in the state, like after a pause."""
+    """Shift a job's start time so that the outage does not count against its time limit."""
     if job.spec.time_limit_s is None or job.admitted_at is None:
         return job
     admitted_at = job.admitted_at + max(age_s, 0.0)
@@ -195,7 +204,10 @@ def _with_time_left(job: Job, age_s: float) -> Job:
 
 
 def _started_over(group: WorkerGroup, leap: int, reason: str, at: float) -> WorkerGroup:
-    """Its workers may live, and be rounds ahead. All of them have to register again."""
+    """Reset a worker group so that all its workers must register again.
+
+    The workers may still be alive and several rounds ahead.
+    """
     return replace(
         next_generation(group, reason),
         generation=group.generation + leap,
@@ -206,6 +218,7 @@ def _started_over(group: WorkerGroup, leap: int, reason: str, at: float) -> Work
 
 
 def _fenced(job: Job, leap: int, index: int) -> Job:
+    """Advance a job's generation, or change its run id, to fence off the lost cluster's workers."""
     if job.generation is None:
         # The lost cluster may have started it. Its generations are unknown, so this is another run.
         digits = hashlib.sha256(f"{job.run_id} {index}".encode()).hexdigest()

@@ -1,1 +1,1 @@
-"""What each command does to the cluster's state: one pure function per command, one module per noun."""
+"""The state machine's command handlers: one pure function per command, one module per topic."""

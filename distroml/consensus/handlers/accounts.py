@@ -1,4 +1,4 @@
-"""Tokens and browser sessions, and the check that a command's author still counts."""
+"""Handlers for tokens and browser sessions, and the check that a command's author is still valid."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from distroml.model.commands import Command, Requested
 from distroml.model.commands import accounts as c
 
 MAX_TOKENS: Final = 5000
-"""Active tokens."""
+"""The maximum number of active tokens."""
 MAX_PROJECT_TOKENS: Final = 500
-"""Active tokens that name one project, so that its admin cannot fill the table."""
+"""The maximum number of active tokens per project, so that its admin cannot fill the table."""
 MAX_ENDED_TOKENS: Final = 1000
-"""Revoked and expired tokens that stay listed; the oldest is evicted first."""
+"""The number of revoked and expired tokens that stay listed; the oldest is evicted first."""
 MAX_PINNED_TOKENS: Final = 1000
-"""Tokens from the files of nodes. They have a limit of their own, as they are the way back in."""
+"""The limit on tokens installed from nodes' files. It is separate because they restore lost access."""
 MAX_SESSIONS: Final = 4096
 MAX_CALLER_SESSIONS: Final = 16
-"""Sessions of one token or person. At either limit the oldest ends."""
+"""The session limit per token or person. At this limit or `MAX_SESSIONS`, the oldest is closed."""
 
 ACCOUNTS_OFF: Final = (
     "This cluster has no accounts: anybody who reaches it may do everything. Start a node with "
@@ -55,7 +55,7 @@ def _install(state: ClusterState, context: Context, command: c.InstallAdminToken
         raise Refused(
             "conflict", f"Nodes have installed {MAX_PINNED_TOKENS} tokens, which is the limit."
         )
-    # One that is known keeps its roles, and stays revoked if it is.
+    # An existing token retains its roles and its revocation.
     token = tokens.get(command.token_id) or Token(
         token_id=command.token_id,
         sha256=command.sha256,
@@ -92,7 +92,10 @@ def _create(state: ClusterState, context: Context, command: c.CreateToken) -> Ch
 
 
 def _with_room(tokens: dict[str, Token], roles: dict[str, Role], at: float) -> dict[str, Token]:
-    """A copy of the table with room for a token with these roles. Raises Refused if there is none."""
+    """Return a copy of the token table without the oldest inactive tokens beyond their limit.
+
+    Raises Refused if a new token with ``roles`` would exceed a limit on active tokens.
+    """
     active: list[Token] = []
     ended: list[Token] = []
     for token in tokens.values():
@@ -105,10 +108,10 @@ def _with_room(tokens: dict[str, Token], roles: dict[str, Role], at: float) -> d
     for project in roles:
         if counts[project] >= MAX_PROJECT_TOKENS:
             raise Refused("conflict", f"Project '{project}' has {MAX_PROJECT_TOKENS} {advice}")
-    kept = tokens.copy()
+    remaining = tokens.copy()
     for token in ended[:-MAX_ENDED_TOKENS]:
-        del kept[token.token_id]
-    return kept
+        del remaining[token.token_id]
+    return remaining
 
 
 def _revoke(state: ClusterState, context: Context, command: c.RevokeToken) -> Change:
@@ -119,10 +122,10 @@ def _revoke(state: ClusterState, context: Context, command: c.RevokeToken) -> Ch
     if token.revoked_at is not None:
         return Change(state)
     admins = [
-        one
-        for one in accounts.tokens.values()
-        if one.roles.get(ALL_PROJECTS) is Role.ADMIN
-        and one.status(context.at) is TokenStatus.ACTIVE
+        candidate
+        for candidate in accounts.tokens.values()
+        if candidate.roles.get(ALL_PROJECTS) is Role.ADMIN
+        and candidate.status(context.at) is TokenStatus.ACTIVE
     ]
     if admins == [token] and not command.force:
         raise Refused(
@@ -134,7 +137,9 @@ def _revoke(state: ClusterState, context: Context, command: c.RevokeToken) -> Ch
         state,
         tokens=accounts.tokens | {token.token_id: replace(token, revoked_at=context.at)},
         sessions={
-            key: one for key, one in accounts.sessions.items() if one.token_id != token.token_id
+            key: session
+            for key, session in accounts.sessions.items()
+            if session.token_id != token.token_id
         },
     )
 
@@ -158,11 +163,11 @@ def _open_session(state: ClusterState, context: Context, command: c.OpenSession)
     if token := state.accounts.tokens.get(caller.token_id):
         caller = replace(caller, roles=token.roles)  # a project may have been removed meanwhile
     sessions = {
-        key: one
-        for key, one in state.accounts.sessions.items()
-        if (one.expires_at or 0) > context.at
+        key: session
+        for key, session in state.accounts.sessions.items()
+        if (session.expires_at or 0) > context.at
     }
-    own = [key for key, one in sessions.items() if one.subject == caller.subject]
+    own = [key for key, session in sessions.items() if session.subject == caller.subject]
     if len(own) >= MAX_CALLER_SESSIONS or len(sessions) >= MAX_SESSIONS:
         del sessions[next(iter(own or sessions))]
     sessions[caller.session] = caller

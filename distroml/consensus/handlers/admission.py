@@ -1,4 +1,4 @@
-"""What a project lets in: the checks of its quota and policy that the handlers of jobs share."""
+"""Project quota and policy checks shared by the job handlers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _RAISE = "ask an administrator to raise the quota"
 
 
 def find_project(state: ClusterState, name: str) -> Project:
-    """Find a project. Raises Refused where there is none."""
+    """Return the named project, or raise Refused if it does not exist."""
     project = state.project(name)
     if project is None:
         raise Refused(
@@ -55,11 +55,14 @@ def _advice(quota: Quota, spec: JobSpec) -> str:
 def _has_code(state: ClusterState, spec: JobSpec) -> bool:
     # A sweep's last job is near the end.
     specs = (job.spec for job in reversed(state.jobs.values()))
-    return any(one.code == spec.code and one.project == spec.project for one in specs)
+    return any(other.code == spec.code and other.project == spec.project for other in specs)
 
 
 def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
-    """Under a quota of GPUs a new script that names none sees none: it would use them without being counted."""
+    """Hide all GPUs from a new script that requests none, if its project has a GPU quota.
+
+    Otherwise the script could use GPUs without being counted.
+    """
     spec, name = job.spec, VISIBLE_GPUS
     if spec.script is None or spec.names_gpus or spec.resources.gpus_per_worker:
         return job
@@ -76,7 +79,7 @@ def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
 
 
 def check_storage(state: ClusterState, project: Project, more_bytes: int, what: str) -> None:
-    """Refuse ``what`` if it would take a project beyond the bytes that it may store."""
+    """Raise Refused if ``more_bytes`` would exceed the storage quota. ``what`` names the data."""
     limit_bytes = project.quota.stored_bytes
     if limit_bytes is None or not more_bytes:
         return
@@ -96,12 +99,17 @@ def _to_free(state: ClusterState) -> str:
 
 
 def check_ranks(state: ClusterState, job: Job, ranks: int) -> None:
-    """Refuse a start or growth beyond the quota: the scheduler does not see decisions that are under way."""
+    """Raise Refused if running a job on ``ranks`` ranks would exceed its project's quota.
+
+    The scheduler cannot guarantee this, because it does not see decisions that are still in flight.
+    """
     quota, more = find_project(state, job.project).quota, ranks - usage.usage_of(job).slots
     if quota == Quota() or more <= 0:
         return
     own = (
-        one for one in state.jobs.values() if one.status in ADMITTED and one.project == job.project
+        other
+        for other in state.jobs.values()
+        if other.status in ADMITTED and other.project == job.project
     )
     used = sum(map(usage.usage_of, own), usage.Usage())
     wanted = usage.of_workers(
@@ -112,13 +120,13 @@ def check_ranks(state: ClusterState, job: Job, ranks: int) -> None:
 
 
 def charged(state: ClusterState, job: Job, ranks: int) -> ClusterState:
-    """The state in which a job's project has had its turn to start (start-time fair queuing).
+    """Charge a job's start to its project (start-time fair queuing) and return the new state.
 
     Debts are relative to the newest start, so a project cannot save up turns while it is idle.
     """
     if not state.projects:
         return state
-    claims = {name: one for name, one in state.claims.items() if one != job.job_id}
+    claims = {name: job_id for name, job_id in state.claims.items() if job_id != job.job_id}
     if job.out_of_turn:
         return replace(state, claims=claims)
     paid = state.start_debts.get(job.project, 0.0)

@@ -1,6 +1,6 @@
-"""What ranks have found becomes an incident, and the run goes on, starts again, goes back or fails.
+"""Records an anomaly as an incident and applies its remedy: continue, restart, roll back or fail.
 
-All of it is one entry, so no checkpoint is committed and no generation formed between an incident and its remedy.
+Both happen in one log entry, so no checkpoint is committed and no generation is formed in between.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from distroml.spec.health import audit_interval
 
 S = JobStatus
 MAX_SETBACKS: Final = 8
-"""Generations that anomalies may end without progress. Finding out whose fault it is takes a few."""
+"""The number of generations that anomalies may end without progress. Isolating a fault takes a few."""
 MAX_SKIPPED_RANGES: Final = 1024
 MAX_SLOWNESS: Final = 16
-"""Anomalies about slow ranks that later generations are told of."""
+"""The maximum number of slow-rank anomalies passed on to later generations."""
 
 
 def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Change:
@@ -51,7 +51,7 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
         return Change(state, job_id=job.job_id)
     anomaly = as_far_as_verified(job, _as_the_log_knows(job, anomaly))
     incident = _incident(state, context, job, replace(command, anomaly=anomaly))
-    if any(_is_same_cause(anomaly, one) for one in job.health.run.slowness):
+    if any(_is_same_cause(anomaly, earlier) for earlier in job.health.run.slowness):
         return _still_slow(state, context, job, anomaly)
     job, change = _noted(job, anomaly), Change(state)
     if anomaly.remedy is Remedy.ROLL_BACK:
@@ -60,9 +60,9 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
     change, job, remarks = marked(
         change, context, job, anomaly, can_spare_gpus=command.can_spare_gpus
     )
-    way_back = _way_back(job) if anomaly.remedy is Remedy.ROLL_BACK else ""
-    told = filter(None, (incident.reason, *remarks, command.why_they_stay, way_back))
-    incident = replace(incident, reason="; ".join(told))
+    rollback_note = _way_back(job) if anomaly.remedy is Remedy.ROLL_BACK else ""
+    clauses = filter(None, (incident.reason, *remarks, command.why_they_stay, rollback_note))
+    incident = replace(incident, reason="; ".join(clauses))
     event = new_event(
         context,
         "anomaly",
@@ -78,12 +78,15 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
 
 
 def _is_same_cause(anomaly: Anomaly, slowness: Anomaly) -> bool:
-    is_alike = (anomaly.kind, anomaly.remedy) == (slowness.kind, slowness.remedy)
-    return is_alike and anomaly.evidence == slowness.evidence != b""
+    is_same_type = (anomaly.kind, anomaly.remedy) == (slowness.kind, slowness.remedy)
+    return is_same_type and anomaly.evidence == slowness.evidence != b""
 
 
 def _still_slow(state: ClusterState, context: Context, job: Job, anomaly: Anomaly) -> Change:
-    """Each generation asks anew for a move that has not come about. That is no further incident."""
+    """Record a repeated slowness report without opening another incident.
+
+    Every generation repeats the request for a move that has not happened yet.
+    """
     health = replace(_noted(job, anomaly).health, counts=job.health.counts)
     change = Change(updated(state, job, context, checked=health), job_id=job.job_id)
     return marked(change, context, job, anomaly, can_spare_gpus=False).change
@@ -101,23 +104,34 @@ def _check(job: Job, anomaly: Anomaly) -> None:
 
 
 def _generation_of(job: Job, anomaly: Anomaly) -> Generation | None:
-    """None if the log no longer has it."""
+    """Return the generation that reported an anomaly, or None if the job no longer records it."""
     both = (job.generation, job.outgoing)
-    return next((one for one in both if one and one.number == anomaly.generation), None)
+    return next(
+        (
+            generation
+            for generation in both
+            if generation and generation.number == anomaly.generation
+        ),
+        None,
+    )
 
 
 def _as_the_log_knows(job: Job, anomaly: Anomaly) -> Anomaly:
-    """With the nodes and GPUs that its ranks were given, since a job's code can claim any.
+    """Replace the suspects' nodes and GPUs with those assigned to their ranks.
 
-    Where the log no longer knows, the nodes' names stand: a mark closes no host to other projects. A GPU serves all.
+    A job's code can report any names. If the generation is no longer recorded, the reported nodes are accepted, because
+    a mark does not close a host to other projects. The reported GPUs are dropped, because a GPU's state affects all
+    projects.
     """
     generation = _generation_of(job, anomaly)
     if generation is None:
-        return replace(anomaly, suspects=tuple(replace(one, gpu="") for one in anomaly.suspects))
+        return replace(
+            anomaly, suspects=tuple(replace(suspect, gpu="") for suspect in anomaly.suspects)
+        )
     nodes = {member.rank: member.node for member in generation.members}
     suspects = tuple(
         Suspect(rank=rank, node=nodes[rank], gpu=generation.gpu_of_rank(rank))
-        for rank in dict.fromkeys(one.rank for one in anomaly.suspects)
+        for rank in dict.fromkeys(suspect.rank for suspect in anomaly.suspects)
         if rank in nodes
     )
     return replace(anomaly, suspects=suspects)
@@ -127,9 +141,9 @@ def _incident(state: ClusterState, context: Context, job: Job, command: RecordAn
     anomaly = command.anomaly
     first = anomaly.suspects[0] if anomaly.suspects else None
     gpus = tuple(
-        SuspectedGpu(node=one.node, uuid=one.gpu, index=gpu.device.index)
-        for one in anomaly.suspects
-        if (gpu := find_gpu(state.nodes, one.node, one.gpu))
+        SuspectedGpu(node=suspect.node, uuid=suspect.gpu, index=gpu.device.index)
+        for suspect in anomaly.suspects
+        if (gpu := find_gpu(state.nodes, suspect.node, suspect.gpu))
     )
     return Incident(
         number=job.incident_count + 1,
@@ -153,6 +167,7 @@ def _incident(state: ClusterState, context: Context, job: Job, command: RecordAn
 
 
 def _noted(job: Job, anomaly: Anomaly) -> Job:
+    """Return ``job`` with an anomaly added to its health record."""
     health = job.health
     health = replace(
         health,
@@ -164,11 +179,13 @@ def _noted(job: Job, anomaly: Anomaly) -> Job:
         failed = tuple(sorted({*health.run.failed_checks, anomaly.failed_check}))
         health = replace(health, run=replace(health.run, failed_checks=failed))
     if anomaly.kind in SLOWNESS and not anomaly.remedy.ends_generation:
-        others = (one for one in health.run.slowness if not _is_same_cause(anomaly, one))
+        others = (
+            earlier for earlier in health.run.slowness if not _is_same_cause(anomaly, earlier)
+        )
         slowness = (*others, replace(anomaly, reason=""))[-MAX_SLOWNESS:]
         health = replace(health, run=replace(health.run, slowness=slowness))
     if anomaly.remedy is Remedy.MOVE and anomaly.generation == job.generation_number:
-        moving = {*health.moving, *(one.rank for one in anomaly.suspects)}
+        moving = {*health.moving, *(suspect.rank for suspect in anomaly.suspects)}
         health = replace(health, moving=tuple(sorted(moving)))
     return replace(job, checked=health)
 
@@ -176,15 +193,16 @@ def _noted(job: Job, anomaly: Anomaly) -> Job:
 def _remedied(
     state: ClusterState, context: Context, job: Job, anomaly: Anomaly, incident: Incident
 ) -> Change:
-    goes_back = anomaly.remedy is Remedy.ROLL_BACK
+    """Store an anomaly's incident and move the job to the status that the remedy requires."""
+    rolls_back = anomaly.remedy is Remedy.ROLL_BACK
     restarts = anomaly.remedy is Remedy.RESTART and _generation_of(job, anomaly) is not None
-    if goes_back or restarts:
-        resume_step = job.highest_step if goes_back else incident.highest_step
+    if rolls_back or restarts:
+        resume_step = job.highest_step if rolls_back else incident.highest_step
         setbacks = job.health.setbacks.after(anomaly.step, resume_step)
         job = replace(job, checked=replace(job.health, setbacks=setbacks))
     if fatal := _fatal_reason(job, anomaly, incident):
         return _ended(state, context, job, incident, S.FAILED, fatal)
-    if not (goes_back or restarts) or job.status not in ASSIGNED:
+    if not (rolls_back or restarts) or job.status not in ASSIGNED:
         incidents = (*job.health.incidents, incident)
         health = replace(job.health, incidents=incidents[-MAX_INCIDENTS:])
         return Change(updated(state, job, context, checked=health), job_id=job.job_id)
@@ -207,15 +225,15 @@ def _way_back(job: Job) -> str:
 
 
 def _fatal_reason(job: Job, anomaly: Anomaly, incident: Incident) -> str:
-    """Why the job fails; empty if it does not."""
-    found, health = f"generation {anomaly.generation}: {anomaly.reason}", job.health
+    """Return the reason why an anomaly fails the job, or "" if it does not."""
+    finding, health = f"generation {anomaly.generation}: {anomaly.reason}", job.health
     if anomaly.remedy is Remedy.STOP:
         return incident.reason + _advice_on_spike(job, anomaly)
     if health.setbacks.count > MAX_SETBACKS:
         stuck = f"without getting past step {health.setbacks.furthest_step}"
-        return f"gave up after {MAX_SETBACKS} rollbacks {stuck}: {found}"
+        return f"gave up after {MAX_SETBACKS} rollbacks {stuck}: {finding}"
     if len(health.run.skips) > MAX_SKIPPED_RANGES:
-        return f"gave up after leaving out batches in {MAX_SKIPPED_RANGES} places: {found}"
+        return f"gave up after leaving out batches in {MAX_SKIPPED_RANGES} places: {finding}"
     return ""
 
 
@@ -237,28 +255,28 @@ def _ended(
     status: JobStatus,
     reason: str,
 ) -> Change:
-    """The present generation ends, which may be later than the one that found the anomaly."""
+    """End the current generation, which may be later than the one that detected the anomaly."""
     members = job.generation.members if job.generation and job.status in ASSIGNED else ()
     incident = replace(
         incident,
         anomaly=incident.anomaly and replace(incident.anomaly, ends_generation=True),
         generation=job.generation_number,
-        collateral=tuple(one.rank for one in members if one.rank != incident.cause.rank),
+        collateral=tuple(member.rank for member in members if member.rank != incident.cause.rank),
     )
     incidents = (*job.incidents, incident)[-MAX_INCIDENTS:]
     return moved(state, job, context, status, reason, outgoing=None, incidents=incidents)
 
 
 def checked(state: ClusterState, job: Job, generation: Generation) -> tuple[Job, Generation]:
-    """A job and its next generation, which gets what earlier anomalies mean for it."""
+    """Carry the consequences of earlier anomalies into a new generation; return job and generation."""
     if state.level < Feature.HEALTH_CHECKS:
         return job, generation
     is_exposed = job.spec.script is None and faulty_hosts(state.nodes, job, generation)
     run = replace(job.health.run, audits_all=bool(is_exposed))
     firsts = job.health.first_generations
     if firsts or (job.generation is None and audit_interval(job.spec) > 1):
-        firsts = {one.node: generation.number for one in generation.members} | firsts
-        # Pools bring ever new names. Without the table, a rollback only goes further back.
+        firsts = {member.node: generation.number for member in generation.members} | firsts
+        # Pools keep adding node names. Dropping the table only makes a rollback go further back.
         firsts = firsts if len(firsts) <= 2 * MAX_NODES else {}
     if job.checked or firsts:
         job = replace(job, checked=replace(job.health, moving=(), first_generations=firsts))
@@ -266,7 +284,7 @@ def checked(state: ClusterState, job: Job, generation: Generation) -> tuple[Job,
 
 
 def remark_on_anomalies(job: Job) -> str:
-    """What the reason of an ended run adds, with a semicolon before it."""
+    """Return the anomaly summary to append to a finished run's reason: "; ..." or ""."""
     counts = job.health.counts
     if not counts:
         return ""

@@ -1,4 +1,4 @@
-"""Turns each command that somebody asked for into records of the audit trail.
+"""Creates audit trail records for the commands that users request.
 
 Project and target come from fields with conventional names, so a new command needs nothing here.
 No other field is copied: it might hold a secret.
@@ -30,7 +30,7 @@ _TARGET_FIELDS: Final = ("token_id", "webhook_id", "job_id", "name", "group", "l
 def audited(
     before: ClusterState, after: ClusterState, entry: Entry, outcome: Outcome
 ) -> ClusterState:
-    """``after`` with the records of the entry that led to it. A replayed request has none."""
+    """Return ``after`` with the audit trail records for ``entry``. Replayed requests get none."""
     command = entry.command
     if not isinstance(command, Requested) or command.by is None:
         return after
@@ -71,7 +71,7 @@ def _hyphenated(name: str) -> str:
 
 
 def _targets(state: ClusterState, command: Requested, outcome: Outcome) -> dict[str, str]:
-    """What a command is about, by project."""
+    """Return a description of a command's targets for each affected project."""
     by_project: dict[str, list[str]] = {}
     for job_id in outcome.job_ids or getattr(command, "job_ids", ()):
         job = state.jobs.get(job_id) or state.leftovers.get(job_id)

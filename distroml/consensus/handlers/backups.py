@@ -1,4 +1,4 @@
-"""The cluster remembers its newest backup, when one last read files, and whether its restore is confirmed."""
+"""Handlers that record backups and confirm a restore."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Jobs that follow (``after``) or continue (``continues``) another one.
+"""Dependencies between jobs: one follows (``after``) or continues (``continues``) another.
 
-The entry that ends a job also settles those that wait for it. So no job ever waits for one that has ended or is gone,
-and the scheduler has to know nothing but ``Job.awaits``.
+The entry that finishes a job also releases or cancels the jobs waiting for it. No job ever waits for a finished or
+removed job, so the scheduler only needs to check ``Job.awaits``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from distroml.model.levels import Feature
 from distroml.spec import JobSpec
 
 MAX_AWAITING: Final = 1000
-"""Jobs of a project that wait for other jobs. One entry may have to settle all of them."""
+"""The maximum number of a project's jobs that wait for other jobs. One entry may update them all."""
 
 
 def linked(state: ClusterState, job: Job) -> Job:
-    """A new job, tied to the job that its specification names. Raises Refused where it cannot be."""
+    """Resolve a new job's ``after`` and ``continues``. Raises Refused if either is invalid."""
     if job.spec.continues is not None:
         job = replace(job, spec=_continuing(state, job.spec, job.spec.continues))
     if job.spec.after is None:
@@ -47,7 +47,7 @@ def linked(state: ClusterState, job: Job) -> Job:
             "again, a script with 'distroml resubmit', and name the new job with --after.",
         )
     if (
-        sum(one.awaits and one.project == job.project for one in state.jobs.values())
+        sum(existing.awaits and existing.project == job.project for existing in state.jobs.values())
         >= MAX_AWAITING
     ):
         raise Refused(
@@ -59,13 +59,13 @@ def linked(state: ClusterState, job: Job) -> Job:
 
 
 def waiting_for(other: Job) -> str:
-    """The reason of a job that waits for ``other``."""
+    """Return the status reason for a job that waits for ``other``."""
     why = f": {other.unstored_text}" if other.unstored else ""
     return f"waiting for {_named(other)} to complete{why}"
 
 
 def with_followers_told(state: ClusterState, other: Job) -> ClusterState:
-    """Return the state in which the jobs that wait for ``other`` say what it has yet to store."""
+    """Update the reasons of the jobs waiting for ``other`` to show what it has yet to store."""
     reason = waiting_for(other)
     followers = {
         job.job_id: replace(job, reason=reason)
@@ -77,17 +77,20 @@ def with_followers_told(state: ClusterState, other: Job) -> ClusterState:
 
 def _stale_files(job: Job, other: Job) -> str:
     """Return why a script cannot start from the files of a completed job; empty if it can."""
-    for one in other.unstored if job.spec.script is not None else ():
-        if one.kind is UnstoredKind.OVER_LIMIT:
+    for note in other.unstored if job.spec.script is not None else ():
+        if note.kind is UnstoredKind.OVER_LIMIT:
             return (
-                f"{_named(other)} has completed, but {one.text}. Have that job pack its files into archives, "
+                f"{_named(other)} has completed, but {note.text}. Have that job pack its files into archives, "
                 "or leave some out with 'keep'"
             )
     return ""
 
 
 def _continuing(state: ClusterState, spec: JobSpec, job_id: str) -> JobSpec:
-    """The specification that names the job which has the files. One that never had any passes on what it was to begin with."""
+    """Return ``spec`` with its dependency resolved to the job that actually has the files.
+
+    A job that never stored files passes on the dependency that it would have started from.
+    """
     old = _find(state, spec, job_id, "continues")
     if old.spec.script is None:
         raise Refused(
@@ -122,7 +125,10 @@ def _continuing(state: ClusterState, spec: JobSpec, job_id: str) -> JobSpec:
 
 
 def _find(state: ClusterState, spec: JobSpec, job_id: str, field: str) -> Job:
-    """A job of another project is as good as none: its files are not for this one, nor is the news that it exists."""
+    """Return the job that ``field`` refers to, or raise Refused.
+
+    A job of another project is treated as missing, so that neither its files nor its existence are revealed.
+    """
     other = state.known_job(job_id)
     if other is None or other.project != spec.project:
         raise Refused("invalid-spec", f"{field}: project '{spec.project}' has no job '{job_id}'.")
@@ -144,12 +150,16 @@ def _named(job: Job) -> str:
 
 
 def settled(context: Context, change: Change) -> Change:
-    """A change, in which no job waits any longer for those that it has ended: it may start, or is cancelled in turn."""
+    """Extend a change to release or cancel the jobs that wait for any job it finished."""
     state = change.state
     if state.level < Feature.JOB_CHAINS:
         return change
-    ends = (one for one in change.events if one.type == "state" and one.data["status"] in TERMINAL)
-    ended = [state.jobs[one.job_id] for one in ends if one.job_id in state.jobs]
+    ends = (
+        event
+        for event in change.events
+        if event.type == "state" and event.data["status"] in TERMINAL
+    )
+    ended = [state.jobs[event.job_id] for event in ends if event.job_id in state.jobs]
     if not ended:
         return change
     followers: defaultdict[str | None, list[Job]] = defaultdict(list)
@@ -172,7 +182,7 @@ def settled(context: Context, change: Change) -> Change:
 
 
 def _outcome(job: Job, other: Job, context: Context) -> dict[str, Any]:
-    """What changes in a job because the one that it has waited for has ended."""
+    """Return the field updates for ``job`` now that its dependency ``other`` has finished."""
     if other.status is not JobStatus.COMPLETED:
         reason = f"it never started: it was to follow {_named(other)}, which is {other.outcome}"
         return {"status": JobStatus.CANCELLED, "reason": reason, "finished_at": context.at}

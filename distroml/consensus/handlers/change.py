@@ -1,4 +1,4 @@
-"""What handlers are given and give back, and the small steps that they share."""
+"""The input and result types of command handlers, and the state updates they share."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from distroml.model.levels import Feature
 
 
 class Refused(Exception):
-    """A command that may not take effect; becomes an ``Outcome``, never leaves the state machine."""
+    """The rejection of a command. The state machine catches it and returns it as an ``Outcome``."""
 
     def __init__(self, slug: str, detail: str) -> None:
         super().__init__(detail)
@@ -32,30 +32,30 @@ class Refused(Exception):
 
 
 class Context(Struct, frozen=True):
-    """Where and when: everything of the entry that handlers may read besides the command."""
+    """The log entry metadata that a handler may read besides the command."""
 
     index: int
     at: float
     in_place: bool = False
-    """Nobody else has the state's tables of jobs, keys and outcomes yet, so a new entry in them needs no copy (``batches``)."""
+    """Whether the job, key and outcome tables are unshared and may be mutated (see ``batches``)."""
 
 
 class Change(Struct, frozen=True):
-    """What a command did to the state."""
+    """A handler's result: the new state and the events that the command caused."""
 
     state: ClusterState
     events: tuple[Event, ...] = ()
     job_id: str | None = None
     job_ids: tuple[str, ...] = ()
-    """The jobs that a command about many of them has changed."""
+    """The jobs changed by a command that affects several."""
 
 
 Handlers = dict[type, Callable[[ClusterState, Context, Any], Change]]
-"""The function of each command. It raises ``Refused`` for what cannot be done, and nothing else."""
+"""The handler for each command type. ``Refused`` is the only exception that a handler may raise."""
 
 
 def find_job(state: ClusterState, job_id: str) -> Job:
-    """Find a job. Raises Refused where there is none."""
+    """Return the job with this id, or raise Refused if it is unknown or was evicted."""
     job = state.jobs.get(job_id)
     if job is None and state.known_job(job_id):
         raise Refused(
@@ -71,7 +71,7 @@ def find_job(state: ClusterState, job_id: str) -> Job:
 def current_job(
     state: ClusterState, job_id: str, generation: int, *statuses: JobStatus, outgoing: bool = False
 ) -> Job:
-    """The job, if ``generation`` is its newest and it stands in one of ``statuses``. Raises Refused otherwise.
+    """Return a job if it is at ``generation`` and in one of ``statuses``, or raise Refused.
 
     With ``outgoing``, the generation that a planned change is replacing is accepted too.
     """
@@ -88,14 +88,14 @@ def current_job(
 
 
 def with_job(state: ClusterState, job: Job) -> ClusterState:
-    """The state with this version of a job in it."""
+    """Return the state with ``job`` inserted or replaced."""
     jobs = without_jobs(state, ())
     jobs[job.job_id] = job
     return replace(state, jobs=jobs)
 
 
 def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
-    """A new table of jobs, in the same order, without some of them."""
+    """Return a copy of the job table, in the same order, without the ``removed`` jobs."""
     jobs = state.jobs.copy()  # 5x as fast as dict() for thousands of jobs after a deletion
     for job_id in removed:
         del jobs[job_id]
@@ -110,11 +110,10 @@ def forgotten(
     evicted: bool = False,
     arriving: Job | None = None,
 ) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Move ended jobs to the leftovers. Returns the state, which has a new table of jobs, and the events.
+    """Move finished jobs to the leftovers; return the state, with a new job table, and the events.
 
-    Args:
-        evicted: nobody asked for it, so their results are kept.
-        arriving: the job for which they make room.
+    If ``evicted`` is true, no user requested the removal, so the jobs' results are preserved. ``arriving`` is the new
+    job that they make room for.
     """
     needed = {*needed_jobs(state), *begun_with_jobs(state)}
     if arriving is not None and arriving.needs:
@@ -123,22 +122,31 @@ def forgotten(
     state, dropped = with_leftovers_of(state, jobs, context.at, evicted=evicted, needed=needed)
     events = [new_event(context, "removed", job_id=job_id) for job_id in job_ids]
     events += [
-        new_event(context, "leftover_dropped", job=key, store=one.store, size_bytes=one.size_bytes)
-        for key, one in dropped.items()
-        if one.size_bytes
+        new_event(
+            context,
+            "leftover_dropped",
+            job=key,
+            store=leftover.store,
+            size_bytes=leftover.size_bytes,
+        )
+        for key, leftover in dropped.items()
+        if leftover.size_bytes
     ]
     return replace(state, jobs=without_jobs(state, job_ids)), tuple(events)
 
 
 def updated(state: ClusterState, job: Job, context: Context, **changes: Any) -> ClusterState:
-    """The state with a changed job in it, which is stamped with when and where."""
+    """Apply ``changes`` to a job, stamp it with the entry's time and index, and store it."""
     return with_job(*stamped(state, job, context, **changes))
 
 
 def stamped(
     state: ClusterState, job: Job, context: Context, **changes: Any
 ) -> tuple[ClusterState, Job]:
-    """As ``updated``, but the job is yet to be put into the state: for many jobs, the table is copied once."""
+    """Apply ``changes`` to a job and update its timestamps and accounting, without storing it.
+
+    Unlike ``updated``, this lets a caller change many jobs and copy the job table only once.
+    """
     job = replace(job, changed_at=context.at, change_index=context.index, **changes)
     state, job = counted(state, job)
     job = recorded(state.level, state.jobs[job.job_id], job)
@@ -150,7 +158,7 @@ def stamped(
 
 
 def unstarted_event(context: Context, job: Job) -> Event:
-    """The status of a job that has had no generation."""
+    """Create the status event for a job that has never had a generation."""
     return new_event(
         context,
         "state",
@@ -162,19 +170,21 @@ def unstarted_event(context: Context, job: Job) -> Event:
 
 
 def needed_jobs(state: ClusterState) -> dict[str, Job]:
-    """The ids of the jobs that may not be removed yet, each with a job that needs it. None below level 8."""
+    """Map the id of each job that cannot be removed yet to an active job that depends on it.
+
+    The result is empty below feature level 8.
+    """
     active = [job for job in state.jobs.values() if job.status not in TERMINAL]  # most have ended
     return {other: job for job in active if (other := job.needs) is not None}
 
 
 def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Evict the oldest ended jobs if they exceed ``MAX_ENDED_BYTES``. Returns the state and the
-    events."""
+    """Evict the oldest finished jobs beyond ``MAX_ENDED_BYTES``; return the state and the events."""
     over_bytes = sum(map(attrgetter("size_bytes"), state.jobs.values())) - MAX_ENDED_BYTES
     if over_bytes <= 0:
         return state, ()
     if state.level >= Feature.BATCHED_EVICTION:
-        # Evict some more, so that not every end of a job has to look for them.
+        # Evict a little extra, so that not every finishing job triggers an eviction.
         over_bytes += MAX_ENDED_BYTES // 100
     needed = needed_jobs(state)
     ended = [job for job in state.jobs.values() if job.terminal and job.job_id not in needed]
@@ -184,7 +194,9 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
         for job in state.jobs.values():
             sizes[job.spec.project] += job.size_bytes
         entries = ((job.job_id, job.project, job.size_bytes) for job in ended)
-        ended = [state.jobs[one] for one in beyond_their_part(sizes, MAX_ENDED_BYTES, entries)]
+        ended = [
+            state.jobs[job_id] for job_id in beyond_their_part(sizes, MAX_ENDED_BYTES, entries)
+        ]
     removed: list[str] = []
     for job in ended:
         if over_bytes <= 0:
@@ -195,22 +207,28 @@ def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tupl
 
 
 def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
-    """The incidents kept when a job ends: the first and the last ones. Of those with process
-    output, only the first and the last keep it."""
+    """Return the incidents that a finished job retains: the first and the most recent.
+
+    Among those with process output, only the first and the last retain the output.
+    """
     if len(incidents) > MAX_ENDED_INCIDENTS:
         incidents = (incidents[0], *incidents[1 - MAX_ENDED_INCIDENTS :])
-    said = [one.number for one in incidents if one.cause.traceback or one.cause.last_lines]
-    ends = {*said[:1], *said[-1:]}
+    with_output = [
+        incident.number
+        for incident in incidents
+        if incident.cause.traceback or incident.cause.last_lines
+    ]
+    ends = {*with_output[:1], *with_output[-1:]}
     return tuple(
-        one
-        if one.number in ends
-        else replace(one, cause=replace(one.cause, traceback=None, last_lines=()))
-        for one in incidents
+        incident
+        if incident.number in ends
+        else replace(incident, cause=replace(incident.cause, traceback=None, last_lines=()))
+        for incident in incidents
     )
 
 
 def _health_of_ended(health: JobHealth) -> JobHealth | None:
-    """Without what only a further generation or report would need."""
+    """Strip a finished job's health record of the data that only a running job needs."""
     if not health.counts:
         return None
     return JobHealth(
@@ -234,8 +252,7 @@ def _with_hosts_released(state: ClusterState, job_id: str) -> ClusterState:
 def moved(
     state: ClusterState, job: Job, context: Context, status: JobStatus, reason: str, **changes: Any
 ) -> Change:
-    """The job in its next status, with the event for that. Raises Refused if the transition is not
-    allowed."""
+    """Move a job to ``status`` and emit the event. Raises Refused if the transition is invalid."""
     if status not in TRANSITIONS[job.status]:
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}, cannot be {status}")
     if job.ending is not None and status is not JobStatus.STOPPING:
@@ -246,7 +263,7 @@ def moved(
         changes.setdefault("finished_at", context.at)
         changes["incidents"] = _of_ended(changes.get("incidents", job.incidents))
         changes["checked"] = _health_of_ended(job.health)
-        if state.level >= Feature.HEALTH_CHECKS:  # only a run that goes on can be given up
+        if state.level >= Feature.HEALTH_CHECKS:  # only needed to give up on an active run
             changes["first_strike"] = ""
         if state.level >= Feature.EXCLUSIONS and job.health.counts:
             state = _with_hosts_released(state, job.job_id)
@@ -265,7 +282,7 @@ def moved(
 
 
 def told(state: ClusterState, job: Job, context: Context, reason: str, **changes: Any) -> Change:
-    """The job with ``changes`` in the status that it has, and the event that records why."""
+    """Update a job's reason and fields without changing its status, and emit a state event."""
     generation = changes.get("generation", job.generation)
     event = new_event(
         context,
@@ -287,7 +304,7 @@ def new_event(
     node: str | None = None,
     **data: Any,
 ) -> Event:
-    """An event for the cluster's followers; ``data`` depends on ``type_``."""
+    """Create an event for the current log entry. The keys of ``data`` depend on ``type_``."""
     return Event(
         index=context.index, at=context.at, type=type_, job_id=job_id, node=node, data=data
     )

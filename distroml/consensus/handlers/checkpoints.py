@@ -1,5 +1,8 @@
-"""A checkpoint is asked for or due, begun, then committed or abandoned; a committed one is retired, removed by
-request, or turns out to be corrupt. Those of jobs that are not known may be imported."""
+"""Handlers for the checkpoint life cycle.
+
+A checkpoint is requested or due, started, then committed or abandoned. A committed checkpoint can be retired, removed
+on request or marked corrupt. Checkpoints of unknown jobs can be imported.
+"""
 
 from __future__ import annotations
 
@@ -79,15 +82,19 @@ def _commit_checkpoint(
     if job.is_rolled_back(command.generation):
         raise Refused("stale-generation", f"generation {command.generation} was rolled back")
     new = replace(command.checkpoint, committed_at=context.at)
-    known = next((one for one in job.checkpoints if one.step == new.step), None)
+    known = next(
+        (checkpoint for checkpoint in job.checkpoints if checkpoint.step == new.step), None
+    )
     if known is not None and known.status is CheckpointStatus.COMMITTED:
         if known.manifest_sha256 == new.manifest_sha256:
             return Change(state, job_id=job.job_id)
         raise Refused("conflict", f"step {new.step} is committed already, with other bytes")
     _check_not_passed(job, new)
     _check_references(job, new)
-    kept = [one for one in job.checkpoints if one.step != new.step]
-    grown = replace(job, checkpoints=tuple(sorted([*kept, new], key=lambda one: one.step)))
+    others = [checkpoint for checkpoint in job.checkpoints if checkpoint.step != new.step]
+    grown = replace(
+        job, checkpoints=tuple(sorted([*others, new], key=lambda checkpoint: checkpoint.step))
+    )
     checkpoints, dropped = _bounded(state, grown)
     event = new_event(
         context, "checkpoint", job_id=job.job_id, step=new.step, size_bytes=new.size_bytes
@@ -117,9 +124,12 @@ def _check_not_passed(job: Job, new: Checkpoint) -> None:
 
 
 def _check_references(job: Job, new: Checkpoint) -> None:
-    """Check that the files that a delta checkpoint needs are those of checkpoints that the job
-    keeps."""
-    whole = {one.directory for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED}
+    """Raise Refused if a delta checkpoint refers to a checkpoint that is no longer committed."""
+    whole = {
+        checkpoint.directory
+        for checkpoint in job.checkpoints
+        if checkpoint.status is CheckpointStatus.COMMITTED
+    }
     for directory in new.refers_to:
         if directory not in whole:
             raise Refused(
@@ -128,25 +138,28 @@ def _check_references(job: Job, new: Checkpoint) -> None:
 
 
 def _bounded(state: ClusterState, job: Job) -> tuple[tuple[Checkpoint, ...], list[Checkpoint]]:
-    """The checkpoints that stay and, where there are too many, the oldest ones, which are
-    evicted."""
-    left, dropped = job.checkpoints, []
-    while len(left) > MAX_CHECKPOINTS:
-        stays = set(indispensable(state, replace(job, checkpoints=left)))
+    """Split a job's checkpoints into those retained and the oldest ones evicted over the limit."""
+    remaining, dropped = job.checkpoints, []
+    while len(remaining) > MAX_CHECKPOINTS:
+        protected_steps = set(indispensable(state, replace(job, checkpoints=remaining)))
         if state.level >= Feature.BEST_CHECKPOINTS:
-            stays.update(best_steps(left, job.spec.checkpointing)[:1])
-        needed = referred(left)
-        oldest = next((o for o in left if o.step not in stays and o.directory not in needed), None)
+            protected_steps.update(best_steps(remaining, job.spec.checkpointing)[:1])
+        needed = referred(remaining)
+        oldest = next(
+            (o for o in remaining if o.step not in protected_steps and o.directory not in needed),
+            None,
+        )
         if oldest is None:
             raise Refused("conflict", f"job '{job.job_id}' cannot keep another checkpoint")
         dropped.append(oldest)
-        left = tuple(one for one in left if one is not oldest)
-    return left, dropped
+        remaining = tuple(checkpoint for checkpoint in remaining if checkpoint is not oldest)
+    return remaining, dropped
 
 
 def _generation_of(state: ClusterState, command: c.CommitCheckpoint) -> int:
-    """The generation to check a commit against: that of its shards, or the next one if that resumed
-    at or past its step.
+    """Return the generation to validate a commit against.
+
+    This is the generation that wrote the shards, or the next one if it resumed at or past their step.
 
     Survivors do not wait for the commit of a checkpoint that was complete when their generation
     failed, and may be gone too when it arrives. The same holds for a failed planned change, which
@@ -157,10 +170,10 @@ def _generation_of(state: ClusterState, command: c.CommitCheckpoint) -> int:
     if now is None or now.number != command.generation + 1:
         return command.generation
     if now.planned:
-        went_on = job.status is S.RECOVERING
+        has_continued = job.status is S.RECOVERING
     else:
-        went_on = now.resume_step >= command.checkpoint.step
-    return now.number if went_on else command.generation
+        has_continued = now.resume_step >= command.checkpoint.step
+    return now.number if has_continued else command.generation
 
 
 def _abandon_checkpoint(
@@ -190,10 +203,10 @@ def _mark_checkpoint_corrupt(
 ) -> Change:
     job = find_job(state, command.job_id)
     marked = tuple(
-        replace(one, status=CheckpointStatus.CORRUPT, reason=command.reason)
-        if one.step == command.step and one.manifest_sha256 == command.manifest_sha256
-        else one
-        for one in job.checkpoints
+        replace(checkpoint, status=CheckpointStatus.CORRUPT, reason=command.reason)
+        if checkpoint.step == command.step and checkpoint.manifest_sha256 == command.manifest_sha256
+        else checkpoint
+        for checkpoint in job.checkpoints
     )
     initial = job.initial
     if initial is not None and initial.manifest_sha256 == command.manifest_sha256:
@@ -215,16 +228,16 @@ def _retire_checkpoints(
 ) -> Change:
     job = find_job(state, command.job_id)
     newest = job.newest_checkpoint()
-    stays = {*indispensable(state, job), *([newest.step] if newest else ())}
-    gone = leaving(job.checkpoints, set(command.steps) - stays)
+    protected_steps = {*indispensable(state, job), *([newest.step] if newest else ())}
+    gone = leaving(job.checkpoints, set(command.steps) - protected_steps)
     if not gone:
         return Change(state, job_id=job.job_id)
-    left = tuple(one for one in job.checkpoints if one not in gone)
+    remaining = tuple(checkpoint for checkpoint in job.checkpoints if checkpoint not in gone)
     events = _retired(context, job, gone, command.reason)
-    # Of a restored job, nothing is garbage just because it is not listed.
-    retired = [one.directory for one in gone if job.restored]
+    # For a restored job, unlisted directories are not garbage, so record the removal explicitly.
+    retired = [checkpoint.directory for checkpoint in gone if job.restored]
     removed = (*job.removed, *retired)[-MAX_CHECKPOINTS:]
-    changed = updated(state, job, context, checkpoints=left, removed=removed)
+    changed = updated(state, job, context, checkpoints=remaining, removed=removed)
     return Change(changed, events, job.job_id)
 
 
@@ -232,28 +245,32 @@ def _remove_checkpoint(
     state: ClusterState, context: Context, command: c.RemoveCheckpoint
 ) -> Change:
     job = find_job(state, command.job_id)
-    one = next((one for one in job.checkpoints if one.step == command.step), None)
-    if one is None:
+    candidate = next(
+        (candidate for candidate in job.checkpoints if candidate.step == command.step), None
+    )
+    if candidate is None:
         raise Refused("not-found", f"Job '{job.job_id}' has no checkpoint of step {command.step}.")
-    why = indispensable(state, job).get(one.step)
+    why = indispensable(state, job).get(candidate.step)
     if why is None:
-        user = next((o.step for o in job.checkpoints if one.directory in o.refers_to), None)
+        user = next((o.step for o in job.checkpoints if candidate.directory in o.refers_to), None)
         why = None if user is None else f"the one of step {user} refers to its files"
     if why is not None:
-        raise Refused("conflict", f"The checkpoint of step {one.step} cannot be removed: {why}.")
+        raise Refused(
+            "conflict", f"The checkpoint of step {candidate.step} cannot be removed: {why}."
+        )
     changed = updated(
         state,
         job,
         context,
-        checkpoints=tuple(other for other in job.checkpoints if other is not one),
-        removed=(*job.removed, one.directory)[-MAX_CHECKPOINTS:],
+        checkpoints=tuple(other for other in job.checkpoints if other is not candidate),
+        removed=(*job.removed, candidate.directory)[-MAX_CHECKPOINTS:],
     )
-    return Change(changed, _retired(context, job, [one], "removed by request"), job.job_id)
+    return Change(changed, _retired(context, job, [candidate], "removed by request"), job.job_id)
 
 
 def _still_removed(job: Job, listed: Iterable[Checkpoint]) -> tuple[str, ...]:
-    """Directories that were removed by request, except for those that hold checkpoints again."""
-    names = {one.directory for one in listed}
+    """Return the job's removed directories, except those that hold a ``listed`` checkpoint again."""
+    names = {checkpoint.directory for checkpoint in listed}
     return tuple(directory for directory in job.removed if directory not in names)
 
 
@@ -261,8 +278,10 @@ def _retired(
     context: Context, job: Job, gone: Iterable[Checkpoint], reason: str
 ) -> tuple[Event, ...]:
     return tuple(
-        new_event(context, "checkpoint_retired", job_id=job.job_id, step=one.step, reason=reason)
-        for one in gone
+        new_event(
+            context, "checkpoint_retired", job_id=job.job_id, step=checkpoint.step, reason=reason
+        )
+        for checkpoint in gone
     )
 
 
@@ -272,7 +291,7 @@ def _retired(
 def _import_checkpoints(
     state: ClusterState, context: Context, command: c.ImportCheckpoints
 ) -> Change:
-    """Make the record of a job that ended long ago, or add to it. What is known already stays as it is."""
+    """Create or extend the record of an imported job. Known checkpoints are left unchanged."""
     project = find_project(state, command.spec.project)
     job = state.jobs.get(command.job_id)
     if job is not None and job.project != project.name:
@@ -282,7 +301,7 @@ def _import_checkpoints(
     if job is None:
         evicted = state.known_job(command.job_id)
         state = _without_leftover(state, command.job_id)
-        made = Job(
+        imported = Job(
             job_id=command.job_id,
             run_id=command.run_id,
             spec=command.spec,
@@ -295,10 +314,10 @@ def _import_checkpoints(
             finished_at=context.at,
             imported=True,
         )
-        if evicted and (evicted.run_id, evicted.project) == (made.run_id, made.project):
-            made = _with_result_of(made, evicted)
-        change = with_new_job(state, context, made)
-        state, events, job = change.state, change.events, made
+        if evicted and (evicted.run_id, evicted.project) == (imported.run_id, imported.project):
+            imported = _with_result_of(imported, evicted)
+        change = with_new_job(state, context, imported)
+        state, events, job = change.state, change.events, imported
     else:
         events = ()
     if not job.imported or job.run_id != command.run_id:
@@ -306,29 +325,38 @@ def _import_checkpoints(
             "conflict",
             f"Job '{job.job_id}' is known to this cluster as run {job.run_id}; nothing is imported over it.",
         )
-    known = {one.step: one for one in job.checkpoints}
-    for one in command.checkpoints:
-        if known.setdefault(one.step, one).manifest_sha256 != one.manifest_sha256:
-            raise Refused("conflict", f"step {one.step} of job '{job.job_id}' has other bytes")
+    known = {checkpoint.step: checkpoint for checkpoint in job.checkpoints}
+    for checkpoint in command.checkpoints:
+        if (
+            known.setdefault(checkpoint.step, checkpoint).manifest_sha256
+            != checkpoint.manifest_sha256
+        ):
+            raise Refused(
+                "conflict", f"step {checkpoint.step} of job '{job.job_id}' has other bytes"
+            )
     if len(known) > MAX_CHECKPOINTS:
         raise Refused("too-many-requests", f"a job keeps at most {MAX_CHECKPOINTS} checkpoints")
-    added = [one for one in known.values() if one not in job.checkpoints]
-    check_storage(state, project, sum(one.size_bytes for one in added), "The import")
+    added = [checkpoint for checkpoint in known.values() if checkpoint not in job.checkpoints]
+    check_storage(state, project, sum(checkpoint.size_bytes for checkpoint in added), "The import")
     checkpoints = tuple(known[step] for step in sorted(known))
     removed = _still_removed(job, added)
-    told = tuple(
+    checkpoint_events = tuple(
         new_event(
-            context, "checkpoint", job_id=job.job_id, step=one.step, size_bytes=one.size_bytes
+            context,
+            "checkpoint",
+            job_id=job.job_id,
+            step=checkpoint.step,
+            size_bytes=checkpoint.size_bytes,
         )
-        for one in added
+        for checkpoint in added
     )
     changed = updated(state, job, context, checkpoints=checkpoints, removed=removed)
     changed, forgotten = make_room(changed, context)
-    return Change(changed, (*forgotten, *events, *told), job.job_id)
+    return Change(changed, (*forgotten, *events, *checkpoint_events), job.job_id)
 
 
 def _with_result_of(imported: Job, evicted: Job) -> Job:
-    """Give an imported job what was known of it. Importing a whole store must not erase the results of evicted jobs."""
+    """Copy an evicted job's spec and result to its imported record, so that an import loses neither."""
     saving = replace(evicted.spec.checkpointing, store=imported.spec.checkpointing.store)
     return replace(
         imported,
@@ -342,11 +370,11 @@ def _with_result_of(imported: Job, evicted: Job) -> Job:
 
 
 def _without_leftover(state: ClusterState, job_id: str) -> ClusterState:
-    """The state in which the files of a deleted job are about to count as those of an imported one."""
-    one = state.leftovers.get(job_id)
-    if one is None:
+    """Drop a job's leftover record, because its files are about to belong to the imported job."""
+    leftover = state.leftovers.get(job_id)
+    if leftover is None:
         return state
-    if is_going(state, one):
+    if is_going(state, leftover):
         raise Refused(
             "conflict",
             f"Files of job '{job_id}' are being deleted; import again when 'distroml checkpoint leftovers' no longer says so.",

@@ -1,4 +1,4 @@
-"""The cluster as a whole: its uid, and which level it works at."""
+"""Handlers for cluster-wide commands, such as setting the uid and raising the feature level."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ def _identify(state: ClusterState, context: Context, command: IdentifyCluster) -
 
 
 def _only_audited(state: ClusterState, context: Context, command: c.Requested) -> Change:
+    """Handle a command that is logged only for the audit trail."""
     return Change(state)
 
 

@@ -1,4 +1,4 @@
-"""Tasks begin and end with their jobs, and versions of datasets are committed and removed."""
+"""Handlers for dataset tasks and dataset versions."""
 
 from __future__ import annotations
 
@@ -38,9 +38,12 @@ from distroml.model.datasets.task_jobs import Order, failure_of
 from distroml.spec.datasets import held_out_of
 
 MAX_VERSIONS = 2000
-"""Of one project, as are the next three limits: no project can crowd out another."""
+"""The maximum number of dataset versions. This and the next three limits apply per project."""
 MAX_NAMES = 10_000
-"""Names whose last number is remembered. Beyond them, the one that was removed first begins at 1 again."""
+"""The number of dataset names whose last version number is remembered.
+
+Beyond the limit, the name that was removed first starts again at version 1.
+"""
 MAX_RUNNING_TASKS = 64
 MAX_ENDED_TASKS = 100
 MAX_REASON_CHARACTERS: Final = 4000
@@ -86,6 +89,7 @@ def _check_room(state: ClusterState, order: Order) -> None:
 
 
 def _fullness(state: ClusterState, project: str) -> str:
+    """Return an error message if a project has reached ``MAX_VERSIONS``, or ""."""
     if sum(map(len, state.datasets.get(project, Catalog()).versions.values())) < MAX_VERSIONS:
         return ""
     return f"Project '{project}' has {MAX_VERSIONS:,} versions of datasets, which is the limit; 'distroml dataset rm' removes one."
@@ -115,7 +119,7 @@ def _fail_task(state: ClusterState, context: Context, command: c.FailDatasetTask
 
 
 def followed(context: Context, change: Change) -> Change:
-    """A change, in which the tasks have failed whose jobs it has removed, or ended without completing."""
+    """Extend a change to fail the dataset tasks whose jobs it removed, failed or cancelled."""
     state = change.state
     for event in change.events:
         task = state.dataset_tasks.get(event.job_id or "")
@@ -139,7 +143,7 @@ def _find_task(state: ClusterState, job_id: str) -> DatasetTask:
 
 def _running(state: ClusterState, project: str) -> Iterator[DatasetTask]:
     return (
-        one for one in state.dataset_tasks.values() if one.is_running and one.project == project
+        task for task in state.dataset_tasks.values() if task.is_running and task.project == project
     )
 
 
@@ -151,8 +155,13 @@ def _ended(
     reason: str,
     **changes: Any,
 ) -> ClusterState:
-    """Ended tasks are kept in the order of their ends, so the one that a client waits for is the last to be evicted."""
-    tasks = {job_id: one for job_id, one in state.dataset_tasks.items() if job_id != task.job_id}
+    """Mark a task as finished, and evict the project's oldest finished tasks over the limit.
+
+    Tasks are ordered by finish time, so the one that a client is waiting for is evicted last.
+    """
+    tasks = {
+        job_id: other for job_id, other in state.dataset_tasks.items() if job_id != task.job_id
+    }
     tasks[task.job_id] = replace(
         task,
         status=status,
@@ -160,9 +169,11 @@ def _ended(
         finished_at=context.at,
         **changes,
     )
-    ended = [one for one in tasks.values() if one.project == task.project and not one.is_running]
-    for one in ended[:-MAX_ENDED_TASKS]:
-        del tasks[one.job_id]
+    ended = [
+        other for other in tasks.values() if other.project == task.project and not other.is_running
+    ]
+    for other in ended[:-MAX_ENDED_TASKS]:
+        del tasks[other.job_id]
     return replace(state, dataset_tasks=tasks)
 
 
@@ -172,11 +183,11 @@ def _ended(
 def _committed(
     state: ClusterState, context: Context, task: DatasetTask, indexed: c.Indexed
 ) -> ClusterState:
-    order, shelf = task.order, state.datasets.get(task.project, Catalog())
+    order, catalog = task.order, state.datasets.get(task.project, Catalog())
     new = DatasetVersion(
         project=order.project,
         name=order.name,
-        version=shelf.numbers.get(order.name, 0) + 1,
+        version=catalog.numbers.get(order.name, 0) + 1,
         shuffle=order.shuffle,
         shard_size=order.shard_size,
         created_at=context.at,
@@ -184,12 +195,12 @@ def _committed(
         log_index=context.index,
         **asdict(indexed),
     )
-    versions = shelf.versions.get(order.name, ())
-    if same := next((one for one in versions if _content(one) == _content(new)), None):
-        # Its index may have been lost, and the new one has the same contents in other bytes where its warnings differ.
+    versions = catalog.versions.get(order.name, ())
+    if same := next((version for version in versions if _content(version) == _content(new)), None):
+        # Adopt the new index: the old one may be lost, and different warnings change an index's bytes.
         new = replace(same, index=new.index, skipped=new.skipped)
         reason = _unchanged(same, versions[-1])
-        versions = tuple(new if one is same else one for one in versions)
+        versions = tuple(new if version is same else version for version in versions)
     elif problem := _fullness(state, order.project):
         return _ended(state, context, task, TaskStatus.FAILED, problem)
     else:
@@ -212,15 +223,15 @@ def _unchanged(same: DatasetVersion, newest: DatasetVersion) -> str:
 def _with_versions(
     state: ClusterState, project: str, name: str, versions: tuple[DatasetVersion, ...]
 ) -> ClusterState:
-    shelf = state.datasets.get(project, Catalog())
-    named, numbers = shelf.versions | {name: versions}, shelf.numbers.copy()
-    numbers[name] = max([numbers.pop(name, 0), *(one.version for one in versions)])
+    catalog = state.datasets.get(project, Catalog())
+    named, numbers = catalog.versions | {name: versions}, catalog.numbers.copy()
+    numbers[name] = max([numbers.pop(name, 0), *(version.version for version in versions)])
     if not versions:
         del named[name]
     if len(numbers) > MAX_NAMES:
-        del numbers[next(one for one in numbers if one not in named)]
-    shelves = state.datasets | {project: Catalog(versions=named, numbers=numbers)}
-    return replace(state, datasets=shelves)
+        del numbers[next(other for other in numbers if other not in named)]
+    catalogs = state.datasets | {project: Catalog(versions=named, numbers=numbers)}
+    return replace(state, datasets=catalogs)
 
 
 def _open_dataset(state: ClusterState, context: Context, command: c.OpenDataset) -> Change:
@@ -249,32 +260,32 @@ def _pin_path(state: ClusterState, context: Context, command: c.PinPath) -> Chan
 def _remove_dataset(state: ClusterState, context: Context, command: c.RemoveDataset) -> Change:
     named = find_version(state, command.project, command.name)
     versions = versions_of(state.datasets, command.project, named.name)
-    going = versions if command.name == named.name else (named,)
-    if len(going) > 1 and not command.all_versions:
+    to_remove = versions if command.name == named.name else (named,)
+    if len(to_remove) > 1 and not command.all_versions:
         raise Refused(
             "conflict",
-            f"Dataset '{named.name}' has {len(going)} versions: {listed(going)}. Name one, or ask for all of them.",
+            f"Dataset '{named.name}' has {len(to_remove)} versions: {listed(to_remove)}. Name one, or ask for all of them.",
         )
-    references = {one.reference for one in going}
+    references = {version.reference for version in to_remove}
     for job_id, used in _uses(state, command.project):
         if used in references:
             raise Refused(
                 "conflict",
                 f"Job '{job_id}' uses {used}; wait until it has ended, or cancel it.",
             )
-    left = tuple(one for one in versions if one.reference not in references)
-    return Change(_with_versions(state, command.project, named.name, left))
+    remaining = tuple(version for version in versions if version.reference not in references)
+    return Change(_with_versions(state, command.project, named.name, remaining))
 
 
 def _uses(state: ClusterState, project: str) -> Iterator[tuple[str, str]]:
-    """The versions that active jobs and tasks of a project read."""
+    """Yield (job id, reference) for each dataset version that a project's active jobs read."""
     for task in _running(state, project):
         if task.order.source is not None:
             yield task.job_id, task.order.source.reference
     for job in state.jobs.values():
         if (job.datasets or job.opened) and job.project == project and not job.terminal:
-            yield from ((job.job_id, one.dataset.reference) for one in job.datasets)
-            yield from ((job.job_id, one) for one in job.opened.values())
+            yield from ((job.job_id, pin.dataset.reference) for pin in job.datasets)
+            yield from ((job.job_id, reference) for reference in job.opened.values())
             if job.datasets and (held_out := held_out_of(job.spec)):
                 with suppress(NotFound):
                     version = resolve(state.datasets, project, held_out, job.submit_index)
@@ -282,15 +293,20 @@ def _uses(state: ClusterState, project: str) -> Iterator[tuple[str, str]]:
 
 
 def without_datasets_of(state: ClusterState, project: str) -> ClusterState:
-    """The state without anything that a later project of that name could inherit. Raises Refused while it has datasets."""
+    """Drop a project's catalog and tasks, so that a later project of that name inherits nothing.
+
+    Raises Refused if the project still has datasets.
+    """
     if names := state.datasets.get(project, Catalog()).versions:
         raise Refused(
             "conflict",
             f"Project '{project}' still has datasets ({len(names)}); 'distroml dataset rm' removes them.",
         )
-    shelves = {name: one for name, one in state.datasets.items() if name != project}
-    tasks = {job_id: one for job_id, one in state.dataset_tasks.items() if one.project != project}
-    return replace(state, datasets=shelves, dataset_tasks=tasks)
+    catalogs = {name: catalog for name, catalog in state.datasets.items() if name != project}
+    tasks = {
+        job_id: task for job_id, task in state.dataset_tasks.items() if task.project != project
+    }
+    return replace(state, datasets=catalogs, dataset_tasks=tasks)
 
 
 HANDLERS: Final[Handlers] = {

@@ -1,4 +1,4 @@
-"""Nodes commit their parts of a run's working directory, or note that they cannot."""
+"""Handlers for nodes' commits of a run's working directory, and for reports of failed commits."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from distroml.model.jobs.saved import Unstored, UnstoredKind
 from distroml.model.levels import Feature
 
 MAX_SET_ASIDE: Final = 256
-"""Trees of a job. What is set aside beyond them stays on its node."""
+"""The maximum number of trees of displaced files per job. Any more stay on their node."""
 
 
 def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolder) -> Change:
     job = current_job(state, command.job_id, command.generation, *JobStatus, outgoing=True)
     folder, part = job.folder or KeptFolder(), command.part
     settled = [
-        one for one in job.unstored if one.node == part.node and one.sequence <= part.sequence
+        note for note in job.unstored if note.node == part.node and note.sequence <= part.sequence
     ]
     # Without a note, the store's collector may have deleted the blobs of this commit.
-    if job.terminal and not any(one.is_queued for one in settled):
+    if job.terminal and not any(note.is_queued for note in settled):
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
     if command.since < folder.since:
         raise Refused(
@@ -54,16 +54,16 @@ def _commit_folder(state: ClusterState, context: Context, command: c.CommitFolde
         )
     if folder.has_commit(part.node, command.since, part.sequence):
         return Change(state, job_id=job.job_id)
-    others = (one for one in folder.parts if one.node != part.node)
-    parts = tuple(sorted((*others, part), key=lambda one: one.node_rank))
+    others = (other for other in folder.parts if other.node != part.node)
+    parts = tuple(sorted((*others, part), key=lambda other: other.node_rank))
     folder = replace(folder, parts=parts, index=context.index)
     if state.level >= Feature.FOLDER_COMMIT_TIMES:
         folder = replace(folder, committed_at=context.at)
     if state.level >= Feature.FILES_SET_ASIDE:
         set_aside = tuple(dict.fromkeys((*folder.set_aside, *command.set_aside)))
         folder = replace(folder, set_aside=set_aside[:MAX_SET_ASIDE])
-    unstored = tuple(one for one in job.unstored if one not in settled)
-    # Not stamped as a change: a script that writes files must not put off what is timed from the job's last one.
+    unstored = tuple(note for note in job.unstored if note not in settled)
+    # Not stamped as a change: writing files must not postpone timers that run from the job's last change.
     job = replace(job, folder=folder, unstored=unstored)
     state = with_job(state, job)
     return Change(with_followers_told(state, job) if settled else state, job_id=job.job_id)
@@ -74,7 +74,7 @@ def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored)
     folder, kind = job.folder or KeptFolder(), command.kind
     if job.status is JobStatus.COMPLETED or (job.terminal and kind is UnstoredKind.CHECKPOINT):
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
-    notes = {(one.node, one.kind.is_from_agent): one for one in job.unstored}
+    notes = {(note.node, note.kind.is_from_agent): note for note in job.unstored}
     before = notes.get((command.node, kind.is_from_agent))
     if (
         command.since < folder.since
@@ -89,7 +89,7 @@ def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored)
         since=before.since if before else context.at,
         sequence=command.sequence,
     )
-    ordered = sorted(notes.values(), key=lambda one: (one.kind.is_limit, not one.problem))
+    ordered = sorted(notes.values(), key=lambda note: (note.kind.is_limit, not note.problem))
     noted = replace(job, unstored=tuple(ordered))
     # Only the start of a wait is stamped as a change, which ends the job's time in training.
     begins_to_wait = noted.waits_for_store and not job.waits_for_store
@@ -98,12 +98,12 @@ def _note_unstored(state: ClusterState, context: Context, command: NoteUnstored)
 
 
 def with_commits_lost(state: ClusterState, removed_nodes: Container[str]) -> ClusterState:
-    """Stop expecting the queued commits of nodes that were removed. A node that comes back notes them again."""
+    """Mark the queued commits of removed nodes as lost. A node that returns reports them again."""
 
-    def given_up(one: Unstored) -> Unstored:
-        if one.is_queued and one.node in removed_nodes:
-            return replace(one, kind=UnstoredKind.LOST, problem="the node was removed")
-        return one
+    def given_up(note: Unstored) -> Unstored:
+        if note.is_queued and note.node in removed_nodes:
+            return replace(note, kind=UnstoredKind.LOST, problem="the node was removed")
+        return note
 
     changed = {
         job.job_id: replace(job, unstored=tuple(map(given_up, job.unstored)))
@@ -116,8 +116,8 @@ def with_commits_lost(state: ClusterState, removed_nodes: Container[str]) -> Clu
 def postponed(
     state: ClusterState, context: Context, job: Job, command: c.FinishRun
 ) -> Change | None:
-    """Return the job waiting for its files, if it may not complete without them; otherwise None."""
-    is_stored = job.spec.script is None or all(one.kind.is_limit for one in job.unstored)
+    """Defer a script's completion until its files are stored; return None if it need not wait."""
+    is_stored = job.spec.script is None or all(note.kind.is_limit for note in job.unstored)
     if is_stored or command.status is not JobStatus.COMPLETED:
         return None
     ending = job.ending or Ending(reason=command.reason, result=command.result, at=context.at)

@@ -1,4 +1,4 @@
-"""Generations of ranks are formed, train, change, fail and end with their run; each failure leaves an incident."""
+"""Handlers that form, start, change and fail generations of ranks, and that finish runs."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
 
 
 def _plan_generation(state: ClusterState, context: Context, command: c.FormGeneration) -> Change:
-    """The ranks change over by themselves; until then the job is what it was."""
+    """Record a planned generation. The job's status is unchanged while its ranks switch over."""
     generation = command.generation
     job = current_job(state, command.job_id, generation.number - 1, *_TRAINING)
     if job.at_work is not None and job.at_work.vacated:
@@ -111,7 +111,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
 
 
 def _initial_arithmetic(job: Job, level: int) -> int:
-    """Return the version of the arithmetic with which a job starts, and which it keeps."""
+    """Return the arithmetic version for a job's first start. It stays fixed for the whole run."""
     if job.spec.script is not None:
         return 2
     if level >= Feature.FOURTH_ARITHMETIC:
@@ -120,7 +120,7 @@ def _initial_arithmetic(job: Job, level: int) -> int:
 
 
 def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> None:
-    """The last line of defence: a slot is never given twice, a gone node never gets a rank.
+    """Raise Refused if a placement exceeds a quota, overbooks a node or uses an unavailable node.
 
     A rank may stay on a drained node, but no new one may be placed there. For a recovering job this
     includes a rank that a planned change was about to move.
@@ -129,8 +129,12 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
     if job.spec.resources.one_node and len({member.node for member in members}) > 1:
         raise Refused("conflict", f"job '{job.job_id}' must be on one node")
     used = state.slots_used(but_for=job.job_id)
-    present = [one for one in (job.generation, job.outgoing) if one and job.status is not S.QUEUED]
-    staying = {member.node for one in present for member in one.members}
+    present = [
+        generation
+        for generation in (job.generation, job.outgoing)
+        if generation and job.status is not S.QUEUED
+    ]
+    staying = {member.node for generation in present for member in generation.members}
     for member in members:
         node = state.nodes.get(member.node)
         if node is None or not node.holds(member):
@@ -145,7 +149,10 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
 
 
 def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
-    """The job with the model of its first GPUs. A GPU is never given twice, nor one that is out of use to a newcomer."""
+    """Validate a generation's GPUs, and return the job with the model of its first GPUs recorded.
+
+    Raises Refused if a GPU would be assigned twice, or if a new rank would get an unusable GPU.
+    """
     if not generation.gpus:
         return job
     _check_distinct(generation)
@@ -169,13 +176,16 @@ def _check_distinct(generation: Generation) -> None:
     if len(generation.gpus) != len(generation.places):
         raise Refused("conflict", "each rank and spare needs an entry for its GPU")
     pairs = zip(generation.places, generation.gpus, strict=True)
-    given = [(place.node, uuid) for place, uuid in pairs if uuid]
-    if len(set(given)) < len(given):
+    assigned = [(place.node, uuid) for place, uuid in pairs if uuid]
+    if len(set(assigned)) < len(assigned):
         raise Refused("conflict", "a GPU is given twice")
 
 
 def _check_owners(job: Job, generation: Generation) -> None:
-    """Ranks would leave samples out, or wait for a shard that nobody computes."""
+    """Raise Refused if the assignment of logical shards to ranks is invalid.
+
+    Ranks would otherwise skip samples, or wait for a shard that no rank computes.
+    """
     count = job.spec.resources.workers
     if problem := owners_problem(generation.owners, count, len(generation.members)):
         raise Refused("conflict", problem)
@@ -266,7 +276,10 @@ def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped)
 def _record_outcome(
     state: ClusterState, context: Context, job: Job, command: c.MarkStepped
 ) -> Change:
-    """Record what came of a script's restart. One after a pause has no incident, and ``stepped_at`` 0 means no step."""
+    """Record the step from which a restarted script resumed.
+
+    A restart after a pause has no incident. A ``stepped_at`` of 0 means that no step was reported.
+    """
     generation, incidents, step = job.generation, job.incidents, command.resume_step
     assert generation is not None  # its number was just compared with one that is >= 1
     events: tuple[Event, ...] = ()
@@ -331,8 +344,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     if waiting := postponed(state, context, job, command):
         return waiting
     result = command.result
-    # From level 3 on the leader's own measure counts, which does not depend on how the clocks were
-    # set.
+    # From level 3 on, the leader measures the duration, so that clock skew cannot affect it.
     if (
         result is not None
         and job.started_at is not None
@@ -340,7 +352,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     ):
         result = replace(result, duration_s=round(context.at - job.started_at, 3))
     reason = command.reason
-    # Beside an error or a stop, a script that never showed its outcome needs no word on it.
+    # After an error or a stop, an unknown restart outcome is not worth mentioning.
     if (
         job.generation is not None
         and restarts.is_restart(job, state.level)

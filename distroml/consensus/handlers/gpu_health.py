@@ -1,6 +1,6 @@
-"""GPUs become suspect, are quarantined or cleared, and jobs pay for the errors that were not their GPU's.
+"""Handlers that mark GPUs suspect, quarantine or clear them, and attribute errors to GPU or job.
 
-Quarantines are limited here and not by the nodes that ask for them, since only the log sees all of them in one order.
+Quarantine limits are enforced here and not on the reporting nodes, because only the log sees all requests in one order.
 """
 
 from __future__ import annotations
@@ -29,34 +29,37 @@ from distroml.model.nodes.gpus import Gpu, GpuState
 from distroml.model.nodes.node import find_gpu
 
 ONE_IN: Final = 3
-"""At most one in so many of the cluster's GPUs is quarantined, rounded up."""
+"""The quarantine limit: at most 1/ONE_IN of the cluster's GPUs, rounded up."""
 PER_JOB: Final = 8
-"""The most that one job takes out within ``PER_JOB_S``: a whole host may fail under it."""
+"""The most GPUs quarantined for one job within ``PER_JOB_S``; enough for a whole host to fail."""
 PER_JOB_S: Final = 86_400.0
 _DEVICE_ERROR: Final = "a worker failed with a device error"
-"""Not the error itself, which is the job's text: all projects see the reason of a GPU."""
+"""A generic reason that replaces the job's error message, since all projects see a GPU's reason."""
 
 
 def with_suspects(
     change: Change, context: Context, job_id: str, suspects: Iterable[SuspectedGpu]
 ) -> Change:
-    """The GPUs on which workers of a job have failed get no others until they are probed."""
-    for one in suspects:
-        if gpu := find_gpu(change.state.nodes, one.node, one.uuid):
-            change = suspected(change, context, one.node, gpu, job_id)
+    """Mark the GPUs of a job's failed workers as suspect, so that they are unused until probed."""
+    for suspect in suspects:
+        if gpu := find_gpu(change.state.nodes, suspect.node, suspect.uuid):
+            change = suspected(change, context, suspect.node, gpu, job_id)
     return change
 
 
 def with_quarantine(
     change: Change, context: Context, node: str, gpu: Gpu, job_id: str, reason: str
 ) -> Change | None:
-    """Without a probe, which would hardly meet an error that is rare; None if a limit forbids it."""
+    """Quarantine a GPU without probing it, or return None if a limit forbids that.
+
+    A probe would be unlikely to reproduce a rare error.
+    """
     if gpu.state is GpuState.QUARANTINED:
         return change
     if _limit_reached(change.state, job_id, context.at):
         return None
-    out = replace(gpu, state=GpuState.QUARANTINED, reason=reason, job_id=job_id)
-    return _with_gpu(change, context, node, out)
+    quarantined = replace(gpu, state=GpuState.QUARANTINED, reason=reason, job_id=job_id)
+    return _with_gpu(change, context, node, quarantined)
 
 
 def suspected(
@@ -89,13 +92,13 @@ def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change
         return _with_gpu(change, context, node, cleared)
     user = state.gpus_used().get((node, gpu.uuid), "")
     job_id = gpu.job_id if gpu.state is GpuState.SUSPECT else user
-    # To keep a GPU in use that is not there would spare nothing.
+    # The limits preserve capacity, which a missing GPU does not provide anyway.
     limit = "" if finding is Finding.LOST else _limit_reached(state, job_id, context.at)
     if not limit:
-        out = replace(gpu, state=GpuState.QUARANTINED, reason=command.reason, job_id=job_id)
-        return _with_gpu(change, context, node, out)
+        quarantined = replace(gpu, state=GpuState.QUARANTINED, reason=command.reason, job_id=job_id)
+        return _with_gpu(change, context, node, quarantined)
     reason = f"{command.reason}; not quarantined, since {limit}"
-    if not is_probed and gpu.state is GpuState.SUSPECT:  # it stays so until its probe is over
+    if not is_probed and gpu.state is GpuState.SUSPECT:  # it stays suspect until its probe finishes
         return _announced(change, context, node, replace(gpu, reason=reason))
     if gpu.reason == reason:
         return change
@@ -104,22 +107,29 @@ def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change
 
 
 def _limit_reached(state: ClusterState, job_id: str, now: float) -> str:
-    """The limit that forbids another quarantine; empty if none does. Drained GPUs do not count: an operator has seen them."""
+    """Describe the limit that forbids another quarantine, or return "" if there is none.
+
+    Drained GPUs do not count, because an operator has already seen them.
+    """
     nodes = (node for node in state.nodes.values() if node.status not in GONE)
     gpus = [gpu for node in nodes for gpu in node.gpus or () if not (gpu.drained or gpu.missing)]
-    out = [gpu for gpu in gpus if gpu.state is GpuState.QUARANTINED]
+    quarantined = [gpu for gpu in gpus if gpu.state is GpuState.QUARANTINED]
     lift = "drain or repair those to lift the limit"
-    if out and len(out) * ONE_IN >= len(gpus):
-        return f"the limit of {len(out)} of the cluster's {len(gpus)} GPUs is reached; {lift}"
-    its = [gpu for gpu in out if gpu.job_id == job_id and now - gpu.changed_at < PER_JOB_S]
-    if job_id and len(its) >= PER_JOB:
+    if quarantined and len(quarantined) * ONE_IN >= len(gpus):
+        return (
+            f"the limit of {len(quarantined)} of the cluster's {len(gpus)} GPUs is reached; {lift}"
+        )
+    caused_by_job = [
+        gpu for gpu in quarantined if gpu.job_id == job_id and now - gpu.changed_at < PER_JOB_S
+    ]
+    if job_id and len(caused_by_job) >= PER_JOB:
         return f"the limit of {PER_JOB} GPUs a day under one job is reached; {lift}"
     return ""
 
 
 def _with_gpu(change: Change, context: Context, name: str, gpu: Gpu) -> Change:
     node, gpu = change.state.nodes[name], replace(gpu, changed_at=context.at)
-    gpus = tuple(gpu if one.uuid == gpu.uuid else one for one in node.gpus or ())
+    gpus = tuple(gpu if other.uuid == gpu.uuid else other for other in node.gpus or ())
     state = replace(change.state, nodes={**change.state.nodes, name: replace(node, gpus=gpus)})
     return _announced(replace(change, state=state), context, name, gpu)
 
@@ -132,8 +142,11 @@ def _announced(change: Change, context: Context, name: str, gpu: Gpu) -> Change:
 
 
 def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> Change:
+    """Attribute a device error to the GPU or to the job, once the probe's result is known."""
     job = find_job(state, command.job_id)
-    incident = next((one for one in job.incidents if one.number == command.incident), None)
+    incident = next(
+        (candidate for candidate in job.incidents if candidate.number == command.incident), None
+    )
     if job.terminal or incident is None or not incident.awaits_probe:
         raise Refused("wrong-status", f"incident {command.incident} awaits no probe")
     kind = FailureKind.GPU if command.is_fault else FailureKind.ERROR
@@ -142,7 +155,7 @@ def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> C
         cause=replace(incident.cause, kind=kind, gpu_finding=command.reason),
         reason=f"{incident.reason}; {command.reason}",
     )
-    incidents = tuple(settled if one is incident else one for one in job.incidents)
+    incidents = tuple(settled if other is incident else other for other in job.incidents)
     if not command.is_fault:
         state = with_node_failure(state, settled.cause)
         job = replace(job, restarts=job.restarts + 1)

@@ -1,4 +1,4 @@
-"""GPUs are found, taken out of use, and put back."""
+"""Handlers that register a node's GPUs and change their state."""
 
 from __future__ import annotations
 
@@ -17,21 +17,24 @@ def _register(state: ClusterState, context: Context, command: RegisterGpus) -> C
     node = _node(state, command.node)
     if node.incarnation != command.incarnation:
         raise Refused("stale-proposer", f"{node.name} is at incarnation {node.incarnation}")
-    known = {one.uuid: one for one in node.gpus or ()}
-    found = {one.uuid: one for one in command.devices[:MAX_GPUS]}
+    known = {gpu.uuid: gpu for gpu in node.gpus or ()}
+    detected = {device.uuid: device for device in command.devices[:MAX_GPUS]}
     gpus = tuple(
         replace(known[uuid], device=device, missing=False)
         if uuid in known
         else Gpu(device=device, changed_at=context.at)
-        for uuid, device in found.items()
+        for uuid, device in detected.items()
     )
-    absent = (replace(one, missing=True) for uuid, one in known.items() if uuid not in found)
+    absent = (replace(gpu, missing=True) for uuid, gpu in known.items() if uuid not in detected)
     missing = tuple(filter(_is_kept, absent))[:MAX_GPUS]
     return _with_gpus(state, context, node, gpus + missing, f"has {len(gpus)} GPUs")
 
 
 def _is_kept(gpu: Gpu) -> bool:
-    """Broken GPUs tend to vanish and to come back with a reboot, which must not put them back into use."""
+    """Return whether a GPU's record must be retained: the GPU is present, drained or unhealthy.
+
+    Broken GPUs often disappear and return after a reboot, which must not put them back into use.
+    """
     return not gpu.missing or gpu.drained or gpu.state is not GpuState.HEALTHY
 
 
@@ -51,7 +54,9 @@ def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> C
     is_new_reason = changed.drained and command.reason != gpu.reason
     if not keeps_reason and (changed != gpu or is_new_reason):
         changed = replace(changed, reason=command.reason, changed_at=context.at)
-    gpus = tuple(filter(_is_kept, (changed if one is gpu else one for one in node.gpus or ())))
+    gpus = tuple(
+        filter(_is_kept, (changed if other is gpu else other for other in node.gpus or ()))
+    )
     return _with_gpus(state, context, node, gpus, f"GPU {gpu.device.index}: {command.reason}")
 
 

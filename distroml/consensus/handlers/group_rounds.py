@@ -1,7 +1,7 @@
-"""What the workers of a group do together: barriers, agreements and checkpoints.
+"""Collective operations of a worker group: barriers, agreements and checkpoints.
 
-``arrive`` and ``report`` return the very group that they were given if there is nothing to record. The API asks them
-first, so a worker that repeats its request while it waits adds nothing to the log.
+``arrive`` and ``report`` return the same group object if there is nothing to record. The API calls them before
+proposing, so a waiting worker that repeats its request adds nothing to the log.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from distroml.model.worker_groups import (
 )
 
 MAX_NAMED = 8
-"""Lost workers that one error names."""
+"""The maximum number of lost workers named in one error message."""
 _START_OVER = "Register again and resume from the newest checkpoint."
 _number: msgspec.json.Decoder[int | float] = msgspec.json.Decoder(int | float)
 
 
 def holder(group: WorkerGroup, rank: int, session: str) -> ExternalWorker:
-    """The worker of a rank. Raises Refused unless ``session`` is its own."""
+    """Return the worker that holds ``rank``. Raises Refused unless it has this ``session``."""
     worker = group.workers.get(rank)
     if worker is not None and worker.session == session:
         return worker
@@ -44,7 +44,7 @@ def holder(group: WorkerGroup, rank: int, session: str) -> ExternalWorker:
 
 
 def check_member(group: WorkerGroup, rank: int, session: str) -> None:
-    """Raises Refused unless the session lives and belongs to the current generation."""
+    """Raise Refused unless the session is alive and belongs to the current generation."""
     worker = holder(group, rank, session)
     if worker.status is not WorkerStatus.ALIVE:
         raise _lost(group, _ending(rank, worker))
@@ -53,7 +53,7 @@ def check_member(group: WorkerGroup, rank: int, session: str) -> None:
 
 
 def losses(group: WorkerGroup, arrived: Container[int] = ()) -> str:
-    """Names the members that are dead, or have left without having arrived; empty if there are none."""
+    """Describe the members that are dead or that left before arriving; return "" if there are none."""
     lost = [
         rank
         for rank in group.lost
@@ -116,9 +116,10 @@ def report(group: WorkerGroup, command: ReportRankFile) -> WorkerGroup:
 
 
 def _is_news(group: WorkerGroup, rank: int, arrived: Container[int]) -> bool:
-    """Whether to record a rank's arrival. Raises Refused if it would wait in vain.
+    """Return whether to record a rank's arrival. Raises Refused if a needed member is lost.
 
-    Nothing is recorded until all have registered: it might be of a process that was killed with an earlier launch.
+    Nothing is recorded until all ranks have registered, because an arrival might come from a killed process of an
+    earlier launch.
     """
     if lost := losses(group, arrived):
         raise _lost(group, lost)
@@ -176,8 +177,10 @@ def _result(done: Round) -> str:
             return max(by_rank, key=_number.decode)
 
 
-def _title(one: Round | ArriveAtRound) -> str:
-    return f"agreement '{one.name}' ({one.rule})" if one.rule else f"barrier '{one.name}'"
+def _title(round_: Round | ArriveAtRound) -> str:
+    return (
+        f"agreement '{round_.name}' ({round_.rule})" if round_.rule else f"barrier '{round_.name}'"
+    )
 
 
 def _ending(rank: int, worker: ExternalWorker) -> str:

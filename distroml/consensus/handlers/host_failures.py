@@ -1,9 +1,10 @@
-"""Sets hosts aside on which different jobs keep failing.
+"""Sets aside hosts on which several different jobs fail.
 
-A failure counts against a host only once its job has run well elsewhere, so jobs that fail everywhere count against none.
-A job without restarts cannot show that, so other jobs of its program stand in for it.
-And a program can fail wherever it likes, so what one user's jobs show closes a host to that user alone, and for a day.
-Below ``Feature.EXCLUSIONS`` it is closed to their project, or to all, until an operator readmits it.
+A failure counts against a host only after its job has run successfully elsewhere, so a job that fails everywhere blames
+no host. A job without restarts cannot show this, so other jobs of the same program serve as the comparison.
+
+Because a program can fail on any host it chooses, a user's failures close the host only to that user, and only for a
+day. Below ``Feature.EXCLUSIONS``, the host is closed to the project, or to all projects, until an operator readmits it.
 """
 
 from __future__ import annotations
@@ -26,40 +27,54 @@ from distroml.model.levels import Feature
 from distroml.model.nodes.host_failures import Exclusion, FailedJob, HostFailures, host_faults
 
 JOBS: Final = 3
-"""So many different jobs set a host aside."""
+"""The number of distinct failed jobs that sets a host aside."""
 JOBS_OF_OTHERS: Final = 2
-"""For everybody, if so many of them are not of the project that has most."""
+"""The number of failed jobs outside the most affected project that sets a host aside for everyone."""
 REMEMBERED_S: Final = 86_400.0
 MAX_FAILED_JOBS: Final = 48
-"""Kept for a node; ``JOBS`` of them for each user."""
+"""The maximum number of failed jobs recorded per node, with at most ``JOBS`` per user."""
 ONE_IN: Final = 3
-"""A user loses at most one in so many hosts, or one of two."""
+"""The limit on hosts set aside for a user: 1/ONE_IN of all hosts, or one of two."""
 AT_ONCE_S: Final = 60.0
-"""A job that failed so soon after its start has run well after ``ENDURANCE_S``. Any other has to complete."""
+"""The time after a job's start within which a failure counts as immediate.
+
+Such a job proves healthy by running elsewhere for ``ENDURANCE_S``. Any other job must complete.
+"""
 IN_A_ROW: Final = 5
-"""So many jobs without restarts have to fail: a few bad settings of a sweep may well meet on one host."""
+"""The number of consecutive jobs without restarts that must fail to blame a host.
+
+A few bad configurations of a sweep can land on one host by chance.
+"""
 OUTLIVES: Final = 5
-"""A job of their program runs well once it has run so many times as long as they did, and ``SETTLED_S``."""
+"""The factor by which a comparison job must outlast the failed jobs to count as healthy.
+
+It must also have run for ``SETTLED_S``.
+"""
 SETTLED_S: Final = 10.0
 MAX_COMPARED: Final = 256
-"""The newest jobs of a project that are considered for that."""
+"""The number of a project's most recent jobs that are searched for comparison jobs."""
 _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 
 def after_completion(change: Change, context: Context, job: Job) -> Change:
-    """A job that completes speaks for the nodes that it ended on, and against others on which it failed."""
+    """Clear the hosts on which a job completed, and count its failures against the other hosts."""
     if change.state.level < Feature.HOST_FAILURES:
         return change
     used = _nodes_of(job)
     for name in sorted(used & change.state.nodes.keys()):
         change = _lifted(
-            change, context, name, lambda one: one.is_for_user(job.project, job.submitted_by)
+            change,
+            context,
+            name,
+            lambda exclusion: exclusion.is_for_user(job.project, job.submitted_by),
         )
         failures = change.state.nodes[name].failures
         if failures.failed_jobs and not failures.is_aside_for(job.project):
-            rest = tuple(one for one in failures.failed_jobs if one.project != job.project)
+            rest = tuple(
+                failure for failure in failures.failed_jobs if failure.project != job.project
+            )
             change = with_failures(change, name, replace(failures, failed_jobs=rest))
-    failed_at = {name: one.decided_at for name, one in host_faults(job.incidents)}
+    failed_at = {name: incident.decided_at for name, incident in host_faults(job.incidents)}
     for name in sorted(failed_at.keys() - used):
         failed = FailedJob(failed_at[name], job.job_id, job.project)
         change = _judged(change, context, name, [failed])
@@ -67,7 +82,10 @@ def after_completion(change: Change, context: Context, job: Job) -> Change:
 
 
 def after_failure(change: Change, context: Context, job_id: str) -> Change:
-    """Jobs may run for weeks, so a new failure on a host also asks those that have left it and still run."""
+    """Reassess the host of a new failure, using jobs that failed there and now run elsewhere.
+
+    Jobs may run for weeks, so waiting for them to complete would take too long.
+    """
     state = change.state
     if state.level < Feature.HOST_FAILURES or job_id not in state.jobs:
         return change
@@ -78,11 +96,11 @@ def after_failure(change: Change, context: Context, job_id: str) -> Change:
     name = faults[-1][0]
     running = [job for job in state.jobs.values() if job.incidents and job.status in _TRAINING]
     failed = [
-        FailedJob(one.decided_at, job.job_id, job.project)
+        FailedJob(incident.decided_at, job.job_id, job.project)
         for job in running
         if _has_endured(job, context.at) and name not in _nodes_of(job)
-        for node, one in host_faults(job.incidents)
-        if node == name and one.decided_at - (job.started_at or 0.0) <= AT_ONCE_S
+        for node, incident in host_faults(job.incidents)
+        if node == name and incident.decided_at - (job.started_at or 0.0) <= AT_ONCE_S
     ]
     if state.jobs[job_id].spec.max_restarts == 0:
         failed += _without_restarts(state, state.jobs[job_id], name, context.at)
@@ -90,23 +108,27 @@ def after_failure(change: Change, context: Context, job_id: str) -> Change:
 
 
 def _without_restarts(state: ClusterState, last: Job, name: str, now: float) -> list[FailedJob]:
-    """The last jobs of a program on a host, if all of them failed at once and it runs well on a host where none did."""
+    """Return the recent jobs of ``last``'s program that count as evidence against a host.
+
+    The result is empty unless all of them failed immediately and the program runs successfully on hosts where it has
+    not failed.
+    """
     own = [
         job for job in state.jobs.values() if job.generation and job.spec.project == last.project
     ]
     own.sort(key=attrgetter("submit_index"))
-    alike = [job for job in own[-MAX_COMPARED:] if _program(job) == _program(last)]
-    here = [job for job in alike if name in _nodes_of(job)]
-    # One that began after this one may be about to fail too.
+    same_program = [job for job in own[-MAX_COMPARED:] if _program(job) == _program(last)]
+    here = [job for job in same_program if name in _nodes_of(job)]
+    # Ignore later submissions: they may simply not have failed yet.
     ended = [job for job in here if job.submit_index <= last.submit_index][-IN_A_ROW:]
     if len(ended) < IN_A_ROW or any(_failed_on(job) != name for job in ended):
         return []
     longest_s = max(_ran_s(job, now) for job in ended)
-    suspects = {name, *map(_failed_on, alike)}
+    suspects = {name, *map(_failed_on, same_program)}
     runs_well = any(
         job.status is JobStatus.COMPLETED
         or (job.status in _TRAINING and _ran_s(job, now) >= max(SETTLED_S, OUTLIVES * longest_s))
-        for job in alike
+        for job in same_program
         if suspects.isdisjoint(_nodes_of(job))
     )
     if longest_s > AT_ONCE_S or not runs_well:
@@ -115,7 +137,7 @@ def _without_restarts(state: ClusterState, last: Job, name: str, now: float) -> 
 
 
 def _program(job: Job) -> tuple[object, ...]:
-    """Equal for the jobs of a sweep."""
+    """Return a key that identifies a job's program and is equal for all jobs of a sweep."""
     spec = job.spec
     words = (spec.script or "").split()
     at = next((at for at, word in enumerate(words) if word.endswith((".py", ".sh"))), None)
@@ -143,12 +165,13 @@ def _nodes_of(job: Job) -> set[str]:
 
 
 def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJob]) -> Change:
+    """Add failed jobs to a host's record, and set the host aside if there are enough."""
     node = change.state.nodes.get(name)
     if node is None or ALL_PROJECTS in node.failures.aside_for:
         return change
     before = node.failures
     since = max(before.since, context.at - REMEMBERED_S)
-    recent = [one for one in (*before.failed_jobs, *more) if one.at > since]
+    recent = [failure for failure in (*before.failed_jobs, *more) if failure.at > since]
     judge = _judged_by_user if change.state.level >= Feature.EXCLUSIONS else _judged_by_project
     return judge(change, context, name, recent)
 
@@ -156,20 +179,22 @@ def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJo
 def _judged_by_user(
     change: Change, context: Context, name: str, recent: Sequence[FailedJob]
 ) -> Change:
-    """Set the host aside for each user of whom enough jobs have failed there."""
+    """Set a host aside for each user who has had enough jobs fail on it."""
     before, owner_of = change.state.nodes[name].failures, partial(_owner_of, change.state)
     failed, others = _newest(recent, owner_of), _other_hosts(change.state, name)
     added = [
         Exclusion(
             project=project,
             user=user,
-            job_ids=tuple(one.job_id for one in failed if owner_of(one) == (project, user)),
+            job_ids=tuple(
+                failure.job_id for failure in failed if owner_of(failure) == (project, user)
+            ),
             expires_at=context.at + REMEMBERED_S,
         )
         for (project, user), count in Counter(map(owner_of, failed)).items()
         if count >= JOBS
         and not before.excludes_user(project, user)
-        and sum(one.failures.excludes_user(project, user) for one in others) < _most_aside(others)
+        and sum(node.failures.excludes_user(project, user) for node in others) < _most_aside(others)
     ]
     failures = replace(before, failed_jobs=failed, exclusions=(*before.exclusions, *added))
     change = with_failures(change, name, failures)
@@ -178,7 +203,7 @@ def _judged_by_user(
 
 
 def _owner_of(state: ClusterState, failed: FailedJob) -> tuple[str, str]:
-    """Return the project and the user of a job. One that was purged counts as submitted without an account."""
+    """Return a job's project and user. The user of a purged job is ""."""
     job = state.jobs.get(failed.job_id)
     return failed.project, job.submitted_by if job else ""
 
@@ -188,7 +213,7 @@ def _judged_by_project(
 ) -> Change:
     """Set the host aside for projects, or for all. Only below ``Feature.EXCLUSIONS``."""
     before, failed = change.state.nodes[name].failures, _newest(recent, attrgetter("project"))
-    counts = Counter(one.project for one in failed)
+    counts = Counter(failure.project for failure in failed)
     aside_for = {*before.aside_for}
     aside_for |= {
         project
@@ -210,15 +235,15 @@ def _judged_by_project(
 def _newest(
     failed: Sequence[FailedJob], owner_of: Callable[[FailedJob], Hashable]
 ) -> tuple[FailedJob, ...]:
-    """Each job once, and so few of each owner that none pushes the others out."""
+    """Return the most recent distinct failed jobs, capped per owner so that none displaces others."""
     counts: Counter[Hashable] = Counter()
-    kept = []
-    by_job = {one.job_id: one for one in failed}
-    for one in sorted(by_job.values(), key=lambda one: (one.at, one.job_id), reverse=True):
-        counts[owner_of(one)] += 1
-        if counts[owner_of(one)] <= JOBS:
-            kept.append(one)
-    return tuple(reversed(kept[:MAX_FAILED_JOBS]))
+    newest = []
+    by_job = {failure.job_id: failure for failure in failed}
+    for job in sorted(by_job.values(), key=lambda job: (job.at, job.job_id), reverse=True):
+        counts[owner_of(job)] += 1
+        if counts[owner_of(job)] <= JOBS:
+            newest.append(job)
+    return tuple(reversed(newest[:MAX_FAILED_JOBS]))
 
 
 def _other_hosts(state: ClusterState, name: str) -> list[Node]:
@@ -234,16 +259,19 @@ def _most_aside(others: Sequence[Node]) -> int:
 
 
 def _can_spare(state: ClusterState, name: str, project: str) -> bool:
-    """Whether each project that would lose this host stays within the limit."""
+    """Return whether every project that would lose this host stays within the ``ONE_IN`` limit."""
     others = _other_hosts(state, name)
     limit = _most_aside(others)
     losers = {project}
     if project == ALL_PROJECTS:
-        losers.update(one for node in others for one in node.failures.aside_for)
-    return all(sum(node.failures.is_aside_for(one) for node in others) < limit for one in losers)
+        losers.update(affected for node in others for affected in node.failures.aside_for)
+    return all(
+        sum(node.failures.is_aside_for(affected) for node in others) < limit for affected in losers
+    )
 
 
 def with_failures(change: Change, name: str, failures: HostFailures) -> Change:
+    """Return ``change`` with a node's failure record replaced."""
     nodes = change.state.nodes | {name: replace(change.state.nodes[name], failures=failures)}
     return replace(change, state=replace(change.state, nodes=nodes))
 
@@ -258,13 +286,17 @@ def announced(change: Change, context: Context, name: str, reason: str) -> Chang
 def trusting_gpus(health: JobHealth, node: Node) -> JobHealth:
     """Return a job's health with none of this node's GPUs set aside."""
     return replace(
-        health, faulty_gpus=tuple(one for one in health.faulty_gpus if not node.gpu(one))
+        health, faulty_gpus=tuple(uuid for uuid in health.faulty_gpus if not node.gpu(uuid))
     )
 
 
 def with_gpus_readmitted(state: ClusterState, context: Context, node: Node) -> ClusterState:
-    """Let all jobs use those GPUs of a node again that were set aside for them."""
-    for job in [one for one in state.jobs.values() if any(map(node.gpu, one.health.faulty_gpus))]:
+    """Readmit a node's GPUs for every job for which they were set aside."""
+    for job in [
+        candidate
+        for candidate in state.jobs.values()
+        if any(map(node.gpu, candidate.health.faulty_gpus))
+    ]:
         state = updated(state, job, context, checked=trusting_gpus(job.health, node))
     return state
 
@@ -273,17 +305,19 @@ def _lifted(
     change: Change, context: Context, name: str, ends: Callable[[Exclusion], bool]
 ) -> Change:
     failures = change.state.nodes[name].failures
-    kept = tuple(one for one in failures.exclusions if not ends(one))
-    if kept == failures.exclusions:
+    remaining = tuple(exclusion for exclusion in failures.exclusions if not ends(exclusion))
+    if remaining == failures.exclusions:
         return change
-    change = with_failures(change, name, replace(failures, exclusions=kept))
+    change = with_failures(change, name, replace(failures, exclusions=remaining))
     return announced(change, context, name, "readmitted for a user whose jobs had failed there")
 
 
 def _readmit(state: ClusterState, context: Context, command: ReadmitHost) -> Change:
     if command.name not in state.nodes:
         return Change(state)
-    return _lifted(Change(state), context, command.name, lambda one: one.has_expired(command.now))
+    return _lifted(
+        Change(state), context, command.name, lambda exclusion: exclusion.has_expired(command.now)
+    )
 
 
 HANDLERS: Final[Handlers] = {ReadmitHost: _readmit}

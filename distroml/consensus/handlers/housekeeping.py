@@ -1,4 +1,4 @@
-"""Labels of jobs are changed, ended jobs are purged, and the files that they have left are deleted."""
+"""Handlers that relabel jobs, purge finished jobs and delete their leftover files."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _label_job(state: ClusterState, context: Context, command: LabelJob) -> Chan
             "invalid-spec",
             f"tags: job '{job.job_id}' would have {len(labels.tags)} tags, and {MAX_TAGS} is the limit; remove some.",
         )
-    # The job keeps its stamp: timeouts and the order of eviction go by its last real change.
+    # Preserve the job's timestamp: timeouts and eviction order depend on its last real change.
     stamp = replace(context, index=job.change_index, at=job.changed_at)
     state, removed = make_room(updated(state, job, stamp, relabelled=labels), context)
     return Change(state, removed, job.job_id)
@@ -59,34 +59,36 @@ def _delete_leftovers(state: ClusterState, context: Context, command: DeleteLeft
     users, leftovers = begun_with_jobs(state), state.leftovers.copy()
     successors = needed_jobs(state)
     for job_id in command.job_ids:
-        one = leftovers.get(job_id)
-        if one is None or one.project != command.project:
+        leftover = leftovers.get(job_id)
+        if leftover is None or leftover.project != command.project:
             raise Refused("not-found", f"No files of a removed job '{job_id}' are known.")
         if job_id in users:
             raise Refused(
                 "conflict",
                 f"Job {users[job_id]} begins with a checkpoint of job '{job_id}'; wait until it has ended, or cancel it.",
             )
-        if one.evicted and job_id in successors:
+        if leftover.evicted and job_id in successors:
             raise Refused(
                 "conflict",
                 f"Job {successors[job_id].job_id} begins with the files of job '{job_id}', and has not stored them as its "
                 "own yet. Wait until it has, or cancel it.",
             )
-        leftovers[job_id] = freed(state, one)
+        leftovers[job_id] = freed(state, leftover)
     return Change(replace(state, leftovers=leftovers))
 
 
 def _confirm_deletions(state: ClusterState, context: Context, command: ConfirmDeletions) -> Change:
     leftovers = state.leftovers.copy()
     for job_id, index in command.deleted.items():
-        one = leftovers.get(job_id)
-        if one is None or one.deletion is None or one.deletion.index != index:
+        leftover = leftovers.get(job_id)
+        if leftover is None or leftover.deletion is None or leftover.deletion.index != index:
             continue
-        others = (name for name in one.deletion.pending if name != command.node)
+        others = (name for name in leftover.deletion.pending if name != command.node)
         if pending := tuple(name for name in others if name == LEADER or name in state.nodes):
-            leftovers[job_id] = replace(one, deletion=replace(one.deletion, pending=pending))
-        elif is_empty(done := replace(one, deletion=None)):
+            leftovers[job_id] = replace(
+                leftover, deletion=replace(leftover.deletion, pending=pending)
+            )
+        elif is_empty(done := replace(leftover, deletion=None)):
             del leftovers[job_id]
         else:
             leftovers[job_id] = done

@@ -1,4 +1,4 @@
-"""Whether a command may be run beside a rank."""
+"""The handler that validates a request to run a command next to a rank."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.model.commands.inspection import ExecInJob
 
 
 def without_ranks(job: Job) -> str:
-    """Why there is no process of a job to inspect, and what to do; empty if there are some."""
+    """Return a message explaining why a job has no processes to inspect, or "" if it has some."""
     if job.status in ASSIGNED and job.at_work is not None:
         return ""
     name = job.job_id

@@ -1,4 +1,4 @@
-"""What clients ask for: a job is submitted, cancelled, stopped or removed."""
+"""Handlers that submit, cancel, stop and remove jobs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ S = JobStatus
 
 
 def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> Change:
-    """The state with the job in its queue."""
+    """Validate a submission and add the job to the queue."""
     if command.job_id in state.jobs:
         raise Refused("conflict", f"job '{command.job_id}' exists already")
     check_submission(state, command.spec, command.code_bytes)
@@ -74,14 +74,14 @@ def submit_job(state: ClusterState, context: Context, command: c.SubmitJob) -> C
 
 
 def _name_of(actor: Actor | None) -> str:
-    """Empty where the cluster has no accounts."""
+    """Return the name of a job's submitter, or "" if the cluster has no accounts."""
     if actor is None or (actor.name == ANYBODY.name and not actor.token_id):
         return ""
     return actor.name
 
 
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
-    """The state with one more job in it. Raises Refused if the table is full."""
+    """Add a job to the state, evicting finished jobs if needed. Raises Refused if there is no room."""
     removed = _to_make_room(state, job)
     gone: tuple[Event, ...] = ()
     if removed:
@@ -92,38 +92,46 @@ def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
 
 
 def _initial(state: ClusterState, spec: JobSpec) -> Checkpoint | None:
-    """The checkpoint that ``init_from`` means now. Raises Refused where there is none, or nothing left to train."""
-    wanted = spec.init_from
-    if wanted is None or wanted.job is None:  # a file is read by the workers
+    """Resolve ``init_from`` to a committed checkpoint, or return None if it names no job.
+
+    Raises Refused if the checkpoint does not exist or leaves no steps to train.
+    """
+    init_from = spec.init_from
+    if init_from is None or init_from.job is None:  # a file is read by the workers
         return None
-    other = state.known_job(wanted.job)
+    other = state.known_job(init_from.job)
     if other is None or other.project != spec.project:
-        raise Refused("invalid-spec", f"init_from.job: there is no job '{wanted.job}'.")
-    if wanted.step is None:
-        found = other.newest_checkpoint()
+        raise Refused("invalid-spec", f"init_from.job: there is no job '{init_from.job}'.")
+    if init_from.step is None:
+        checkpoint = other.newest_checkpoint()
     else:
-        found = next((one for one in other.checkpoints if one.step == wanted.step), None)
-    if found is None or found.status is not CheckpointStatus.COMMITTED:
+        checkpoint = next(
+            (candidate for candidate in other.checkpoints if candidate.step == init_from.step), None
+        )
+    if checkpoint is None or checkpoint.status is not CheckpointStatus.COMMITTED:
         committed = CheckpointStatus.COMMITTED
         has = ", ".join(str(o.step) for o in other.checkpoints[-8:] if o.status is committed)
-        what = "no checkpoint" if wanted.step is None else f"no checkpoint of step {wanted.step}"
-        raise Refused(
-            "invalid-spec",
-            f"init_from.step: job '{wanted.job}' has {what} to begin with; its newest are: {has or 'none'}.",
+        what = (
+            "no checkpoint" if init_from.step is None else f"no checkpoint of step {init_from.step}"
         )
-    if spec.steps is not None and not wanted.weights_only and spec.steps <= found.step:
         raise Refused(
             "invalid-spec",
-            f"steps ({spec.steps}) must be more than the {found.step} that are done in the checkpoint of "
+            f"init_from.step: job '{init_from.job}' has {what} to begin with; its newest are: {has or 'none'}.",
+        )
+    if spec.steps is not None and not init_from.weights_only and spec.steps <= checkpoint.step:
+        raise Refused(
+            "invalid-spec",
+            f"steps ({spec.steps}) must be more than the {checkpoint.step} that are done in the checkpoint of "
             "init_from; or take its model alone with init_from.weights_only.",
         )
-    return found
+    return checkpoint
 
 
 def _to_make_room(state: ClusterState, new: Job) -> list[str]:
-    """The jobs to evict for a new one: those that ended first. Raises Refused if none has ended.
+    """Return the ids of the jobs to evict for a new job, earliest finished first.
 
-    From level 3 on many at a time, so that not every submit has to look for them.
+    From level 3 on, jobs are evicted in batches, so that not every submission has to search for them. Raises Refused if
+    no room can be made.
     """
     if len(state.jobs) < MAX_JOBS:
         return []
@@ -139,7 +147,7 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
 
 
 def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> Iterator[Job]:
-    """Those of ``jobs`` that may be evicted, the first to have ended first."""
+    """Return the evictable jobs among ``jobs``, earliest finished first."""
     ended = [job for job in jobs if job.status in TERMINAL]
     needed = {*needed_jobs(state), new.needs} if ended else ()
     ended.sort(key=attrgetter("change_index"))
@@ -147,10 +155,10 @@ def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> Iterator
 
 
 def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[str]:
-    """Up to ``count`` ended jobs of projects that have more than an equal part of ``MAX_JOBS``.
+    """Select up to ``count`` finished jobs from projects over their fair share of ``MAX_JOBS``.
 
-    Jobs that have not ended cannot be evicted. So that they keep nobody out, a project within its part gets in beyond the
-    limit. Beyond twice the limit that part is the one of ``MAX_PROJECTS`` projects, which bounds the table.
+    Active jobs cannot be evicted. To stop them from locking others out, a project within its share may submit beyond
+    the limit. At twice the limit, the share drops to ``MAX_JOBS // MAX_PROJECTS``, which bounds the table.
     """
     project = new.project
     if state.projects:
@@ -159,10 +167,10 @@ def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[
         counts = Counter({project: len(state.jobs) + 1})
     part = equal_part(counts.values(), MAX_JOBS)
     largest = {name for name, number in counts.items() if number > part}
-    theirs: Iterable[Job] = state.jobs.values()
+    candidates: Iterable[Job] = state.jobs.values()
     if len(largest) < len(counts):
-        theirs = [job for job in theirs if job.spec.project in largest]
-    entries = ((job.job_id, job.project, 1) for job in _dispensable(state, new, theirs))
+        candidates = [job for job in candidates if job.spec.project in largest]
+    entries = ((job.job_id, job.project, 1) for job in _dispensable(state, new, candidates))
     oldest = list(islice(beyond_their_part(counts, MAX_JOBS, entries), count))
     if len(state.jobs) >= 2 * MAX_JOBS:
         part = MAX_JOBS // MAX_PROJECTS

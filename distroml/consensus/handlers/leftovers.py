@@ -20,10 +20,10 @@ from distroml.spec import JobSpec
 from distroml.spec.store_urls import LOCAL
 
 MAX_LEFTOVERS: Final = 20_000
-"""The limit on records with files. Those without have the same limit apart, so a flood of them displaces no files."""
+"""The limit on records with files. Records without files are counted separately, to the same limit."""
 MAX_BYTES_WITH_FILES: Final = 96 * 1024**2
 MAX_BYTES_WITHOUT_FILES: Final = 48 * 1024**2
-"""The limits on the encoded size of the two kinds of records, so that a snapshot always fits."""
+"""The limits on the encoded size of both types of records, so that a Raft snapshot always fits."""
 
 _EVICTED: Final = "evicted at the cluster's limit of jobs, so its logs and metric curves are gone"
 
@@ -38,7 +38,7 @@ def with_leftovers_of(
     """
     if state.level < Feature.LEFTOVERS:
         return state, {}
-    new = {job.job_id: one for job in jobs if (one := _leftover(state, job, at, evicted))}
+    new = {job.job_id: leftover for job in jobs if (leftover := _leftover(state, job, at, evicted))}
     if not new:
         return state, {}
     state = replace(state, leftovers=state.leftovers | new)
@@ -50,15 +50,15 @@ def with_leftovers_of(
 
 def _leftover(state: ClusterState, job: Job, at: float, evicted: bool) -> Leftover | None:
     store, lists_files = job.spec.checkpointing.store, state.level >= Feature.REMOVED_JOBS
-    kept = [one for one in job.checkpoints if one.store == store]
-    listed = [one.directory for one in kept]
-    size_bytes = sum(one.size_bytes for one in kept)
+    checkpoints = [checkpoint for checkpoint in job.checkpoints if checkpoint.store == store]
+    listed = [checkpoint.directory for checkpoint in checkpoints]
+    size_bytes = sum(checkpoint.size_bytes for checkpoint in checkpoints)
     if job.folder is not None and (store != LOCAL or lists_files):
         size_bytes += job.folder.size_bytes
         listed.append(f"{job.job_id}/{job.run_id}/files")
         if store == LOCAL:
             listed.append(f"{job.job_id}/{job.run_id}/set-aside")
-    one = Leftover(
+    leftover = Leftover(
         project=job.project,
         name=job.name,
         store=store,
@@ -70,8 +70,8 @@ def _leftover(state: ClusterState, job: Job, at: float, evicted: bool) -> Leftov
     )
     if lists_files:
         copy = _abridged(job) if evicted else _only_files(job) if size_bytes else None
-        one = _measured(state, replace(one, job=copy, evicted=evicted))
-    return None if is_empty(one) else one
+        leftover = _measured(state, replace(leftover, job=copy, evicted=evicted))
+    return None if is_empty(leftover) else leftover
 
 
 def _abridged(job: Job) -> Job:
@@ -85,7 +85,8 @@ def _abridged(job: Job) -> Job:
         timeline=None,
         # Nodes retry no commit of a job that has left the table.
         unstored=tuple(
-            replace(one, kind=UnstoredKind.LOST) if one.is_queued else one for one in job.unstored
+            replace(note, kind=UnstoredKind.LOST) if note.is_queued else note
+            for note in job.unstored
         ),
         removed=(),
         code_bytes=job.code_bytes if keeps_code(job) else 0,
@@ -93,7 +94,7 @@ def _abridged(job: Job) -> Job:
 
 
 def _only_files(job: Job) -> Job:
-    """Reduce a removed job to what locates its files. Its command, variables and notes go, as its owner asked."""
+    """Reduce a removed job to the fields that locate its files, dropping command, variables and notes."""
     return Job(
         job_id=job.job_id,
         run_id=job.run_id,
@@ -111,35 +112,37 @@ def _only_files(job: Job) -> Job:
     )
 
 
-def _measured(state: ClusterState, one: Leftover) -> Leftover:
-    return replace(one, record_bytes=len(msgspec.msgpack.encode(levels.as_of(state.level, one))))
+def _measured(state: ClusterState, leftover: Leftover) -> Leftover:
+    return replace(
+        leftover, record_bytes=len(msgspec.msgpack.encode(levels.as_of(state.level, leftover)))
+    )
 
 
-def is_empty(one: Leftover) -> bool:
-    """Tell whether a record can go, because it has no files, no deletion under way and no result."""
-    return not (one.size_bytes or one.deletion or one.evicted)
+def is_empty(leftover: Leftover) -> bool:
+    """Return whether a record can be dropped: it has no files, no pending deletion and no result."""
+    return not (leftover.size_bytes or leftover.deletion or leftover.evicted)
 
 
-def freed(state: ClusterState, one: Leftover) -> Leftover:
-    """Return the record with all of its files on their way to deletion. An evicted job keeps its result."""
-    earlier, job = one.deletion, one.job
-    asked = earlier.directories if earlier else ()
+def freed(state: ClusterState, leftover: Leftover) -> Leftover:
+    """Return the record with all its files scheduled for deletion. An evicted job retains its result."""
+    earlier, job = leftover.deletion, leftover.job
+    requested = earlier.directories if earlier else ()
     trees = job.folder.trees if job and job.folder else earlier.trees if earlier else ()
-    deletion = deletion_of(state, one.store, sorted({*asked, *one.directories}))
-    one = replace(one, size_bytes=0, deletion=replace(deletion, trees=trees))
+    deletion = deletion_of(state, leftover.store, sorted({*requested, *leftover.directories}))
+    leftover = replace(leftover, size_bytes=0, deletion=replace(deletion, trees=trees))
     if job is None:
-        return one
-    rest = replace(job, checkpoints=(), folder=None, code_bytes=0) if one.evicted else None
-    return _measured(state, replace(one, job=rest, freed=True))
+        return leftover
+    rest = replace(job, checkpoints=(), folder=None, code_bytes=0) if leftover.evicted else None
+    return _measured(state, replace(leftover, job=rest, freed=True))
 
 
 def with_evicted_removed(state: ClusterState, job_ids: Iterable[str]) -> ClusterState:
     """Turn these evicted jobs into removed ones, of which only the files are still known."""
     leftovers = state.leftovers.copy()
     for job_id in job_ids:
-        one = leftovers[job_id]
-        rest = _only_files(one.job) if one.job and one.size_bytes else None
-        leftovers[job_id] = _measured(state, replace(one, job=rest, evicted=False))
+        leftover = leftovers[job_id]
+        rest = _only_files(leftover.job) if leftover.job and leftover.size_bytes else None
+        leftovers[job_id] = _measured(state, replace(leftover, job=rest, evicted=False))
         if is_empty(leftovers[job_id]):
             del leftovers[job_id]
     return replace(state, leftovers=leftovers)
@@ -154,25 +157,32 @@ def without_leftovers(state: ClusterState, job_ids: Iterable[str]) -> ClusterSta
 
 
 def deletion_of(state: ClusterState, store: str, directories: Collection[str]) -> Deletion:
-    """A deletion that is asked for now. Any node may have copies in its part of the store ``local``."""
+    """Create a pending deletion. For the ``local`` store, every node must confirm it."""
     pending = tuple(state.nodes) if store == LOCAL else (LEADER,)
     return Deletion(directories=tuple(directories), pending=pending, index=state.index)
 
 
-def is_going(state: ClusterState, one: Leftover) -> bool:
-    """Whether a node that is there has yet to delete some of it. One that is unavailable does so if it comes back."""
-    return one.deletion is not None and any(
+def is_going(state: ClusterState, leftover: Leftover) -> bool:
+    """Return whether an available node has yet to delete some of a leftover's files.
+
+    Unavailable nodes are ignored; they delete their copies if they return.
+    """
+    return leftover.deletion is not None and any(
         name == LEADER or (name in state.nodes and state.nodes[name].status not in GONE)
-        for name in one.deletion.pending
+        for name in leftover.deletion.pending
     )
 
 
 def disowned(state: ClusterState, project: str) -> ClusterState:
-    """The state in which only administrators of the cluster see what the jobs of a removed project have left."""
-    own = [key for key, one in state.leftovers.items() if one.project == project]
+    """Make the leftovers of a removed project visible only to cluster administrators."""
+    own = [key for key, leftover in state.leftovers.items() if leftover.project == project]
     state = with_evicted_removed(state, [key for key in own if state.leftovers[key].evicted])
-    moved = {key: replace(one, project=REMOVED) for key in own if (one := state.leftovers.get(key))}
-    totals = {name: one for name, one in state.dropped_leftovers.items() if name != project}
+    moved = {
+        key: replace(leftover, project=REMOVED)
+        for key in own
+        if (leftover := state.leftovers.get(key))
+    }
+    totals = {name: total for name, total in state.dropped_leftovers.items() if name != project}
     return replace(state, leftovers=state.leftovers | moved, dropped_leftovers=totals)
 
 
@@ -181,7 +191,7 @@ def disowned(state: ClusterState, project: str) -> ClusterState:
 
 def share_of_limit(state: ClusterState) -> float:
     """Return how much of their limit the records with files take up, from 0 to 1."""
-    sizes = [one.record_bytes for one in state.leftovers.values() if one.size_bytes]
+    sizes = [leftover.record_bytes for leftover in state.leftovers.values() if leftover.size_bytes]
     return max(len(sizes) / MAX_LEFTOVERS, sum(sizes) / MAX_BYTES_WITH_FILES)
 
 
@@ -195,9 +205,14 @@ def _beyond_limits(
     records = state.leftovers
 
     def worth(key: str) -> tuple[bool, bool, int, bool]:
-        one = records[key]
-        has_run = one.job is not None and one.job.started_at is not None
-        return bool(one.deletion) and is_going(state, one), key in new, one.size_bytes, has_run
+        leftover = records[key]
+        has_run = leftover.job is not None and leftover.job.started_at is not None
+        return (
+            bool(leftover.deletion) and is_going(state, leftover),
+            key in new,
+            leftover.size_bytes,
+            has_run,
+        )
 
     def beyond(limit: int, weights: dict[str, int]) -> dict[str, Leftover]:
         if sum(weights.values()) <= limit:
@@ -213,7 +228,7 @@ def _beyond_limits(
 
     dropped: dict[str, Leftover] = {}
     for has_files, max_bytes in ((True, MAX_BYTES_WITH_FILES), (False, MAX_BYTES_WITHOUT_FILES)):
-        keys = [key for key, one in records.items() if (one.size_bytes > 0) is has_files]
+        keys = [key for key, leftover in records.items() if (leftover.size_bytes > 0) is has_files]
         dropped |= beyond(MAX_LEFTOVERS, dict.fromkeys(keys, 1))
         dropped |= beyond(
             max_bytes, {key: records[key].record_bytes for key in keys if key not in dropped}
@@ -226,17 +241,19 @@ def _smallest_beyond_limit(state: ClusterState) -> Iterable[str]:
     if len(state.leftovers) <= MAX_LEFTOVERS:
         return ()
     order = sorted(
-        state.leftovers.items(), key=lambda it: (is_going(state, it[1]), it[1].size_bytes)
+        state.leftovers.items(), key=lambda item: (is_going(state, item[1]), item[1].size_bytes)
     )
-    counts = Counter(one.project for one in state.leftovers.values())
-    return beyond_their_part(counts, MAX_LEFTOVERS, ((key, one.project, 1) for key, one in order))
+    counts = Counter(leftover.project for leftover in state.leftovers.values())
+    return beyond_their_part(
+        counts, MAX_LEFTOVERS, ((key, leftover.project, 1) for key, leftover in order)
+    )
 
 
 def _with_totals(state: ClusterState, dropped: Iterable[Leftover], at: float) -> ClusterState:
     totals = state.dropped_leftovers.copy()
-    for one in dropped:
-        before = totals.get(one.project, Dropped())
-        totals[one.project] = Dropped(
-            jobs=before.jobs + 1, size_bytes=before.size_bytes + one.size_bytes, last_at=at
+    for leftover in dropped:
+        before = totals.get(leftover.project, Dropped())
+        totals[leftover.project] = Dropped(
+            jobs=before.jobs + 1, size_bytes=before.size_bytes + leftover.size_bytes, last_at=at
         )
     return replace(state, dropped_leftovers=totals)

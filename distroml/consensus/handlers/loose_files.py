@@ -1,4 +1,7 @@
-"""Keeps the records of loose files. Below their level there are none, so nothing here changes an older state."""
+"""Handlers for the records of loose files.
+
+No records exist below ``Feature.LOOSE_FILES``, so nothing here changes an older state.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ def _record(state: ClusterState, context: Context, command: RecordLooseFiles) ->
     gone = set(command.gone)
     # A replicated copy outlives its original: the node may have come back with an empty disk.
     loose = {
-        name: one
-        for name, one in state.loose.items()
-        if not (name in gone and one.node == command.node and not one.tree)
+        name: record
+        for name, record in state.loose.items()
+        if not (name in gone and record.node == command.node and not record.tree)
     }
     for name, directory in command.found.items():
         if name in loose or len(loose) >= MAX_RECORDS:
@@ -34,7 +37,9 @@ def _record(state: ClusterState, context: Context, command: RecordLooseFiles) ->
         if directory.kind is LooseKind.UNLISTED or state.known_job(job_id):
             owner = state.jobs.get(job_id) or state.leftovers.get(job_id)
             project = owner.project if owner else ""
-        elif earlier := [one for one in state.loose.values() if one.directory.job_id == job_id]:
+        elif earlier := [
+            record for record in state.loose.values() if record.directory.job_id == job_id
+        ]:
             project = earlier[0].project
         else:
             continue  # the job was removed meanwhile, and its directory goes with it
@@ -49,7 +54,10 @@ def _record(state: ClusterState, context: Context, command: RecordLooseFiles) ->
 
 
 def _counted_bytes(state: ClusterState, directory: Directory) -> int:
-    """A working directory also holds the job's code and committed files, which count already."""
+    """Return the bytes of a loose directory that count against the quota.
+
+    The code and committed files in a working directory are excluded, because they already count.
+    """
     job = state.jobs.get(directory.job_id)
     if job is None or directory.kind is not LooseKind.UNCOMMITTED:
         return directory.size_bytes
@@ -58,72 +66,72 @@ def _counted_bytes(state: ClusterState, directory: Directory) -> int:
 
 
 def _record_copy(state: ClusterState, context: Context, command: RecordLooseCopy) -> Change:
-    one = state.loose.get(command.name)
-    if one is None or not one.is_only_copy:
+    record = state.loose.get(command.name)
+    if record is None or not record.is_only_copy:
         return Change(state)
-    copied = replace(one, tree=command.tree, problem=command.problem, copy_requested=False)
+    copied = replace(record, tree=command.tree, problem=command.problem, copy_requested=False)
     return Change(_with(state, command.name, copied))
 
 
 def _request_copy(state: ClusterState, context: Context, command: CopyLooseFiles) -> Change:
-    one = _find(state, command)
-    if not one.is_only_copy:
+    record = _find(state, command)
+    if not record.is_only_copy:
         return Change(state)
-    return Change(_with(state, command.name, replace(one, copy_requested=True, problem="")))
+    return Change(_with(state, command.name, replace(record, copy_requested=True, problem="")))
 
 
 def _discard(state: ClusterState, context: Context, command: DiscardLooseFiles) -> Change:
-    one = _find(state, command)
-    user = begun_with_jobs(state).get(one.directory.job_id)
-    if user and one.directory.kind is LooseKind.UNLISTED:
+    record = _find(state, command)
+    user = begun_with_jobs(state).get(record.directory.job_id)
+    if user and record.directory.kind is LooseKind.UNLISTED:
         raise Refused(
             "conflict",
-            f"Job {user} begins with a checkpoint of job '{one.directory.job_id}'; wait until it has ended, or cancel it.",
+            f"Job {user} begins with a checkpoint of job '{record.directory.job_id}'; wait until it has ended, or cancel it.",
         )
-    discarded = replace(one, discarded=True, tree="", copy_requested=False, problem="")
+    discarded = replace(record, discarded=True, tree="", copy_requested=False, problem="")
     return Change(without_unconfirmable(_with(state, command.name, discarded)))
 
 
 def _find(state: ClusterState, command: CopyLooseFiles | DiscardLooseFiles) -> LooseFiles:
-    one = state.loose.get(command.name)
-    if one is None or one.project != command.project:
+    record = state.loose.get(command.name)
+    if record is None or record.project != command.project:
         raise Refused("not-found", f"There are no loose files '{command.name}'.")
-    return one
+    return record
 
 
-def _with(state: ClusterState, name: str, one: LooseFiles) -> ClusterState:
-    return replace(state, loose={**state.loose, name: one})
+def _with(state: ClusterState, name: str, record: LooseFiles) -> ClusterState:
+    return replace(state, loose={**state.loose, name: record})
 
 
-def _without(state: ClusterState, goes: Callable[[LooseFiles], bool]) -> ClusterState:
-    kept = {name: one for name, one in state.loose.items() if not goes(one)}
-    return state if len(kept) == len(state.loose) else replace(state, loose=kept)
+def _without(state: ClusterState, should_drop: Callable[[LooseFiles], bool]) -> ClusterState:
+    remaining = {name: record for name, record in state.loose.items() if not should_drop(record)}
+    return state if len(remaining) == len(state.loose) else replace(state, loose=remaining)
 
 
 def without_unconfirmable(state: ClusterState) -> ClusterState:
     """Drop the discarded records of nodes that are no longer listed, and so will never confirm the deletion."""
-    return _without(state, lambda one: one.discarded and one.node not in state.nodes)
+    return _without(state, lambda record: record.discarded and record.node not in state.nodes)
 
 
 def without_only_copies_on(state: ClusterState, node: str) -> ClusterState:
-    """Drop the records of what a person gives up by removing a node. It records them again if it comes back."""
-    return _without(state, lambda one: one.node == node and not one.tree)
+    """Drop the records of unreplicated files on a removed node. If it returns, it reports them again."""
+    return _without(state, lambda record: record.node == node and not record.tree)
 
 
 def without_run_directories_of(state: ClusterState, job_ids: Container[str]) -> ClusterState:
     """Drop the records of the run directories of jobs that a person removes. Their nodes then delete them."""
     return _without(
         state,
-        lambda one: (
-            one.directory.job_id in job_ids and one.directory.kind is not LooseKind.UNLISTED
+        lambda record: (
+            record.directory.job_id in job_ids and record.directory.kind is not LooseKind.UNLISTED
         ),
     )
 
 
 def with_loose_files_disowned(state: ClusterState, project: str) -> ClusterState:
     """Leave the loose files of a removed project to administrators, and not to a later project of that name."""
-    own = {name: one for name, one in state.loose.items() if one.project == project}
-    moved = {name: replace(one, project="") for name, one in own.items()}
+    own = {name: record for name, record in state.loose.items() if record.project == project}
+    moved = {name: replace(record, project="") for name, record in own.items()}
     return replace(state, loose=state.loose | moved)
 
 

@@ -1,6 +1,6 @@
-"""Marks the hosts that anomalies are blamed on, and sets those aside that keep erring, or their GPUs.
+"""Marks the hosts that anomalies are blamed on, and sets aside hosts or GPUs with repeated errors.
 
-A job's own code can cause any anomaly, so a host or a GPU is closed to that job alone. Only a probe quarantines a GPU.
+A job's own code can cause any anomaly, so a host or GPU is closed only to that job. Only a probe quarantines a GPU.
 """
 
 from __future__ import annotations
@@ -21,30 +21,35 @@ from distroml.model.levels import Feature
 from distroml.model.nodes.host_failures import Exclusion, Mark
 
 REPEATED: Final = 3
-"""So many marks of one project set a host aside for the job that adds one, even if no anomaly calls it faulty."""
+"""The number of a project's marks that sets a host aside for the job that adds the last one.
+
+This applies even if no anomaly declares the host faulty.
+"""
 MAX_MARKS: Final = 48
-"""Kept for a node."""
+"""The maximum number of marks stored per node."""
 _QUARANTINED: Final = "it has given wrong results repeatedly"
-"""Not the anomaly's reason, which is the job's text: all projects see that of a GPU."""
+"""A generic reason that replaces the anomaly's own, since all projects see a GPU's reason."""
 _ACQUITTED: Final = {
     FailureKind.SLOW_RANK: {FailureKind.SLOW_HOST},
     FailureKind.MISCALCULATION: {FailureKind.MISCALCULATION, FailureKind.NOT_FINITE},
 }
-"""The kinds of marks that an acquittal takes back, where that is not just its own."""
+"""The types of marks that an acquitting anomaly withdraws, if not just those of its own type."""
 
 
 class Marked(NamedTuple):
+    """The result of marking an anomaly's suspects."""
+
     change: Change
     job: Job
-    """For the caller to store."""
+    """The updated job, which the caller must store."""
     remarks: list[str]
-    """What was taken out of use."""
+    """Descriptions of the hosts and GPUs that were taken out of use."""
 
 
 def marked(
     change: Change, context: Context, job: Job, anomaly: Anomaly, *, can_spare_gpus: bool
 ) -> Marked:
-    """With one mark for each node, or GPU, of the suspects."""
+    """Add a mark for each node or GPU that an anomaly suspects, and set repeat offenders aside."""
     remarks: list[str] = []
     excludes = change.state.level >= Feature.EXCLUSIONS
     if anomaly.acquits and excludes:
@@ -53,7 +58,7 @@ def marked(
         change = _acquitted(change, job, anomaly.kind)
     if anomaly.kind not in HOST_FAULTS and anomaly.kind is not FailureKind.SLOW_HOST:
         return Marked(change, job, remarks)
-    for name, uuid in dict.fromkeys((one.node, one.gpu) for one in anomaly.suspects):
+    for name, uuid in dict.fromkeys((suspect.node, suspect.gpu) for suspect in anomaly.suspects):
         if name not in change.state.nodes:
             continue
         mark = Mark(
@@ -61,7 +66,7 @@ def marked(
         )
         failures = change.state.nodes[name].failures
         marks = _newest((*failures.marks_at(context.at), mark))
-        count = sum(_sort(one) == _sort(mark) for one in marks)
+        count = sum(_sort(other) == _sort(mark) for other in marks)
         is_repeated = mark.is_fault and (anomaly.is_faulty or count >= REPEATED)
         if is_repeated and excludes:
             marks = (*marks[:-1], replace(mark, is_repeated=True))
@@ -78,7 +83,7 @@ def marked(
 def _excluded(
     change: Change, context: Context, job: Job, name: str, mark: Mark, *, can_spare_gpus: bool
 ) -> Marked:
-    """Set the GPU aside for the job and have it probed. If the job would have to wait for another, set the host aside for it."""
+    """Set a GPU aside for the job and have it probed, or set the host aside if no GPU can be spared."""
     node = change.state.nodes[name]
     if can_spare_gpus and (gpu := node.gpu(mark.gpu)):
         if gpu.uuid in job.health.faulty_gpus:
@@ -96,15 +101,15 @@ def _excluded(
 
 
 def _readmitted(change: Change, job: Job, kinds: Set[FailureKind]) -> tuple[Change, Job]:
-    """Take back a job's marks of these kinds, and readmit the hosts and GPUs that it has no other finding against."""
+    """Withdraw a job's marks of these types, and readmit hosts and GPUs with no other finding."""
     for name, node in change.state.nodes.items():
-        own = [one for one in node.failures.marks if one.job_id == job.job_id]
-        wrong = [one for one in own if one.kind in kinds]
+        own = [mark for mark in node.failures.marks if mark.job_id == job.job_id]
+        wrong = [mark for mark in own if mark.kind in kinds]
         if not wrong:
             continue
-        marks = tuple(one for one in node.failures.marks if one not in wrong)
+        marks = tuple(mark for mark in node.failures.marks if mark not in wrong)
         failures = replace(node.failures, marks=marks)
-        if wrong[0].is_fault and not any(one.is_repeated for one in own if one not in wrong):
+        if wrong[0].is_fault and not any(mark.is_repeated for mark in own if mark not in wrong):
             failures = replace(failures, exclusions=failures.without_job(job.job_id).exclusions)
             job = replace(job, checked=trusting_gpus(job.health, node))
         change = with_failures(change, name, failures)
@@ -112,29 +117,29 @@ def _readmitted(change: Change, job: Job, kinds: Set[FailureKind]) -> tuple[Chan
 
 
 def _acquitted(change: Change, job: Job, kind: FailureKind) -> Change:
-    """Take a job's marks back, below ``Feature.EXCLUSIONS``. A host that is set aside for the project stays so."""
+    """Withdraw a job's marks, below ``Feature.EXCLUSIONS``. Hosts already set aside stay so."""
     for name, node in change.state.nodes.items():
         marks = node.failures.marks
-        kept = tuple(one for one in marks if (one.job_id, one.kind) != (job.job_id, kind))
-        if kept != marks:
-            change = with_failures(change, name, replace(node.failures, marks=kept))
+        remaining = tuple(mark for mark in marks if (mark.job_id, mark.kind) != (job.job_id, kind))
+        if remaining != marks:
+            change = with_failures(change, name, replace(node.failures, marks=remaining))
     return change
 
 
 def _sort(mark: Mark) -> tuple[str, str, bool]:
-    """Marks add up if this is equal."""
+    """Return the key by which marks are grouped for counting."""
     return mark.project, mark.gpu, mark.is_fault
 
 
 def _newest(marks: Sequence[Mark]) -> tuple[Mark, ...]:
-    """So few of each sort that no project pushes the others' out."""
+    """Return the most recent marks, capped per group so that no project displaces another's."""
     counts: Counter[tuple[str, str, bool]] = Counter()
-    kept = []
-    for one in reversed(marks):
-        counts[_sort(one)] += 1
-        if counts[_sort(one)] <= REPEATED:
-            kept.append(one)
-    return tuple(reversed(kept[:MAX_MARKS]))
+    newest = []
+    for mark in reversed(marks):
+        counts[_sort(mark)] += 1
+        if counts[_sort(mark)] <= REPEATED:
+            newest.append(mark)
+    return tuple(reversed(newest[:MAX_MARKS]))
 
 
 def _taken_out(

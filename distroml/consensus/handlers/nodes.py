@@ -1,4 +1,4 @@
-"""Nodes come into the cluster, are lost, return and leave."""
+"""Handlers that register and remove nodes and change their status."""
 
 from __future__ import annotations
 
@@ -56,12 +56,13 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
 
 
 def with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
-    """The state with these nodes, and the roster that follows from them."""
+    """Return the state with a new node table, updating the roster and the records that depend on it."""
     if state.level < Feature.DATASET_ROSTER:
         return replace(state, nodes=nodes)
     if removed := state.nodes.keys() - nodes.keys():
         state = with_commits_lost(state, removed)
-    # Just after the level was raised the roster is empty, and readers have placed files by the nodes as they were.
+    # The roster is empty right after the level is raised, so first catch up with the previous nodes, by which readers
+    # have placed their files.
     roster = state.roster.following(state.nodes).following(nodes)
     return without_unconfirmable(replace(state, nodes=nodes, roster=roster))
 
@@ -82,16 +83,22 @@ def _current(state: ClusterState, name: str, incarnation: int) -> Node:
 
 
 def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -> Change:
-    """Its proposer's record stays, so that the node does not use an incarnation twice if it comes back."""
+    """Remove a former voter from the node table if it is gone and has no ranks.
+
+    Its proposer record stays, so that the node does not reuse an incarnation if it returns.
+    """
     node = state.nodes.get(command.name)
     if node is None or node.status not in GONE or node.name in with_ranks(state):
         return Change(state)
-    others = {name: one for name, one in state.nodes.items() if name != node.name}
+    others = {name: other for name, other in state.nodes.items() if name != node.name}
     return Change(with_nodes(without_only_copies_on(state, node.name), others))
 
 
 def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> Change:
-    """As ``_remove_voter``, but it says why a node stays. It is decided here, since the node may have come back."""
+    """Remove a node that is gone, or raise Refused with the reason why it must stay.
+
+    The check happens here because the node may have returned since the request.
+    """
     node = state.nodes.get(command.name)
     if node is None:
         raise Refused("not-found", f"There is no node '{command.name}'.")
@@ -109,12 +116,12 @@ def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> 
             "wrong-status",
             f"An active job last ran on node '{node.name}'. Try again once it runs elsewhere or has ended.",
         )
-    others = {name: one for name, one in state.nodes.items() if name != node.name}
+    others = {name: other for name, other in state.nodes.items() if name != node.name}
     return Change(with_nodes(without_only_copies_on(state, node.name), others))
 
 
 def with_ranks(state: ClusterState) -> set[str]:
-    """The nodes on which active jobs last ran."""
+    """Return the names of the nodes on which active jobs last ran."""
     return {
         member.node
         for job in state.active_jobs()
@@ -124,7 +131,7 @@ def with_ranks(state: ClusterState) -> set[str]:
 
 
 def _longest_gone(state: ClusterState) -> str:
-    """The node to evict: the one that has been gone for longest and has no rank."""
+    """Return the node to evict: the one that has been gone the longest and has no rank."""
     members = with_ranks(state)
     gone = [
         node
@@ -144,7 +151,7 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     if command.drained is False and (pool := terminating_pool(state.pools, node.name)):
         raise Refused("conflict", f"pool '{pool}' is terminating its host")
     changed = _changed(node, context, command)
-    deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
+    deadlines = [at for at in (node.drain_deadline, command.deadline) if at is not None]
     has_deadline = changed.drained and state.level >= Feature.DRAIN_DEADLINES
     deadline = min(deadlines, default=None) if has_deadline else None
     changed = replace(changed, drain_deadline=deadline)

@@ -1,6 +1,6 @@
-"""A run is paused or preempted, releases its slots, and is resumed. None of this is an incident.
+"""Handlers that pause, preempt and resume runs. None of these creates an incident.
 
-The request is kept on the job, not on a generation, so it outlasts failures until the slots are free.
+The request is stored on the job and not on a generation, so it survives failures until the slots are released.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Ch
         other = state.jobs.get(job.spec.after or "") if job.awaits else None
         reason = _RESUMED if other is None else f"{_RESUMED}; {waiting_for(other)}"
         return moved(state, job, context, S.QUEUED, reason, pause_requested=False)
-    # Ranks that were told to end cannot be called back: the run passes through the queue.
+    # A request to exit cannot be withdrawn from the ranks, so the run passes through the queue.
     ends = job.status is not S.RECOVERING and job.generation is not None and job.generation.vacated
     preempted = job.preempted or (
         Preemption(reason="paused and resumed on request") if ends else None
@@ -64,6 +64,7 @@ def _resume_job(state: ClusterState, context: Context, command: ResumeJob) -> Ch
 
 
 def _going_on(state: ClusterState, job_id: str, wanted: str) -> Job:
+    """Return a job that is neither finished nor about to finish, or raise Refused."""
     job = find_job(state, job_id)
     if job.terminal or job.is_to_end:
         stands = job.outcome or "about to end"
@@ -81,7 +82,10 @@ def _preempt_run(state: ClusterState, context: Context, command: PreemptRun) -> 
 
 
 def _vacated(job: Job) -> Job:
-    """The job with its ranks told to save and end. Ranks that do not train yet are told by ``MarkRunning``."""
+    """Return the job with its ranks asked to save and exit.
+
+    If the ranks are not training yet, ``MarkRunning`` sets the flag later.
+    """
     if job.generation is None or job.generation.running_at is None:
         return job
     return replace(job, generation=replace(job.generation, vacated=True))
@@ -108,7 +112,7 @@ def _claim_slots(state: ClusterState, context: Context, command: ClaimSlots) -> 
     job = find_job(state, command.job_id)
     if job.status is not S.QUEUED:
         raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
-    others = {name: one for name, one in state.claims.items() if name != job.project}
+    others = {name: job_id for name, job_id in state.claims.items() if name != job.project}
     return Change(replace(state, claims=others | {job.project: job.job_id}), job_id=job.job_id)
 
 

@@ -1,4 +1,4 @@
-"""The datasets of a job that is submitted: the versions that its proposer chose, and what it takes over from another job."""
+"""Pins the dataset versions of a submitted job, including those inherited from another job."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from distroml.model.datasets.references import registered_in
 from distroml.spec.datasets import dataset_text
 
 MAX_LINEAGE = 4
-"""Of a longer one the first and the last jobs are kept."""
+"""The maximum length of a dataset lineage. A longer one retains its first and its latest entries."""
 
 
 def pinned(state: ClusterState, command: SubmitJob) -> tuple[PinnedDataset, ...]:
-    """What the job trains on. Raises Refused unless there is a pin for each dataset that it names."""
+    """Return the dataset versions that a job trains on. Raises Refused if any pin is missing."""
     spec = command.spec
     if len(command.datasets) != len(registered_in(spec, state.datasets)):
         raise Refused(
@@ -36,12 +36,12 @@ def pinned(state: ClusterState, command: SubmitJob) -> tuple[PinnedDataset, ...]
 
 
 def inheriting(state: ClusterState, job: Job) -> Job:
-    """A new job with what it has of the one that it continues, or that ``init_from`` names."""
+    """Return a new job with the dataset pins and lineage of its ``continues`` or ``init_from`` job."""
     start = job.spec.init_from
     origin = state.known_job((start.job if start else job.spec.continues) or "")
     if origin is None:
         return job
-    lineage, last = origin.lineage, tuple(one.dataset for one in origin.datasets)
+    lineage, last = origin.lineage, tuple(pin.dataset for pin in origin.datasets)
     if last and lineage[-1:] != (last,):
         lineage = (*lineage[:1], *lineage[1:][2 - MAX_LINEAGE :], last)
     paths = {} if start and start.weights_only else origin.path_pins
@@ -58,7 +58,7 @@ def inheriting(state: ClusterState, job: Job) -> Job:
 def find_version(
     state: ClusterState, project: str, reference: str, slug: str = NotFound.slug
 ) -> DatasetVersion:
-    """Find a version. Raises Refused where there is none."""
+    """Resolve a dataset reference to a version, or raise Refused with ``slug``."""
     try:
         return resolve(state.datasets, project, reference)
     except NotFound as error:

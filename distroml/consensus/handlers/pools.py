@@ -1,4 +1,4 @@
-"""Pools are set and removed, and their hosts go from being requested to being forgotten."""
+"""Handlers for autoscaling pools and the life cycle of their hosts."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ _LEAVING: Final = (HostStatus.DRAINING, HostStatus.TERMINATING)
 
 
 def awaits_confirmation(state: ClusterState, pool: Pool) -> bool:
-    """Whether a pool must leave its provider alone, because its hosts may be those of a cluster that still runs.
+    """Return whether a pool must not call its provider until the cluster's restore is confirmed.
 
-    A pool that an admin has created since the restore has only hosts of its own.
+    Its hosts may belong to a cluster that is still running. Pools created since the restore are exempt.
     """
     return not state.may_act_outside and pool.created_index <= _restored_index(state)
 
 
 def awaits_adoption(state: ClusterState, pool: Pool) -> bool:
-    """Whether a pool has yet to ask its provider which hosts the lost cluster has left behind."""
+    """Return whether a pool has yet to query its provider for hosts that the lost cluster left."""
     is_due = pool.adopted_index < _restored_index(state)
     return is_due and state.may_act_outside and state.level >= Feature.HOST_REPLACEMENT
 
@@ -122,7 +122,7 @@ def _set_pool(state: ClusterState, context: Context, command: SetPool) -> Change
 def _remove_pool(state: ClusterState, context: Context, command: RemovePool) -> Change:
     pool = replace(_find(state, command.name), removing=True, changed_index=context.index)
     if command.force:
-        others = {name: one for name, one in state.pools.items() if name != pool.name}
+        others = {name: other for name, other in state.pools.items() if name != pool.name}
         return Change(replace(state, pools=others))
     return Change(_with_pool(state, pool))
 
@@ -137,9 +137,9 @@ def _request_hosts(state: ClusterState, context: Context, command: RequestHosts)
         pool = _find(state, name)
         if pool.size + len(hosts) > pool.limits[1]:
             raise Refused("conflict", f"pool '{name}' may have {pool.limits[1]} hosts")
-        for one in hosts:
-            if one in state.nodes or one in pool.hosts or one in pool.former:
-                raise Refused("conflict", f"the name '{one}' is taken")
+        for host_name in hosts:
+            if host_name in state.nodes or host_name in pool.hosts or host_name in pool.former:
+                raise Refused("conflict", f"the name '{host_name}' is taken")
         more = pool.hosts | dict.fromkeys(hosts, host)
         state = _with_pool(state, replace(pool, hosts=more, changed_index=context.index))
     return Change(state)
@@ -150,20 +150,22 @@ def _move_hosts(state: ClusterState, context: Context, command: MoveHosts) -> Ch
     if not _may_follow(was, status):
         raise Refused("wrong-status", f"a host cannot go from {was} to {status}")
     if was is None:
-        names = [one for one in command.hosts if one in pool.former and one not in pool.hosts]
+        names = [name for name in command.hosts if name in pool.former and name not in pool.hosts]
     else:
         present = set(pool.having(was))
-        names = [one for one in command.hosts if one in present]
+        names = [name for name in command.hosts if name in present]
     if status is None:
         return _forget(state, pool, names)
     if status in _LEAVING and status is not was:
         in_use = occupied_nodes(state)
-        names = [one for one in names if _may_leave(state.nodes.get(one), status, one in in_use)]
+        names = [
+            name for name in names if _may_leave(state.nodes.get(name), status, name in in_use)
+        ]
     if not names:
         return Change(state)
     moved = {
-        one: _moved(pool.hosts.get(one), context, command, command.provider_ids.get(one))
-        for one in names
+        name: _moved(pool.hosts.get(name), context, command, command.provider_ids.get(name))
+        for name in names
     }
     if status is not was and state.level >= Feature.HOST_REPLACEMENT:
         for name in moved.keys() & state.nodes.keys():
@@ -184,7 +186,7 @@ def _move_hosts(state: ClusterState, context: Context, command: MoveHosts) -> Ch
 
 
 def _stays_failed(state: ClusterState, pool: Pool) -> bool:
-    """Whether a pool's failures still count although a host has joined."""
+    """Return whether a pool's failures still count even though a host has joined."""
     broke_early = state.level >= Feature.HOST_REPLACEMENT and pool.failure.startswith(BROKE_EARLY)
     return pool.backing_off or broke_early
 
@@ -198,7 +200,10 @@ def _may_follow(was: HostStatus | None, status: HostStatus | None) -> bool:
 
 
 def _may_leave(node: Node | None, status: HostStatus | None, in_use: bool) -> bool:
-    """Decided here, since a job may have started, or the node may have come back, after the leader looked."""
+    """Return whether a host may be drained or terminated.
+
+    This is checked again here because a job may have started, or the node returned, since the leader decided.
+    """
     if node is None or node.status in GONE:
         return True
     return not in_use and (status is HostStatus.DRAINING or node.drained)
@@ -237,16 +242,21 @@ def _drain(
 
 
 def _forget(state: ClusterState, pool: Pool, names: list[str]) -> Change:
-    """With their proposers' records: names are not used again, so those would pile up."""
-    kept = with_ranks(state) | {name for name, one in state.nodes.items() if one.status not in GONE}
-    gone = dict.fromkeys(one for one in names if one not in kept or one not in state.nodes)
+    """Remove terminated hosts from a pool, along with their node and proposer records.
+
+    Host names are never reused, so these records would otherwise accumulate.
+    """
+    in_use = with_ranks(state) | {
+        name for name, node in state.nodes.items() if node.status not in GONE
+    }
+    gone = dict.fromkeys(name for name in names if name not in in_use or name not in state.nodes)
     pool = replace(
         pool,
         hosts={name: host for name, host in pool.hosts.items() if name not in gone},
-        former=(*(one for one in pool.former if one not in gone), *gone)[-MAX_FORMER:],
+        former=(*(name for name in pool.former if name not in gone), *gone)[-MAX_FORMER:],
     )
-    proposers = {name: one for name, one in state.proposers.items() if name not in gone}
-    nodes = {name: one for name, one in state.nodes.items() if name not in gone}
+    proposers = {name: record for name, record in state.proposers.items() if name not in gone}
+    nodes = {name: node for name, node in state.nodes.items() if name not in gone}
     return Change(with_nodes(replace(_with_pool(state, pool), proposers=proposers), nodes))
 
 
@@ -283,7 +293,7 @@ def _adopt_hosts(state: ClusterState, context: Context, command: AdoptHosts) -> 
 
 
 def _note_pool(state: ClusterState, context: Context, command: NotePool) -> Change:
-    noted = {name: one for name, one in asdict(command).items() if one is not UNSET}
+    noted = {name: value for name, value in asdict(command).items() if value is not UNSET}
     pool = _find(state, noted.pop("pool"))
     return Change(_with_pool(state, replace(pool, **noted)))
 

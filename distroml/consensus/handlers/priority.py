@@ -1,4 +1,4 @@
-"""A job gets another priority. It goes into the specification, where scheduler, agents and views all read it."""
+"""The handler that changes a job's priority in its spec, where all components read it."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def _set_priority(state: ClusterState, context: Context, command: SetPriority) -
         raise Refused(
             "conflict", f"Job '{job.job_id}' is {job.outcome}; its priority no longer matters."
         )
-    if abs(command.priority) > MAX_PRIORITY:  # no snapshot with it could be read
+    if abs(command.priority) > MAX_PRIORITY:  # a Raft snapshot with this value could not be decoded
         raise Refused("invalid-spec", f"priority: must be from {-MAX_PRIORITY} to {MAX_PRIORITY}.")
-    # The job keeps its stamp, since timeouts go by its last real change.
+    # Preserve the job's timestamp: timeouts depend on its last real change.
     changed = replace(job, spec=replace(job.spec, priority=command.priority))
     return Change(with_job(state, changed), job_id=job.job_id)
 

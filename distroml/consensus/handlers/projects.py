@@ -1,4 +1,4 @@
-"""Projects are made, changed and removed."""
+"""Handlers that create, change and remove projects."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ def _remove_project(state: ClusterState, context: Context, command: RemoveProjec
     state = with_loose_files_disowned(state, name)
     state = replace(
         without_webhooks_of(without_datasets_of(disowned(state, name), name), name),
-        projects={key: one for key, one in state.projects.items() if key != name},
-        start_debts={key: one for key, one in state.start_debts.items() if key != name},
-        saved_views={key: one for key, one in state.saved_views.items() if key != name},
-        claims={key: one for key, one in state.claims.items() if key != name},
-        project_totals={key: one for key, one in state.project_totals.items() if key != name},
+        projects={key: project for key, project in state.projects.items() if key != name},
+        start_debts={key: debt for key, debt in state.start_debts.items() if key != name},
+        saved_views={key: views for key, views in state.saved_views.items() if key != name},
+        claims={key: job_id for key, job_id in state.claims.items() if key != name},
+        project_totals={key: totals for key, totals in state.project_totals.items() if key != name},
         accounts=state.accounts.without_project(name, context.at),
         audit=state.audit.without_project(name),
     )

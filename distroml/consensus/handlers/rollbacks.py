@@ -1,4 +1,4 @@
-"""Takes a run back: its later checkpoints go, and so do the jobs that were to begin with one of them."""
+"""Rolls a run back: drops its later checkpoints and fails the jobs that still depend on them."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from distroml.model.jobs.health import Anomaly, Cutoff, Remedy, last_verified
 from distroml.spec.health import audit_interval
 
 MAX_ROLLBACKS: Final = 8
-"""Whose anomalies later generations get, each with its evidence."""
+"""The number of recent rollbacks whose anomalies and evidence are passed to later generations."""
 MAX_CUTOFFS: Final = 64
 
 
 def as_far_as_verified(job: Job, anomaly: Anomaly) -> Anomaly:
-    """An audit sees few steps, so the host that it has caught has probably erred before. Less is trusted then."""
+    """Lower a miscalculation's trusted step to the last verified checkpoint.
+
+    Audits sample only a few steps, so a host that one catches has probably miscalculated before.
+    """
     if anomaly.kind is not FailureKind.MISCALCULATION or anomaly.remedy is not Remedy.ROLL_BACK:
         return anomaly
-    firsts = (job.health.first_generations.get(one.node, 0) for one in anomaly.suspects)
+    firsts = (job.health.first_generations.get(suspect.node, 0) for suspect in anomaly.suspects)
     verified = last_verified(
         job.checkpoints,
         anomaly.trusted_step,
@@ -33,41 +36,50 @@ def as_far_as_verified(job: Job, anomaly: Anomaly) -> Anomaly:
 
 
 def rolled_back(job: Job, anomaly: Anomaly) -> Job:
-    """The job without anything from after the trusted step.
+    """Return the job without its checkpoints and progress after the anomaly's trusted step.
 
-    A checkpoint only refers to earlier ones, so those that stay are whole. The files of the others are garbage once the run
-    has passed them; until then it writes its new ones beside them.
+    A checkpoint refers only to earlier ones, so the remaining ones are complete. The files of dropped checkpoints
+    become garbage once the run passes their steps; until then, new checkpoints are written next to them.
     """
-    kept = tuple(one for one in job.checkpoints if one.step <= anomaly.trusted_step)
-    # Of a restored job, nothing is garbage just because it is not listed.
-    gone = [one.directory for one in job.checkpoints[len(kept) :] if job.restored]
+    remaining = tuple(
+        checkpoint for checkpoint in job.checkpoints if checkpoint.step <= anomaly.trusted_step
+    )
+    # For a restored job, unlisted directories are not garbage, so record the removal explicitly.
+    gone = [
+        checkpoint.directory for checkpoint in job.checkpoints[len(remaining) :] if job.restored
+    ]
     run = replace(
         job.health.run,
         valid_since=job.generation_number + 1,
         rollbacks=(*job.health.run.rollbacks, anomaly)[-MAX_ROLLBACKS:],
     )
     cutoff = Cutoff(before_generation=run.valid_since, after_step=anomaly.trusted_step)
-    earlier = (one for one in job.health.cutoffs if one.after_step < cutoff.after_step)
+    earlier = (other for other in job.health.cutoffs if other.after_step < cutoff.after_step)
     job = replace(
         job,
-        checkpoints=kept,
+        checkpoints=remaining,
         removed=(*job.removed, *gone)[-MAX_CHECKPOINTS:],
         checked=replace(job.health, run=run, cutoffs=(*earlier, cutoff)[-MAX_CUTOFFS:]),
     )
     if job.spec.entrypoint and job.newest_checkpoint() is None:
-        # No checkpoint overwrites what the user's modules have kept, such as a model that was built on import.
+        # Without a checkpoint, nothing overwrites state in the user's modules, such as a model built on import.
         job = replace(job, checked=replace(job.health, renewed_since=run.valid_since))
-    # Steps that are done again are progress, or a crash among them would count as one without.
+    # Repeated steps must count as progress, or a crash during them would count as a failure without any.
     return replace(job, highest_step=job.steps_in(job.origin()))
 
 
 def withdrawn(state: ClusterState, context: Context, job: Job, incident: int) -> Change:
-    """What follows for others from the checkpoints that ``job`` has lost since ``state``. The caller stores the job."""
+    """Announce the checkpoints that a rollback dropped, and update the jobs that start from them.
+
+    ``state`` still holds the job from before the rollback. The caller must store ``job``.
+    """
     gone = state.jobs[job.job_id].checkpoints[len(job.checkpoints) :]
     why = f"taken out of use by incident {incident} of job {job.job_id}"
     events: tuple[Event, ...] = tuple(
-        new_event(context, "checkpoint_retired", job_id=job.job_id, step=one.step, reason=why)
-        for one in gone
+        new_event(
+            context, "checkpoint_retired", job_id=job.job_id, step=checkpoint.step, reason=why
+        )
+        for checkpoint in gone
     )
     for other in _begun_with(state, gone):
         change = _without_initial(state, context, other, why)
@@ -76,13 +88,13 @@ def withdrawn(state: ClusterState, context: Context, job: Job, incident: int) ->
 
 
 def _begun_with(state: ClusterState, gone: Sequence[Checkpoint]) -> list[Job]:
-    digests = {one.manifest_sha256 for one in gone}
+    digests = {checkpoint.manifest_sha256 for checkpoint in gone}
     active = state.active_jobs() if gone else ()
-    return [one for one in active if one.initial and one.initial.manifest_sha256 in digests]
+    return [job for job in active if job.initial and job.initial.manifest_sha256 in digests]
 
 
 def _without_initial(state: ClusterState, context: Context, job: Job, why: str) -> Change:
-    """One that has saved a state of its own goes on, and says what it came from."""
+    """Invalidate a job's ``init_from`` checkpoint, and fail the job unless it has one of its own."""
     assert job.initial is not None
     initial = replace(job.initial, status=CheckpointStatus.CORRUPT, reason=why)
     reason = f"its init_from, the checkpoint of step {initial.step}, was {why}"

@@ -1,4 +1,4 @@
-"""Views of runs are saved, replaced and removed."""
+"""Handlers that save, replace and remove views of runs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _remove_view(state: ClusterState, context: Context, command: RemoveView) -> 
 
 
 def _changeable(state: ClusterState, command: SaveView | RemoveView) -> dict[str, SavedView]:
-    """The project's views. Refuses where the named one is somebody else's."""
+    """Return a project's saved views. Raises Refused if the caller may not change the named view."""
     views = state.saved_views.get(find_project(state, command.project).name, {})
     view = views.get(command.name)
     if view is not None and view.owner != command.owner and not command.is_admin:
@@ -47,8 +47,10 @@ def _changeable(state: ClusterState, command: SaveView | RemoveView) -> dict[str
 
 
 def _with_views(state: ClusterState, project: str, views: dict[str, SavedView]) -> Change:
-    of_all = {name: one for name, one in {**state.saved_views, project: views}.items() if one}
-    return Change(replace(state, saved_views=of_all))
+    by_project = {
+        name: saved for name, saved in {**state.saved_views, project: views}.items() if saved
+    }
+    return Change(replace(state, saved_views=by_project))
 
 
 HANDLERS: Final[Handlers] = {SaveView: _save_view, RemoveView: _remove_view}

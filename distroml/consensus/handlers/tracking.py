@@ -1,4 +1,4 @@
-"""The leader records how far the trackers of a job have come."""
+"""The handler that records a job's export progress to its experiment trackers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _record_tracking(state: ClusterState, context: Context, command: RecordTrack
         )
     sent = before.sent if after.batch == before.batch else joined(before.sent, before.batch)
     after = replace(after, sent=() if after.status.is_terminal else sent)
-    # The job keeps its stamp: timeouts and the order of eviction go by its last real change.
+    # Preserve the job's timestamp: timeouts and eviction order depend on its last real change.
     stamp = replace(context, index=job.change_index, at=job.changed_at)
     trackers = {**job.trackers, command.tracker: after}
     return Change(updated(state, job, stamp, trackers=trackers), job_id=job.job_id)

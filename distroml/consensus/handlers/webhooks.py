@@ -1,4 +1,4 @@
-"""Webhooks are added and removed, and notifications are queued, attempted and ended."""
+"""Handlers that manage webhooks and their queues of notifications."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from distroml.model.webhooks import (
 
 MAX_ALLOWED = 256
 MAX_WEBHOOKS = 100
-"""Of one project, as are the next two limits: no project can crowd out another."""
+"""The maximum number of webhooks. This and the next two limits apply per project."""
 MAX_PENDING = 2000
 MAX_ENDED = 100
 MAX_METRICS = 16
@@ -50,7 +50,7 @@ _ENDS: Final = {
 
 
 def announced(before: ClusterState, context: Context, change: Change) -> ClusterState:
-    """The state after a change, with the notifications that it gives cause for."""
+    """Return the state after ``change``, with the webhook notifications it triggers queued."""
     state = change.state
     for job_id in dict.fromkeys(event.job_id for event in change.events if event.job_id):
         earlier, job = before.jobs.get(job_id), state.jobs.get(job_id)
@@ -62,8 +62,10 @@ def announced(before: ClusterState, context: Context, change: Change) -> Cluster
 
 
 def without_webhooks_of(state: ClusterState, project: str) -> ClusterState:
-    """The state without anything that a later project of that name could inherit."""
-    outboxes = {name: one for name, one in state.notifications.outboxes.items() if name != project}
+    """Drop a project's outbox, so that a later project of that name inherits nothing."""
+    outboxes = {
+        name: outbox for name, outbox in state.notifications.outboxes.items() if name != project
+    }
     return replace(state, notifications=replace(state.notifications, outboxes=outboxes))
 
 
@@ -74,7 +76,11 @@ def _occasion(earlier: Job, job: Job) -> Occasion | None:
 
 
 def _has_anomaly_to_tell(earlier: Job, job: Job) -> bool:
-    """The first ten of each kind, then the 100th, 1000th and so on: a flood must not push other notifications out."""
+    """Return whether a job has a new anomaly that warrants a notification.
+
+    Only the first ten of each type do, then the 100th, the 1000th and so on, so that a flood cannot displace other
+    notifications.
+    """
     before = earlier.health.counts
     grown = (count for kind, count in job.health.counts.items() if count > before.get(kind, 0))
     return any(count <= 10 or str(count).rstrip("0") == "1" for count in grown)
@@ -90,9 +96,9 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
         return state
     # By URL, so that a receiver which is named twice is notified once.
     receivers: dict[str, str | None] = {
-        one.url: webhook_id
-        for webhook_id, one in outbox.webhooks.items()
-        if occasion in one.events and one.job_id in (None, job.job_id)
+        webhook.url: webhook_id
+        for webhook_id, webhook in outbox.webhooks.items()
+        if occasion in webhook.events and webhook.job_id in (None, job.job_id)
     }
     if job.spec.webhook is not None and occasion in USUAL_OCCASIONS:
         receivers[job.spec.webhook] = None
@@ -115,8 +121,10 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
         ),
     )
     if job.terminal and occasion is not Occasion.ANOMALY:
-        left = {key: one for key, one in outbox.webhooks.items() if one.job_id != job.job_id}
-        outbox = replace(outbox, webhooks=left)
+        remaining = {
+            key: webhook for key, webhook in outbox.webhooks.items() if webhook.job_id != job.job_id
+        }
+        outbox = replace(outbox, webhooks=remaining)
     return _with(state, job.project, outbox).state
 
 
@@ -145,13 +153,13 @@ def _summary(job: Job, occasion: Occasion) -> JobNews:
 
 
 def _allow(state: ClusterState, context: Context, command: c.AllowWebhooks) -> Change:
-    now = state.notifications.allowed
-    if unknown := [one for one in command.remove if one not in now]:
+    current = state.notifications.allowed
+    if unknown := [destination for destination in command.remove if destination not in current]:
         raise Refused(
             "conflict",
-            f"'{unknown[0]}' is not on the list of allowed destinations, which has: {', '.join(now) or 'nothing'}.",
+            f"'{unknown[0]}' is not on the list of allowed destinations, which has: {', '.join(current) or 'nothing'}.",
         )
-    allowed = tuple(sorted({*now, *command.add} - {*command.remove}))
+    allowed = tuple(sorted({*current, *command.add} - {*command.remove}))
     if len(allowed) > MAX_ALLOWED:
         raise Refused(
             "conflict",
@@ -181,10 +189,10 @@ def _add(state: ClusterState, context: Context, command: c.AddWebhook) -> Change
 def _remove(state: ClusterState, context: Context, command: c.RemoveWebhook) -> Change:
     outbox, gone = state.notifications.of(command.project), command.webhook_id
     _webhook(outbox, gone)
-    unsent = [one for one in outbox.pending.values() if one.webhook_id == gone]
+    unsent = [delivery for delivery in outbox.pending.values() if delivery.webhook_id == gone]
     outbox = _ended(outbox, unsent, DeliveryStatus.FAILED, "its webhook was removed")
-    left = {key: one for key, one in outbox.webhooks.items() if key != gone}
-    return _with(state, command.project, replace(outbox, webhooks=left))
+    remaining = {key: webhook for key, webhook in outbox.webhooks.items() if key != gone}
+    return _with(state, command.project, replace(outbox, webhooks=remaining))
 
 
 def _ping(state: ClusterState, context: Context, command: c.PingWebhook) -> Change:
@@ -224,7 +232,7 @@ def _begin(state: ClusterState, context: Context, command: c.BeginDelivery) -> C
 def _end(state: ClusterState, context: Context, command: c.EndDelivery) -> Change:
     outbox, status = _outbox(state, command.project), command.status
     delivery = outbox.pending.get(command.delivery_id)
-    # That it has arrived stays true, however late that is reported.
+    # Accept a successful delivery however late it is reported.
     if delivery is None or (
         delivery.attempts != command.attempt and status is not DeliveryStatus.DELIVERED
     ):
@@ -260,8 +268,8 @@ def _webhook(outbox: Outbox, webhook_id: str) -> Webhook:
 
 
 def _queued(outbox: Outbox, deliveries: Iterable[Delivery]) -> Outbox:
-    """The outbox with new or changed deliveries. Where they are too many, the oldest are given up."""
-    pending = outbox.pending | {one.delivery_id: one for one in deliveries}
+    """Add or update pending deliveries. Beyond ``MAX_PENDING``, the oldest are marked as failed."""
+    pending = outbox.pending | {delivery.delivery_id: delivery for delivery in deliveries}
     oldest = list(islice(pending.values(), max(0, len(pending) - MAX_PENDING)))
     result = f"given up for newer ones: {MAX_PENDING} were waiting"
     return _ended(replace(outbox, pending=pending), oldest, DeliveryStatus.FAILED, result)
@@ -272,7 +280,8 @@ def _ended(
 ) -> Outbox:
     pending = outbox.pending.copy()
     ended = [
-        replace(pending.pop(one.delivery_id), status=status, result=result) for one in deliveries
+        replace(pending.pop(delivery.delivery_id), status=status, result=result)
+        for delivery in deliveries
     ]
     return replace(outbox, pending=pending, ended=(*outbox.ended, *ended)[-MAX_ENDED:])
 

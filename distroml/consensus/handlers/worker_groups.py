@@ -1,4 +1,7 @@
-"""Who belongs to a group of workers that others start. What they do together is in ``group_rounds``."""
+"""Handlers for the membership of externally launched worker groups.
+
+Their collective operations are in ``group_rounds``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from distroml.model.worker_groups import (
 
 
 def find_group(state: ClusterState, project: str, name: str) -> WorkerGroup:
-    """Find a group. Raises Refused where there is none."""
+    """Return the named worker group, or raise Refused if it does not exist."""
     group = state.worker_groups.get(project, {}).get(name)
     if group is None:
         raise Refused(
@@ -57,7 +60,7 @@ def _register(state: ClusterState, context: Context, command: c.RegisterWorker) 
 
 
 def _is_repeated(group: WorkerGroup, command: c.RegisterWorker) -> bool:
-    """Whether this registration was applied before. Raises Refused for a process that was replaced."""
+    """Return whether a registration was already applied. Raises Refused for a replaced process."""
     held = group.workers.get(command.rank)
     if held is not None and command.worker.session in (held.session, held.replaced):
         holder(group, command.rank, command.worker.session)
@@ -68,15 +71,18 @@ def _is_repeated(group: WorkerGroup, command: c.RegisterWorker) -> bool:
 
 
 def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
-    """The group with a generation that a worker can join: one that has done nothing yet."""
+    """Return the group with a generation that the worker can join, starting a new one if needed.
+
+    A generation can be joined only before it has made progress.
+    """
     who = f"'{command.worker.worker_id}' (rank {command.rank})"
-    goes_back = group.checkpoint is not None and group.checkpoint.step == command.damaged_step
-    if goes_back:
+    rolls_back = group.checkpoint is not None and group.checkpoint.step == command.damaged_step
+    if rolls_back:
         group = _at_previous_checkpoint(group)
     if command.world_size != group.world_size:
         reason = f"{who} changed the world size from {group.world_size} to {command.world_size}"
         group = replace(group, world_size=command.world_size, workers={})
-    elif goes_back:  # others may have loaded it
+    elif rolls_back:  # others may have loaded it
         reason = f"{who} found step {command.damaged_step} damaged"
     elif group.progressed:
         how = "registered again" if command.previous_session else "was restarted"
@@ -87,7 +93,7 @@ def _generation_for(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGrou
 
 
 def next_generation(group: WorkerGroup, reason: str) -> WorkerGroup:
-    """The group once all of its ranks have to register again."""
+    """Return the group in a new generation, for which all ranks must register again."""
     return replace(
         group,
         generation=group.generation + 1,
@@ -112,9 +118,9 @@ def _at_previous_checkpoint(group: WorkerGroup) -> WorkerGroup:
 
 
 def _seat(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
-    """Give a worker its rank. The ranks of lost members are open again, for their successors.
+    """Assign a rank to a worker, and reopen the ranks of lost members.
 
-    Arrivals are discarded, since they may be of an earlier launch. Workers that live repeat theirs.
+    Pending arrivals are discarded, because they may come from an earlier launch. Live workers repeat theirs.
     """
     held = group.workers.get(command.rank)
     worker = replace(command.worker, replaced=held.session if held else "")
@@ -134,9 +140,9 @@ def _with_room(state: ClusterState, group: WorkerGroup) -> ClusterState:
     """Evict idle groups that have no checkpoint, the oldest first, until ``group`` fits into its project."""
     others = dict(state.worker_groups.get(group.project, {}))
     others.pop(group.name, None)
-    ranks = group.world_size + sum(one.world_size for one in others.values())
+    ranks = group.world_size + sum(other.world_size for other in others.values())
     by_age = sorted(others.values(), key=attrgetter("changed_at"))
-    evictable = (one for one in by_age if one.checkpoint is None and one.idle)
+    evictable = (other for other in by_age if other.checkpoint is None and other.idle)
     while len(others) >= MAX_GROUPS or ranks > MAX_RANKS:
         oldest = next(evictable, None)
         if oldest is None:
@@ -170,10 +176,10 @@ def _expire(state: ClusterState, context: Context, command: c.ExpireWorkers) -> 
 
 def _end(group: WorkerGroup, sessions: dict[int, str], status: WorkerStatus) -> WorkerGroup:
     ended = {
-        rank: replace(one, status=status)
+        rank: replace(worker, status=status)
         for rank, session in sessions.items()
-        if (one := group.workers.get(rank))
-        and (one.session, one.status) == (session, WorkerStatus.ALIVE)
+        if (worker := group.workers.get(rank))
+        and (worker.session, worker.status) == (session, WorkerStatus.ALIVE)
     }
     lost = tuple(sorted({*group.lost, *ended}.difference(group.vacant)))
     return replace(group, workers=group.workers | ended, lost=lost, revision=group.revision + 1)
@@ -199,10 +205,10 @@ def _put(state: ClusterState, context: Context, group: WorkerGroup) -> Change:
 
 
 def _with_groups(state: ClusterState, project: str, groups: dict[str, WorkerGroup]) -> ClusterState:
-    every = {**state.worker_groups, project: groups}
+    by_project = {**state.worker_groups, project: groups}
     if not groups:
-        del every[project]
-    return replace(state, worker_groups=every)
+        del by_project[project]
+    return replace(state, worker_groups=by_project)
 
 
 HANDLERS: Handlers = {

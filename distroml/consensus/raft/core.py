@@ -1,11 +1,11 @@
-"""One Raft node without I/O: inputs in, one `Turn` of effects out.
+"""A Raft node without I/O, which turns inputs into a `Turn` of effects.
 
-A *turn* is: inputs (`receive`, `set_link`, `submit`, `request_read`, `transfer`) → `finish_turn` →
-the caller sends `Turn.early`, performs `Turn.disk` in order, and sends `Turn.messages`. No input may
-be given between `finish_turn` and the end of the disk operations. `raft.py` drives this with sockets and a
-sync thread; so do the simulator's processes, with a virtual clock, modelled sockets and disks.
+In each *turn*, the caller provides inputs (`receive`, `set_link`, `submit`, `request_read`, `transfer`) and calls
+`finish_turn`. It then sends `Turn.early`, performs `Turn.disk` in order, and sends `Turn.messages`. No input is allowed
+between `finish_turn` and the end of the disk operations. `driver` does this with sockets and a sync thread, and the
+simulator with a virtual clock, network and disks.
 
-Added to the library here: linearizable reads (ReadIndex), leadership transfer, and requests to change the voters.
+This module adds linearizable reads (ReadIndex), leadership transfer and voter change requests to the library.
 """
 
 from __future__ import annotations
@@ -43,10 +43,9 @@ from distroml.consensus.raft.types import (
 )
 
 MAX_READS: Final = 4_096
-"""Reads that wait for confirmation on one node, its followers' included."""
+"""The maximum number of unconfirmed reads on one node, including those from its followers."""
 TRANSFER_LIMIT_S: Final = 2.0
-"""A transfer is abandoned if the successor has not taken over in this time; no entries are accepted
-meanwhile."""
+"""The timeout of a leadership transfer, during which no entries are accepted."""
 _HANDLED_HERE: Final = (
     ReadProbe,
     ReadEcho,
@@ -56,7 +55,7 @@ _HANDLED_HERE: Final = (
     ChangeRequest,
     ChangeRefused,
 )
-"""Messages that the library knows nothing of."""
+"""The message types that `RaftCore` handles without the library."""
 _ROLES: Final = {FOLLOWER: Role.FOLLOWER, CANDIDATE: Role.CANDIDATE, LEADER: Role.LEADER}
 
 
@@ -65,15 +64,15 @@ class Turn(msgspec.Struct):
 
     disk: list[DiskOp]
     early: list[tuple[str, Message]]
-    """(peer, message): may leave before `disk` is durable."""
+    """The (peer, message) pairs that may be sent before `disk` is durable."""
     messages: list[tuple[str, Message]]
-    """(peer, message): may leave only after `disk` is durable."""
+    """The (peer, message) pairs that may be sent only after `disk` is durable."""
     reads: list[tuple[int, int]]
     """(token, index): local reads that complete once `index` is applied; 0 means refused."""
     again: bool
-    """There is more to do without any further input."""
+    """Whether another turn is needed even without new input."""
     wake_at: float
-    """Clock time of the next turn at the latest."""
+    """The latest clock time at which the next turn must run."""
 
 
 class _Read(msgspec.Struct):
@@ -85,23 +84,29 @@ class _Read(msgspec.Struct):
 
 
 def only_entries(disk: list[DiskOp]) -> bool:
-    """Whether a turn's disk operations append entries and do nothing else, so that a leader may write
-    them while its followers do (Raft dissertation, 10.2.1).
+    """Return whether a turn's disk operations only append non-membership entries.
 
-    An append promises that its sender leads its term; that has been on disk since the vote. It does
-    not promise that the leader has the entries: those count for the commit in a later turn only,
-    and no turn begins before this one is durable. A leader that crashes in between never leads this
-    term again, so nobody else's entry can take their place in it. A membership is on the leader's disk first, though: an
-    only voter relies on knowing all that it made (`reconfiguration.hear`).
+    If so, the leader may write them in parallel with its followers (Raft dissertation, 10.2.1). An append promises only
+    that its sender leads the term, which has been durable since the vote. The leader's own copy counts toward the
+    commit in a later turn, and no turn starts before this one is durable. A leader that crashes in between never leads
+    this term again, so no other entry of the term can replace these.
+
+    A membership entry must reach the leader's disk first, because a sole voter relies on knowing every membership it
+    created (`reconfiguration.hear`).
     """
     return bool(disk) and all(
         isinstance(op, AppendRecords)
-        and all(isinstance(one, EntryRecord) and one.command[:1] != MEMBERS for one in op.records)
+        and all(
+            isinstance(record, EntryRecord) and record.command[:1] != MEMBERS
+            for record in op.records
+        )
         for op in disk
     )
 
 
 class RaftCore:
+    """The protocol state of one Raft node. The caller performs all network and disk I/O."""
+
     def __init__(
         self,
         *,
@@ -156,13 +161,13 @@ class RaftCore:
 
     @property
     def handing_over(self) -> bool:
-        """A leadership transfer is under way; nothing is accepted meanwhile."""
+        """Whether a leadership transfer is in progress. No entries are accepted during one."""
         return self._successor is not None
 
     # ------------------------------------------------------------------ inputs
 
     def begin(self) -> None:
-        """Reads the clock; call it before the inputs of each turn."""
+        """Read the clock. Call this before the inputs of each turn."""
         self.raft.begin(self._clock())
 
     def receive(self, peer: str, message: Message) -> None:
@@ -180,8 +185,8 @@ class RaftCore:
             case ChangeRefused():
                 self._notify_refused(message)
             case _:
-                may_say = isinstance(message, ReadRequest) or self.raft.may_lead(peer)
-                if peer == self.name or peer not in self.raft.nodes or not may_say:
+                is_allowed = isinstance(message, ReadRequest) or self.raft.may_lead(peer)
+                if peer == self.name or peer not in self.raft.nodes or not is_allowed:
                     self.raft.refused += 1
                     return
                 self._receive_read(peer, message)
@@ -199,8 +204,8 @@ class RaftCore:
             return None
         self.begin()
         if type(message) is Append:
-            answer = raft.answer_to_heartbeat(node, message)
-            return None if answer is None else [answer]
+            reply = raft.answer_to_heartbeat(node, message)
+            return None if reply is None else [reply]
         if type(message) is AppendReply and raft.hears_nothing_new(node, message):
             return []
         return None
@@ -214,7 +219,7 @@ class RaftCore:
             self._reads = [read for read in self._reads if read.peer != peer]
 
     def check_append(self, entry: bytes) -> None:
-        """Raises NotLeader or EntryTooLarge if `submit` would fail."""
+        """Raise NotLeader or EntryTooLarge if `entry` cannot be submitted."""
         if len(entry) > self._settings.entry_max_bytes:
             raise EntryTooLarge(len(entry), self._settings.entry_max_bytes)
         if self.raft.role != LEADER:
@@ -223,12 +228,15 @@ class RaftCore:
             raise NotLeader(self._successor)
 
     def submit(self, entry: bytes) -> None:
-        """Puts an entry into this turn's batch; it is dropped if this node does not lead by then."""
+        """Add an entry to this turn's batch. It is dropped unless this node leads when the turn ends."""
         if self._successor is None:
             self.raft.submissions.append(entry)
 
     def request_read(self, token: int) -> None:
-        """Asks for a read index; the reply comes in some `Turn.reads`, or never (time it out)."""
+        """Request a read index, to be returned in a later `Turn.reads`.
+
+        The reply may never arrive, so the caller needs a timeout.
+        """
         if self.raft.role == LEADER:
             self._accept_read(None, token)
         elif self.leader is not None and len(self._forwarded) < MAX_READS:
@@ -242,7 +250,7 @@ class RaftCore:
         self._reads = [r for r in self._reads if r.peer is not None or r.token != token]
 
     def transfer(self, target: str | None) -> str | None:
-        """Begins handing leadership to `target`, or to the most advanced connected voter.
+        """Start transferring leadership to `target`, or to the most up-to-date connected voter.
 
         Returns the chosen voter, or None if no eligible one is connected. Raises NotLeader.
         """
@@ -268,7 +276,10 @@ class RaftCore:
         self._successor = None
 
     def request_change(self, request: ChangeRequest) -> None:
-        """Asks the leader once. A refusal goes to the `refusal_handlers`; the change itself shows in the log."""
+        """Send a voter change request to the leader, without retrying.
+
+        A refusal is passed to the `refusal_handlers`. A successful change appears in the log.
+        """
         if self.raft.role != LEADER:
             if self.raft.leader_node is not None:
                 self.raft.emit(self.raft.leader_node, request)
@@ -287,7 +298,7 @@ class RaftCore:
     # ------------------------------------------------------------------ the turn
 
     def finish_turn(self) -> Turn:
-        """Runs the library's tick and collects everything the turn has caused."""
+        """Run the library's tick and return all effects of the turn."""
         raft = self.raft
         raft.turn()
         if raft.role == LEADER:
@@ -361,7 +372,7 @@ class RaftCore:
         self._reads.append(_Read(peer, token, index=0, nonce=0))
 
     def _advance_reads(self) -> None:
-        """Raft dissertation, 6.4: note the commit index, prove leadership, reply."""
+        """Confirm leadership for pending reads, then reply with their index (Raft dissertation, 6.4)."""
         raft = self.raft
         if not self._reads:
             return
@@ -386,7 +397,7 @@ class RaftCore:
         self._reads = waiting
 
     def _confirmed_nonce(self) -> int:
-        """The highest nonce that a majority, this node included, has echoed."""
+        """Return the highest nonce that a majority, including this node, has echoed."""
         echoes = sorted((self._echoes.get(node.id, 0) for node in self.raft.others), reverse=True)
         needed = len(self.raft.voters) // 2
         return self._nonce if needed == 0 else echoes[needed - 1]
@@ -417,7 +428,7 @@ class RaftCore:
     # ------------------------------------------------------------------ leadership transfer
 
     def _advance_transfer(self) -> None:
-        """Raft dissertation, 3.10: once the successor has the whole log, it may campaign at once."""
+        """Send `TimeoutNow` once the successor has the whole log (Raft dissertation, 3.10)."""
         raft = self.raft
         if self._successor is None:
             return

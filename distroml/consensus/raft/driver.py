@@ -49,7 +49,7 @@ from distroml.model.levels import Feature
 logger = logging.getLogger(__name__)
 
 MAX_INBOX: Final = 8_192
-"""Decoded messages that wait for a turn; more are dropped, which Raft repairs by itself."""
+"""The maximum number of messages queued for a turn. More are dropped, which Raft tolerates."""
 MAX_INBOX_BYTES: Final = 64 * 1024 * 1024
 MAX_SUBMISSIONS: Final = 16_384
 MAX_SUBMISSION_BYTES: Final = 32 * 1024 * 1024
@@ -58,17 +58,17 @@ SUBMISSION_BYTES_PER_TURN: Final = 4 * 1024 * 1024
 ENTRY_OVERHEAD_BYTES: Final = 128
 """A generous estimate of the index, term and length fields around one entry in a message."""
 STOP_LIMIT_S: Final = 5.0
-"""A hung disk must not keep the process from exiting: nothing unsynced was acknowledged."""
+"""The shutdown timeout for a hung disk. Exiting is safe: nothing unsynced was acknowledged."""
 
 
 class RaftNode:
-    """One voter of the cluster or, where its name is not among the voters, a learner.
+    """A Raft voter or learner that runs in the asyncio event loop.
 
-    `voters` are those that founded the cluster; the log says who votes once they have changed. `links` are started after this
-    node, which tells them what its log is.
+    `voters` are the founding voters; after a membership change, the log takes precedence. A node that is not a voter is
+    a learner. Start `links` after this node, because it passes them its log's membership.
 
-    `machine` is called inside the event loop. `clock` gives monotonic seconds. All methods are to
-    be called in the loop that `start` ran in.
+    `machine` is called in the event loop, and `clock` returns monotonic seconds. Call all methods from the loop in
+    which `start` ran.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class RaftNode:
         self._awaits = ""
         self._failure = ""
         self.notes: list[str] = []
-        """Repairs that the disk needed at the start."""
+        """Descriptions of the storage repairs made at startup."""
         self.counters = {
             "frames_malformed": 0,
             "frames_dropped": 0,
@@ -133,7 +133,7 @@ class RaftNode:
     # ------------------------------------------------------------------ life
 
     async def start(self) -> None:
-        """Recovers the node's state from disk and joins the cluster.
+        """Recover the node's state from disk and join the cluster.
 
         Raises UnsafeLibrary, StorageCorrupt, StorageInUse or OSError; the node then has neither
         voted nor sent anything.
@@ -169,7 +169,7 @@ class RaftNode:
         self._task = asyncio.create_task(self._run(), name=f"raft-{self.name}")
 
     async def stop(self) -> None:
-        """Stops after the turn in progress. Nothing is lost by not calling it."""
+        """Stop after the current turn. Exiting without this call loses no data."""
         self._stopping.set()
         self._sync.stop()
         self._wake.set()
@@ -226,7 +226,7 @@ class RaftNode:
 
     @property
     def failure(self) -> str:
-        """Why this node has stopped for good (an invariant broke); empty while it works."""
+        """The reason why this node stopped permanently, such as a broken invariant; otherwise empty."""
         return self._failure
 
     @property
@@ -235,7 +235,7 @@ class RaftNode:
 
     @property
     def trouble(self) -> str:
-        """Why this node takes no part now; empty while it is healthy."""
+        """The reason why this node is not participating in Raft; empty while it is healthy."""
         if self._failure or self._sync.trouble:
             return self._failure or self._sync.trouble
         if self._core is None:
@@ -243,7 +243,7 @@ class RaftNode:
         return "stopped" if self._stopping.is_set() else ""
 
     def status(self) -> RaftStatus:
-        """The current status. Never raises; before `start` the node is reported as unhealthy."""
+        """Return the node's status. Never raises; before `start`, the node is reported as unhealthy."""
         trouble = self.trouble
         if self._core is None:
             return RaftStatus(name=self.name, healthy=False, reason=trouble)
@@ -271,11 +271,10 @@ class RaftNode:
     # ------------------------------------------------------------------ requests
 
     def append(self, entry: bytes) -> None:
-        """Puts an entry into the leader's log; `machine.apply` is called when it is committed.
+        """Queue an entry for the leader's log. `machine.apply` is called once it is committed.
 
-        Raises NotLeader (with a hint), EntryTooLarge, Overloaded. Not raising promises nothing: if
-        leadership is lost the entry may or may not be committed, so the proposer must retry under
-        the same identity.
+        Raises NotLeader (with a hint), EntryTooLarge or Overloaded. Returning does not guarantee a commit: if
+        leadership is lost, the outcome is unknown and the proposer must retry under the same identity.
         """
         if self._core is None or self.trouble:
             raise NotLeader(None)
@@ -288,22 +287,22 @@ class RaftNode:
         self._wake.set()
 
     def on_role(self, handler: Callable[[RaftStatus], None]) -> None:
-        """Calls `handler` in the loop after role, term, leader, voters or health changed."""
+        """Register a callback, run in the loop, for changes of role, term, leader, voters or health."""
         self._role_handlers.append(handler)
 
     async def read_index(self, timeout_s: float) -> int:
-        """Waits until this node has applied everything that was committed before the call.
+        """Wait until this node has applied everything that was committed before the call.
 
         Returns that index. Works on any node; a follower asks the leader. Raises NotLeader where no
         leader could confirm, TimeoutError after `timeout_s`.
         """
         if self._core is None or self.trouble:
             raise NotLeader(None)
-        token, answer = self._reads.ask()
+        token, result = self._reads.ask()
         self._post(partial(self._core.request_read, token))
         try:
             async with asyncio.timeout(timeout_s):
-                return await answer
+                return await result
         finally:
             if self._reads.forget(token):
                 self._post(partial(self._core.cancel_read, token))
@@ -319,14 +318,14 @@ class RaftNode:
         return await self._handover.run(target, timeout_s)
 
     async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
-        """Make a learner a voter, or a voter a learner. Any node may ask, and asking again does no harm.
+        """Promote a learner to voter, or demote a voter. Idempotent, and callable on any node.
 
         Raises VotersUnchanged or ChangeNotConfirmed.
         """
         await change_voters(self.core, self._post, name, votes=votes, timeout_s=timeout_s)
 
     def quarantine(self, reason: str) -> None:
-        """Stop for good, and never start with this log again."""
+        """Stop this node permanently, and mark its log so that it is never used again."""
 
         def diverge() -> None:
             raise Diverged(reason)
@@ -349,10 +348,10 @@ class RaftNode:
             logger.log(level, "dropped frame %d of %s: %s", total, peer, error)
             return
         if not self._inbox and not self._sync.busy:
-            answers = self.core.receive_heartbeat(peer, message)
-            if answers is not None:
-                for answer in answers:
-                    self._links.send(peer, Channel.RAFT, encode(answer))
+            replies = self.core.receive_heartbeat(peer, message)
+            if replies is not None:
+                for reply in replies:
+                    self._links.send(peer, Channel.RAFT, encode(reply))
                 return
         self._post(partial(self.core.receive, peer, message), len(body))
 

@@ -1,8 +1,7 @@
 """Leadership transfer (Raft dissertation, 3.10), which any node can request.
 
-The asking node repeats its request to whoever leads until it sees another leader or runs out of
-time. The leader itself gives up on a successor that does not take over
-(`raft_core.TRANSFER_LIMIT_S`), so requests never need to be cancelled.
+The requesting node retries until it sees a new leader or times out. The leader abandons a transfer on its own after
+`core.TRANSFER_LIMIT_S`, so requests never need to be cancelled.
 """
 
 from __future__ import annotations
@@ -34,7 +33,10 @@ class _Node(Protocol):
 
 
 class Handover:
-    """`post` runs an action at the start of the node's next turn."""
+    """The requesting side of a leadership transfer.
+
+    `post` schedules an action for the start of the node's next turn.
+    """
 
     def __init__(
         self, node: _Node, links: _Links, post: Callable[[Callable[[], None]], None]
@@ -43,14 +45,15 @@ class Handover:
         self._waiters: set[asyncio.Future[None]] = set()
 
     def on_role_change(self) -> None:
-        """Wake everybody who waits for a change of role."""
+        """Wake all tasks that are waiting for a role change."""
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
     async def run(self, target: str | None, timeout_s: float) -> str | None:
-        """Hand leadership over. Returns the new leader, or None where it did not change in time. Raises NotLeader where
-        none is known.
+        """Transfer leadership and return the new leader, or None if it did not change in time.
+
+        Raises NotLeader if no leader is known.
         """
         before: str | None = None
         try:
@@ -70,7 +73,7 @@ class Handover:
             return None
 
     async def _ask(self, target: str | None, leader: str) -> bool:
-        """Ask for the hand-over. False: this node leads, and no other voter can take over."""
+        """Request the transfer. Return False if this node leads and no other voter can take over."""
         if not self._node.is_leader:
             self._links.send(leader, Channel.RAFT, encode(TransferRequest(target)))
             return True
@@ -88,7 +91,7 @@ class Handover:
             begun.set_result(possible)
 
     async def _role_change(self) -> None:
-        """Waits for a change, or until it is time to ask again."""
+        """Wait for a role change, or until it is time to retry."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.add(waiter)
         try:

@@ -1,9 +1,8 @@
-"""The Raft log in memory, and the disk operations that make it durable.
+"""The in-memory Raft log, and the disk operations that make it durable.
 
-Pure: every change updates the entries at once and records an operation. At the end of a turn the
-driver takes the operations, performs them in order (`storage.py`), and only then lets the turn's
-messages leave. `apply_record` is the same arithmetic for replay, so what is read back after a
-crash is what some prefix of the operations had built.
+This module does no I/O: each change updates the entries and queues an operation. At the end of a turn, the driver
+performs the operations in order (`storage.directory`) before sending the turn's messages. `apply_record` replays the
+same changes, so recovery after a crash yields the result of some prefix of the operations.
 """
 
 from __future__ import annotations
@@ -30,44 +29,44 @@ class TermRecord(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class TruncateRecord(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Entries with `first_removed` and above are gone."""
+    """A record that removes the entry at `first_removed` and all later ones."""
 
     first_removed: Number
 
 
 class AnchorRecord(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Resets the log to just the position (index, term); everything before it is in a snapshot."""
+    """A record that resets the log to the position (index, term), which a Raft snapshot covers."""
 
     index: Number
     term: Number
 
 
 class ProvenRecord(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """This voter has lost no state, or has recovered all that it lost (see `proofs`)."""
+    """A record that this voter has lost no state, or has recovered it all (see `voter_proofs`)."""
 
 
 class NonceRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=6):
-    """Distinguishes this data directory from all others that this voter ever had."""
+    """A record of the nonce that distinguishes this data directory from the voter's earlier ones."""
 
     nonce: Number
     held: dict[str, Number] = {}
-    """`LogImage.held`. It has no record of its own since older versions skip further fields, but not unknown records."""
+    """The `LogImage.held` table, stored here as older versions skip unknown fields but not records."""
 
 
 Record = EntryRecord | TermRecord | TruncateRecord | AnchorRecord | ProvenRecord | NonceRecord
 
 
 class LogImage(msgspec.Struct):
-    """Everything the log file holds; `entries[0]` is the anchor and is never sent or applied."""
+    """The contents of the log file. `entries[0]` is the anchor, which is never sent or applied."""
 
     entries: list[Entry]
     term: int
     vote: str | None
     proven: bool
     nonce: int = 0
-    """0 until the directory has one; those that are proven need none."""
+    """The data directory's nonce, or 0 if it has none. A proven directory needs none."""
     held: dict[str, int] = {}
-    """By voter, this one included: how much of the committed log it is known to have had (`rollbacks`)."""
+    """The highest committed index that each voter, including this one, has held (see `rollbacks`)."""
 
     @property
     def anchor_index(self) -> int:
@@ -92,7 +91,7 @@ def blank_image() -> LogImage:
 
 
 def image_records(image: LogImage) -> list[Record]:
-    """The records that rebuild `image` from nothing."""
+    """Return the records that rebuild `image` from an empty log."""
     anchor = image.entries[0]
     records: list[Record] = [AnchorRecord(anchor[1], anchor[2]), TermRecord(image.term, image.vote)]
     if image.proven:
@@ -104,7 +103,7 @@ def image_records(image: LogImage) -> list[Record]:
 
 
 def apply_record(image: LogImage, record: Record) -> None:
-    """Replays one record. Raises StorageCorrupt where it cannot follow what came before."""
+    """Replay a record onto `image`. Raises StorageCorrupt if it contradicts the earlier records."""
     match record:
         case EntryRecord():
             if record.index != image.last_index + 1 or record.term < image.last_term:
@@ -170,7 +169,7 @@ class RaftLog:
         )
         """The proofs and memberships among the entries."""
         self.durable_index = image.last_index
-        """The last index of the log on disk. It is valid during a turn, which begins only after the previous one's writes."""
+        """The last index on disk. Valid during a turn, since the previous turn's writes have finished."""
 
     @property
     def entries(self) -> list[Entry]:
@@ -210,18 +209,18 @@ class RaftLog:
 
     @property
     def blank(self) -> bool:
-        """Nothing was ever appended, and no snapshot stands behind the anchor."""
+        """Whether the log has never had an entry or a Raft snapshot."""
         return self.last_index == FIRST_INDEX
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry, or None outside the log."""
+        """Return the term of the entry at `index`, or None if it is outside the log."""
         position = index - self.anchor_index
         if 0 <= position < len(self._image.entries):
             return self._image.entries[position][2]
         return None
 
     def slice(self, first: int, limit_bytes: int, limit_entries: int) -> list[Entry]:
-        """Entries from index `first`, at least one, until a limit is reached."""
+        """Return entries from index `first` up to either limit. The first entry may exceed `limit_bytes`."""
         start = first - self.anchor_index
         entries = self._image.entries[start : start + limit_entries]
         size_bytes = 0
@@ -243,7 +242,7 @@ class RaftLog:
             self.special += ((command, index, term),)
 
     def truncate_from(self, index: int) -> None:
-        """Removes the entry `index` and all after it."""
+        """Remove the entry at `index` and all later ones."""
         position = index - self.anchor_index
         if position < 1:
             raise SafetyViolation(f"truncation at {index} reaches the anchor {self.anchor_index}")
@@ -276,13 +275,13 @@ class RaftLog:
         self._pending.append(NonceRecord(self.nonce, held))
 
     def disprove(self, nonce: int) -> None:
-        """The directory has lost data, and is another one from now on."""
+        """Mark the data directory as unproven after data loss, and give it a new nonce."""
         self._image.proven, self._image.nonce = False, nonce
         self._flush_pending()
         self._ops.append(RewriteLog(self._image.copy()))
 
     def compact(self, snapshot: Snapshot, anchor_index: int) -> None:
-        """Drops the entries below `anchor_index`, once `snapshot` (which covers them) is durable."""
+        """Drop the entries below `anchor_index`. On disk, `snapshot` is stored before they are removed."""
         position = anchor_index - self.anchor_index
         if not 0 <= position < len(self._image.entries) or anchor_index > snapshot.index:
             raise SafetyViolation(f"compaction to {anchor_index} is outside snapshot or log")
@@ -310,7 +309,7 @@ class RaftLog:
             self._pending = []
 
     def take_ops(self) -> list[DiskOp]:
-        """What must be on disk, in this order, before anything of this turn may leave the node."""
+        """Return and clear the disk operations that must complete, in order, before messages are sent."""
         self._flush_pending()
         ops, self._ops = self._ops, []
         self.durable_index = self._image.entries[-1][1]

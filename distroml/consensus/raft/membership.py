@@ -1,7 +1,7 @@
-"""Who votes: the voters of a cluster once they differ from those that founded it, and the log entry that says so. Pure.
+"""The set of voters, its encoding as a log entry, and the rules for changing it.
 
-Voters change one at a time (Raft dissertation, 4.1), so that any majority before a change meets any majority after it. A
-node goes by the newest membership in its log, committed or not.
+Voters change one at a time (Raft dissertation, 4.1), so any majority before a change overlaps any majority after it. A
+node uses the newest membership in its log, committed or not.
 """
 
 from __future__ import annotations
@@ -24,26 +24,29 @@ class Voter(msgspec.Struct, frozen=True, array_like=True):
     address: Annotated[str, msgspec.Meta(max_length=MAX_NAME_BYTES)] = ""
     """`host:port` for nodes whose flags do not name this voter; empty if it is not known."""
     advertised: bool = False
-    """The voter gave this address itself, so it counts before one in the flags of others."""
+    """Whether the voter advertised this address itself, in which case it overrides others' flags."""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """The voters from entry `index` of `term` on. Without voters: those that founded the cluster, which the flags name."""
+    """The voters in effect from entry `index` of `term`.
+
+    Empty `voters` stand for the founding voters, which the node's flags name.
+    """
 
     voters: Annotated[tuple[Voter, ...], msgspec.Meta(max_length=MAX_VOTERS)] = ()
     term: _Number = 0
     index: _Number = 0
     timeline: _Number = 0
-    """Grows when the cluster is founded anew from its own state (`refounding`). Logs of two timelines never meet."""
+    """The cluster timeline, raised by a restore or revival. Logs of different timelines never mix."""
     revived: bool = False
-    """Voters of the timeline before may still run, and have to be notified."""
+    """Whether voters of the previous cluster timeline may still be running and must be notified."""
 
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(voter.name for voter in self.voters)
 
     def order(self) -> tuple[int, int, int]:
-        """Greater for a newer one."""
+        """Return a sort key that is greater for newer memberships."""
         return self.timeline, self.term, self.index
 
     def is_newer_than(self, other: Membership) -> bool:
@@ -64,14 +67,14 @@ def membership_entry(membership: Membership) -> bytes:
 
 
 def membership_in(command: bytes) -> Membership:
-    """Raises `errors.UNDECODABLE` unless the command is a `membership_entry`."""
+    """Decode a `membership_entry`. Raises one of `errors.UNDECODABLE` if it is invalid."""
     return _decoder.decode(command[1:])
 
 
 def change_refusal(
     voters: Collection[str], working: Collection[str], name: str, votes: bool
 ) -> str:
-    """Why `name` may not become a voter (`votes`) or cease to be one; empty if it may.
+    """Return why `name` cannot be promoted (if `votes`) or demoted, or "" if it can.
 
     Args:
         working: the nodes that respond to the leader and whose directories count, the leader included.

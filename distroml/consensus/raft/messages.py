@@ -18,8 +18,10 @@ from distroml.errors import UNDECODABLE
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"
-"""First byte of a log entry: the library's command types that we admit, beside our own `MEMBERS`. Its changes of
-membership and of code version, types 2 and 3, do not exist here."""
+"""The type bytes of the library's log entries that are accepted, in addition to `MEMBERS`.
+
+The library's membership and code version commands, types 2 and 3, are rejected.
+"""
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 Offset = Annotated[int, msgspec.Meta(ge=0, le=MAX_SNAPSHOT_BYTES)]
@@ -30,15 +32,15 @@ Entry = tuple[Command, Number, Number]
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Would you vote for me in `term`? Changes nobody's term (Raft dissertation, 9.6)."""
+    """A query whether a voter would vote for the sender. It changes no term (Raft dissertation, 9.6)."""
 
     term: Number
     last_index: Number
     last_term: Number
     founded: Number = 0
-    """The nonce of the asked voter's directory, if the candidate would count its vote although it is not proven; else 0."""
+    """The recipient's nonce if the candidate would count its vote although it is unproven; else 0."""
     held: Number = 0
-    """The asked voter is known to have had the log up to there (`rollbacks`). The same in the next two."""
+    """The index that the recipient is known to have held, as in `VoteReply` and `RequestVote`."""
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -48,8 +50,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     granted: bool
     current_term: Number
     unproven: Number = 0
-    """The sender's directory nonce if it is unproven (see `proofs`), else 0. The same in all
-    replies."""
+    """The sender's directory nonce if it is unproven, else 0, as in all replies (`voter_proofs`)."""
     held: Number = 0
 
 
@@ -58,7 +59,7 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=3):
     last_index: Number
     last_term: Number
     transfer: bool
-    """The leader itself asked for this election, so loyalty to it is no ground to refuse."""
+    """Whether the leader requested this election, so that leader stickiness does not apply."""
     founded: Number = 0
     held: Number = 0
 
@@ -75,15 +76,17 @@ class Append(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     commit_index: Number
     entries: list[Entry]
     held: dict[str, Number] | None = None
-    """Now and then: how much of the committed log each voter has held (`rollbacks`)."""
+    """The highest committed index that each voter has held; sent only periodically (`rollbacks`)."""
     pause_ms: Number = 0
-    """To one of many learners: how much later than a voter's its next heartbeat may come (`learner_rounds`)."""
+    """The extra delay that a learner should allow for its next heartbeat (`learner_rounds`)."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """`accepted`: the follower's log equals the leader's below `next_index`, durably.
+    """A follower's response to an `Append`.
 
-    Otherwise `next_index` is where the leader should try next."""
+    If `accepted`, its log durably matches the leader's below `next_index`. Otherwise the leader should retry from
+    `next_index`.
+    """
 
     term: Number
     accepted: bool
@@ -111,13 +114,13 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """The leader asks its successor to campaign at once (Raft dissertation, 3.10)."""
+    """The leader's request that its successor start an election now (Raft dissertation, 3.10)."""
 
     term: Number
 
 
 class ReadProbe(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Am I still the leader of `term`? (ReadIndex, Raft dissertation, 6.4)."""
+    """A leader's request to confirm that it still leads `term` (ReadIndex, Raft dissertation, 6.4)."""
 
     term: Number
     nonce: Number
@@ -129,31 +132,31 @@ class ReadEcho(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """A follower asks the leader for a read index."""
+    """A follower's request to the leader for a read index."""
 
     token: Number
 
 
 class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """`index` is 0 where the asked node does not lead."""
+    """The response to a `ReadRequest`. `index` is 0 if the read was refused."""
 
     token: Number
     index: Number
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """Another voter asks the leader to hand leadership to `target`, or to any voter."""
+    """A request that the leader transfer leadership to `target`, or to any voter if it is None."""
 
     target: str | None
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """Any node asks the leader to make `name` a voter or a learner."""
+    """A request that the leader make `name` a voter or a learner."""
 
     name: str
     votes: bool
     after: Number
-    """Index of the membership that is to change, so that a request that comes late changes no later one."""
+    """The index of the membership to change, so that a delayed request cannot affect a later one."""
 
 
 class ChangeRefused(msgspec.Struct, frozen=True, array_like=True, tag=16):
@@ -194,7 +197,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(body: bytes) -> Message:
-    """Raises BadMessage for anything that is not exactly one well-formed message."""
+    """Decode and validate a Raft message. Raises BadMessage if it is malformed."""
     try:
         message = _decoder.decode(decompressed(body))
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

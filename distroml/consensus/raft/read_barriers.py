@@ -16,6 +16,8 @@ _TOKEN_BITS: Final = 60
 
 
 class ReadBarriers:
+    """The futures of pending linearizable reads."""
+
     def __init__(self, rng: random.Random) -> None:
         # Start at random: the leader may still hold a read from before our restart, whose index
         # would be too low now.
@@ -24,7 +26,7 @@ class ReadBarriers:
         self._waiting: list[tuple[int, asyncio.Future[int]]] = []
 
     def ask(self) -> tuple[int, asyncio.Future[int]]:
-        """A new read: the token to give to the core, and what to await."""
+        """Register a read; return the token for the core and the future to await."""
         token = next(self._tokens)
         future = self._asked[token] = asyncio.get_running_loop().create_future()
         return token, future
@@ -34,7 +36,7 @@ class ReadBarriers:
         return self._asked.pop(token, None) is not None
 
     def confirm(self, answers: list[tuple[int, int]], leader: str | None) -> None:
-        """Takes (token, index) from the core; index 0 means that nobody could confirm."""
+        """Accept (token, read index) pairs from the core. An index of 0 fails the read with NotLeader."""
         for token, index in answers:
             future = self._asked.pop(token, None)
             if future is None or future.done():
@@ -45,7 +47,7 @@ class ReadBarriers:
                 future.set_exception(NotLeader(leader))
 
     def release(self, applied_index: int) -> None:
-        """Ends the reads whose index has been applied."""
+        """Complete the reads whose index has been applied."""
         if not self._waiting:
             return
         waiting = []
@@ -60,9 +62,9 @@ class ReadBarriers:
 
     def refuse_all(self) -> None:
         """Fail the pending reads: this node can no longer confirm any."""
-        answers = [*self._asked.values(), *(future for _, future in self._waiting)]
+        futures = [*self._asked.values(), *(future for _, future in self._waiting)]
         self._asked.clear()
         self._waiting.clear()
-        for future in answers:
+        for future in futures:
             if not future.done():
                 future.set_exception(NotLeader(None))

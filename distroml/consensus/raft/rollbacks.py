@@ -1,14 +1,15 @@
-"""A voter's directory that has gone back in time: a restored copy, or a disk that was rolled back.
+"""Detects a voter whose data directory is a restored copy or was rolled back.
 
-It has forgotten votes and acknowledgements like an empty one, and counts for nothing until it is proven (`proofs`). There are
-two ways to notice it:
+Like a voter with an empty directory, it has forgotten votes and acknowledgements, so it counts toward no quorum until
+it is proven (`voter_proofs`). It is detected in two ways:
 
-- A copy of the log is another file than the one that was written, or brings an earlier stamp with it (`storage`).
-- The voters remember how much of the committed log each of them has **held**. A committed entry is never taken back, so a
-  voter that is told of more than it has was rolled back. The leader sends the table a few times a second while the log grows,
-  and each voter tells the other its row in elections.
+- A copied log has a different file identity, or comes with an outdated stamp (`storage.directory`).
+- Voters record the highest committed index that each of them has **held**. Committed entries are never removed, so a
+  voter whose log is shorter than that was rolled back. The leader sends this table a few times per second while the log
+  grows, and election messages carry the recipient's row.
 
-If neither shows it, a leader may be elected that lacks acknowledged entries. A node that has them notices that, and stops.
+If both checks miss a rollback, a leader may be elected that is missing acknowledged entries. Any node that has those
+entries detects the conflict and stops.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ from distroml.consensus.raft.voter_proofs import new_nonce
 logger = logging.getLogger(__name__)
 
 HELD_PAUSE_S: Final = 0.2
-"""Least time between two tables of a leader; each costs every voter a write."""
+"""The minimum interval between updates of the `held` table, each of which costs every voter a write."""
 
 
 class Rollbacks(LibraryFields):
-    """Mixed into `hardening.HardenedRaft`."""
+    """The detection of rolled-back data directories; a mixin of `hardening.HardenedRaft`."""
 
     def held_by(self, node: Any) -> int:
         return self.log.held.get(node.id, 0)
 
     @property
     def known_committed(self) -> int:
-        """Like the commit index, but most of it survives a restart."""
+        """The highest index known to be committed. Unlike `commit_index`, it mostly survives a restart."""
         return max(self.commit_index, self.log.held.get(self.name, 0))
 
     def keep_held(self, held: dict[str, int]) -> bool:
-        """Take rows into this voter's table, as far as its own log bears them out. Returns whether that changed it."""
+        """Merge rows into the `held` table, capped at `known_committed`; return whether it changed."""
         known, committed = self.log.held, self.known_committed
         table = {
             name: max(known.get(name, 0), min(held.get(name, 0), committed)) for name in self.voters
@@ -51,7 +52,7 @@ class Rollbacks(LibraryFields):
         return True
 
     def check_held(self, witness: Any, index: int) -> None:
-        """`witness` says that this voter once had the log up to `index`."""
+        """Become unproven and step down if `witness` has seen this voter hold more than it has now."""
         if index <= self.log.last_index or not self.log.proven:
             return
         logger.warning(

@@ -30,7 +30,10 @@ ABANDONED_S: Final = 5.0
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """The state after entry `index`. `voters` are those that the node's flags named, `membership` is that of the log there."""
+    """A Raft snapshot: the encoded state after entry `index`.
+
+    `voters` are those named by the node's flags, and `membership` is the log's membership at `index`.
+    """
 
     index: int
     term: int
@@ -57,7 +60,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class Draft(msgspec.Struct, frozen=True):
-    """A snapshot whose state has yet to be encoded."""
+    """A Raft snapshot whose state has yet to be encoded."""
 
     index: int
     term: int
@@ -65,7 +68,7 @@ class Draft(msgspec.Struct, frozen=True):
     membership: Membership
     encode: Callable[[], bytes]
     keep: int
-    """Entries that stay in the log, at least."""
+    """The minimum number of entries to retain in the log."""
 
     def finish(self) -> Snapshot:
         return Snapshot.take(self.index, self.term, self.voters, self.encode(), self.membership)
@@ -98,7 +101,7 @@ def encode_file(snapshot: Snapshot) -> bytes:
 
 
 def decode_file(content: bytes, where: str) -> Snapshot:
-    """Raises StorageCorrupt, naming `where`, unless every byte is as it was written."""
+    """Decode and verify a Raft snapshot file. Raises StorageCorrupt, naming `where`, on any damage."""
     prefix = len(_MAGIC) + _LENGTHS.size
     if len(content) < prefix or not content.startswith(_MAGIC):
         raise StorageCorrupt(f"{where} is not a snapshot file")
@@ -121,7 +124,7 @@ def decode_file(content: bytes, where: str) -> Snapshot:
 
 
 class OutgoingSnapshot:
-    """The leader's side of one transfer to one follower: go-back-N with a window of chunks."""
+    """The sender of a Raft snapshot to one follower, using go-back-N with a window of chunks."""
 
     def __init__(
         self, snapshot: Snapshot, chunk_bytes: int, window_chunks: int, now: float
@@ -133,11 +136,11 @@ class OutgoingSnapshot:
         self._sent = 0
         self._patient = False
         self._keepalives: Counter[int] = Counter()
-        """Those in flight, by offset. Their replies repeat a request although nothing was lost."""
+        """The keepalives in flight, by offset. Their duplicate acknowledgements do not indicate loss."""
         self._progress_at = self._rewound_at = now
 
     def acknowledged(self, next_offset: int, now: float) -> None:
-        """The follower wants the byte `next_offset` next.
+        """Process the follower's acknowledgement of all bytes before `next_offset`.
 
         A repeated request for the same byte means that its chunk was lost. We react only once until
         there is progress, because every chunk after the lost one gets the same reply. If the
@@ -158,7 +161,7 @@ class OutgoingSnapshot:
             self._patient = True
 
     def progressing(self, now: float) -> bool:
-        """Whether the follower has accepted data recently."""
+        """Return whether the follower has accepted data recently."""
         return now - self._progress_at <= ABANDONED_S
 
     def rewind(self, now: float) -> None:
@@ -171,7 +174,7 @@ class OutgoingSnapshot:
             self.rewind(now)
 
     def next_chunk(self, term: int) -> SnapshotChunk | None:
-        """The next chunk inside the window, or None."""
+        """Return the next chunk to send, or None if all are sent or the window is full."""
         blob, start = self.snapshot.blob, self._sent
         if start >= len(blob) or start - self._acked >= self._window_chunks * self._chunk_bytes:
             return None
@@ -180,7 +183,10 @@ class OutgoingSnapshot:
         return self._chunk(term, start, data)
 
     def keepalive(self, term: int) -> SnapshotChunk:
-        """A chunk without data: keeps the follower loyal, asks what it needs, ends an empty blob."""
+        """Return an empty chunk that serves as a heartbeat and prompts an acknowledgement.
+
+        It also completes the transfer of an empty snapshot.
+        """
         offset = min(self._sent, len(self.snapshot.blob))
         self._keepalives[offset] += 1
         return self._chunk(term, offset, b"")
@@ -199,16 +205,16 @@ class OutgoingSnapshot:
 
 
 class IncomingSnapshot:
-    """The follower's side: joins chunks of exactly one (index, term, hash)."""
+    """The receiver of a Raft snapshot, which joins the chunks of exactly one (index, term, hash)."""
 
     def __init__(self) -> None:
         self._name: tuple[int, int, bytes, int] | None = None
         self._parts = bytearray()
         self.refused = 0
-        """Transfers whose joined bytes did not have the announced hash."""
+        """The number of transfers rejected for a hash mismatch."""
 
     def receive(self, chunk: SnapshotChunk, voters: list[str]) -> Snapshot | None:
-        """Takes a chunk; returns the snapshot once it is complete and has the announced hash."""
+        """Add a chunk, and return the Raft snapshot once it is complete and its hash matches."""
         name = (chunk.index, chunk.snapshot_term, chunk.sha256, chunk.size_bytes)
         if name != self._name:
             self._name, self._parts = name, bytearray()

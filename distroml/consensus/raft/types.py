@@ -13,10 +13,13 @@ import msgspec
 
 MAX_VOTERS = 7
 FEW_LEARNERS = 16
-"""So many get entries and reports as voters do. More take turns, and followers send them the reports of others."""
+"""The maximum number of learners that receive entries and reports just as voters do.
+
+With more, learners are served in rounds, and followers relay other nodes' reports to them.
+"""
 MAX_NAME_BYTES = 255
 MAX_SNAPSHOT_BYTES = 512 * 1024 * 1024
-"""A snapshot is held in memory while it is streamed, so its size has a hard limit."""
+"""The size limit of a Raft snapshot, which is held in memory while it is streamed."""
 
 
 class ConsensusError(Exception):
@@ -47,7 +50,7 @@ class Overloaded(ConsensusError):
 
 
 class StorageCorrupt(ConsensusError):
-    """What is on disk cannot be trusted; the message says where and what to do."""
+    """The Raft data on disk is damaged or inconsistent. The message says where, and what to do."""
 
 
 class StorageInUse(ConsensusError):
@@ -72,7 +75,7 @@ class SafetyViolation(ConsensusError):
 
 
 class Diverged(SafetyViolation):
-    """This node's log or state is not the cluster's; it stops, and does not start again with that log."""
+    """This node's log or state differs from the cluster's. The node stops and quarantines its log."""
 
 
 class VotersUnchanged(ConsensusError):
@@ -80,7 +83,7 @@ class VotersUnchanged(ConsensusError):
 
 
 class ChangeNotConfirmed(ConsensusError):
-    """A change of voters was not seen committed in time; it may still be."""
+    """A voter change was not confirmed in time. It may still be committed."""
 
 
 class Role(enum.StrEnum):
@@ -95,20 +98,22 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Timing and limits of one node; all nodes of a cluster should agree on them."""
 
     election_min_s: float = 0.3
-    """Silence of the leader after which a follower may ask for votes."""
+    """The minimum time without a message from the leader before a follower requests votes."""
     election_max_s: float = 0.6
     """Upper end of the random election timeout."""
     heartbeat_s: float = 0.06
     """Time between an idle leader's messages. The minimum election timeout must exceed 3 of them."""
     check_quorum_s: float = 1.0
-    """A leader that has not heard a majority for this long steps down."""
+    """The time without responses from a majority after which a leader steps down."""
     pre_vote_retry_s: float = 0.1
     """Mean pause between two rounds of pre-votes while no leader is known."""
     link_loss_election_s: float = 0.1
-    """After the leader's connection broke, pre-votes start within this time at random."""
+    """The maximum random delay before a pre-vote once the connection to the leader breaks."""
     alone_wait_s: float = 0.0
-    """How long an only voter with an empty or copied directory waits before it leads. Its cluster may have grown, and then
-    the others dial it meanwhile."""
+    """The time that a sole voter with an empty or copied directory waits before it leads.
+
+    If its cluster has grown, this lets the other voters connect first.
+    """
     compaction_entries: int = 10_000
     """Applied entries since the last snapshot that trigger the next one."""
     compaction_bytes: int = 64 * 1024 * 1024
@@ -122,12 +127,15 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     inflight_entries: int = 8_192
     """Entries sent to a follower and not yet acknowledged, at most."""
     snapshot_chunk_bytes: int = 64 * 1024
-    """A chunk counts as a heartbeat when it arrives, so it must cross the slowest link within the
-    election timeout: with the defaults that takes 2 Mbit/s."""
+    """The size of one chunk of a Raft snapshot.
+
+    A chunk counts as a heartbeat, so it must cross the slowest link within the election timeout. The defaults need 2
+    Mbit/s.
+    """
     snapshot_window_chunks: int = 32
     """Snapshot chunks sent to a follower and not yet acknowledged, at most."""
     snapshot_stall_s: float = 0.5
-    """Without progress for this long, the chunks in flight are considered lost and sent again."""
+    """The time without progress after which chunks in flight are considered lost and resent."""
 
     def __post_init__(self) -> None:
         if self.heartbeat_s <= 0:
@@ -161,7 +169,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node knows of itself at one instant."""
+    """A point-in-time view of one Raft node's role, log and health."""
 
     name: str
     role: Role = Role.FOLLOWER
@@ -179,45 +187,45 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_sync_ms: float = 0.0
     """Duration of the last group write + fdatasync."""
     proven: bool = False
-    """False while this voter's new or copied data directory counts for nothing (see `proofs`)."""
+    """Whether this voter counts toward quorums; at first False for a new or copied directory."""
     awaits: str = ""
-    """What must happen before this voter may take part in elections; empty if it already may."""
+    """The condition this voter is waiting for before it can vote; empty if there is none."""
     healthy: bool
     reason: str
-    """Why the node is unhealthy; empty when it is well."""
+    """The reason why the node is unhealthy; empty if it is healthy."""
 
 
 class StateMachine(Protocol):
-    """What the log drives. All three run in the event loop and must not block or await."""
+    """The state machine that Raft replicates. Its methods run in the event loop and must not block."""
 
     def apply(self, index: int, entry: bytes) -> None:
-        """Applies one committed entry. Total: a bad entry is a result, never an exception.
+        """Apply one committed entry. An invalid command must yield a result, never an exception.
 
         The only exception is UnreadableEntry, raised before anything changes; the node then stops.
         """
 
     def snapshot(self) -> bytes:
-        """The whole state, as bytes that `restore` accepts on any node."""
+        """Serialize the whole state to bytes that `restore` accepts on any node."""
 
     def restore(self, index: int, blob: bytes) -> None:
-        """Replaces the state by `blob`, taken after entry `index`. Raises before changing anything."""
+        """Replace the state with `blob`, taken after entry `index`. On error, the state is unchanged."""
 
 
 @runtime_checkable
 class BatchingMachine(Protocol):
-    """A `StateMachine` that saves work if it knows which entries come together."""
+    """A `StateMachine` that can apply consecutive entries faster if it sees them in advance."""
 
     def announce(self, entries: Sequence[tuple[int, bytes]]) -> None:
-        """`apply` is about to be called with each of these (index, entry), before anything else runs."""
+        """Receive the (index, entry) pairs that `apply` will get next, before anything else runs."""
 
     @property
     def is_within_batch(self) -> bool:
-        """Whether the next entry must follow at once. Otherwise Raft may stop, and announces that none follow."""
+        """Whether the next entry must follow at once. If not, Raft may pause and call `announce(())`."""
 
 
 @runtime_checkable
 class CostlyMachine(Protocol):
-    """A `StateMachine` whose entries may take so long to apply that their number does not bound a restart."""
+    """A `StateMachine` that requests Raft snapshots, as entry count does not bound its replay time."""
 
     @property
     def wants_snapshot(self) -> bool:
@@ -226,14 +234,14 @@ class CostlyMachine(Protocol):
 
 @runtime_checkable
 class LargeMachine(Protocol):
-    """A `StateMachine` whose snapshot may take longer than a leader may be silent."""
+    """A `StateMachine` whose serialization could block the event loop beyond the election timeout."""
 
     def snapshot_later(self) -> Callable[[], bytes] | None:
-        """A function for another thread, which gives what `snapshot` would give now. None while the state is small."""
+        """Return a function that serializes the current state in another thread, or None if it is small."""
 
 
 def check_voters(voters: tuple[str, ...]) -> None:
-    """Raises ValueError unless `voters` is a usable voter set."""
+    """Raise ValueError unless `voters` is a valid voter set."""
     if not 1 <= len(voters) <= MAX_VOTERS:
         raise ValueError(f"{len(voters)} voters given; a cluster has 1 to {MAX_VOTERS}")
     if len(set(voters)) != len(voters):

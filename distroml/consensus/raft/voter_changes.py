@@ -1,4 +1,4 @@
-"""Asks the leader to add or remove a voter, from any node, until this node's own log shows the change committed."""
+"""Requests a voter change from any node, and retries until the local log shows it as committed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ async def change_voters(
     votes: bool,
     timeout_s: float,
 ) -> None:
-    """`post` runs an action at the start of the node's next turn.
+    """Promote (if `votes`) or demote node `name`, and wait until the change is committed.
+
+    `post` schedules an action for the start of the node's next turn.
 
     Raises:
         VotersUnchanged: the leader refuses.

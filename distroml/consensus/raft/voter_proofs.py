@@ -1,4 +1,4 @@
-"""Entries that prove a voter: who founded the cluster, and who has lost its data directory and may count again.
+"""Log entries that prove a voter with a new or copied data directory safe to count in quorums.
 
 A voter with an empty directory may have lost an earlier one. It has forgotten its votes and what it
 acknowledged, so until it is **proven** it does not count toward any commit, election, read or
@@ -15,9 +15,9 @@ still has the directory that the entry names has therefore forgotten nothing sin
 founded. It is proven by holding the entry, committed or not. Until then it votes for candidates
 that hold it.
 
-*The first entry of a leader that all voters elected* lets a cluster resume of which most directories
-are copies, as after a move. As in the founding, both rounds come from the same directories, so each
-voter had forgotten what it has forgotten before the others voted. If any voter that acknowledged an
+*The first entry of a leader that all voters elected* lets a cluster resume when most directories
+are copies, as after a move. As in the founding, both rounds come from the same directories, so any
+loss of data happened before the others voted. If any voter that acknowledged an
 entry, or voted in this term, still remembers, the candidate has that entry, or is refused. So a
 voter is proven by holding this entry, too. Most directories must be proven or copies: where most are
 empty, the cluster stops.
@@ -61,7 +61,7 @@ PROOF_PAUSE_S: Final = 0.5
 """Minimum time between two proofs of the same voter."""
 
 NEW_COPY: Final = 2**62
-"""In place of the nonce of a copy that has yet to draw one."""
+"""The placeholder nonce of a copied directory that has not generated its own yet."""
 _FIRST_OF_COPIES: Final = 2**61 + 1
 
 _encoder = msgspec.msgpack.Encoder()
@@ -69,7 +69,7 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Number])
 
 
 def new_nonce(rng: random.Random, *, copy: bool) -> int:
-    """The nonces of copies have a range of their own, so that others can recognize them in any reply."""
+    """Generate a directory nonce. Copies use a separate range, so that peers can recognize them."""
     return _FIRST_OF_COPIES + rng.getrandbits(60) if copy else 1 + rng.getrandbits(61)
 
 
@@ -78,12 +78,12 @@ def is_copy(nonce: int) -> bool:
 
 
 def proof(nonces: dict[str, int]) -> bytes:
-    """The command of an entry that proves these directories; `nonces` by the name of their voter."""
+    """Encode a proof entry for the given directory nonces, keyed by voter name."""
     return NO_OP + _encoder.encode(dict(sorted(nonces.items())))
 
 
 def nonces_in(command: bytes) -> dict[str, int]:
-    """The nonces that an entry proves, by voter name; empty if it is not a proof."""
+    """Return the nonces that an entry proves, by voter name; empty if it is not a proof."""
     if len(command) == 1 or command[:1] != NO_OP:
         return {}
     try:

@@ -1,4 +1,4 @@
-"""Who a node's peers are, and where: by its flags, the membership in its log, and those that its peers have announced. Pure."""
+"""Derives a node's peers and their addresses from its flags, its log and its peers' memberships."""
 
 from __future__ import annotations
 
@@ -10,30 +10,36 @@ from distroml.consensus.transport.frames import Address
 
 
 class AddressBook:
-    """`given` has the addresses in this node's flags; `advertise` is its own if it was started as a learner."""
+    """The addresses and memberships that a node knows, which determine the peers it dials.
+
+    `given` holds the addresses from the node's flags. `advertise` is its own address if it was started as a learner.
+    """
 
     def __init__(self, name: str, given: Mapping[str, Address], advertise: Address | None) -> None:
         self._name = name
         self.given = dict(given)
         self.advertise = advertise
         self.own: Membership | None = FOUNDERS
-        """The newest in this node's log; None while that is blank."""
+        """The newest membership in the local log; None while the log is blank."""
         self.heard: dict[str, Membership] = {}
-        """What peers last announced of theirs."""
+        """The membership that each peer last announced."""
 
     @property
     def timeline(self) -> int:
-        """A node with a blank log belongs to the latest timeline that it has heard of."""
+        """This node's cluster timeline; with a blank log, the latest one that a peer has announced."""
         if self.own is not None:
             return self.own.timeline
-        return max((one.timeline for one in self.heard.values()), default=0)
+        return max((membership.timeline for membership in self.heard.values()), default=0)
 
     @property
     def newest(self) -> Membership:
         return max((self.own or FOUNDERS, *self.heard.values()), key=Membership.order)
 
     def address_for(self, peer: str) -> Address | None:
-        """The address that this node announces to `peer`. A founder has to once it votes no more, if the peer came later."""
+        """Return the address that this node announces to `peer`, or None if it needs none.
+
+        A founder announces one only after it has been demoted, and only to peers that joined later.
+        """
         if self.advertise or peer in self.given:
             return self.advertise
         newest = self.newest
@@ -41,23 +47,27 @@ class AddressBook:
         return self.given.get(self._name) if is_removed else None
 
     def voter(self, name: str, advertised: Address | None, dialed: Address | None) -> Voter:
-        """A node as the next membership would list it."""
+        """Return the `Voter` record under which a node would appear in the next membership."""
         if advertised is not None:
             return Voter(name, str(advertised), advertised=True)
-        listed = {one.name: one for one in (self.own or FOUNDERS).voters}
+        listed = {voter.name: voter for voter in (self.own or FOUNDERS).voters}
         if name in listed and (listed[name].advertised or name not in self.given):
             return listed[name]
         return Voter(name, str(self.given.get(name) or dialed or ""))
 
     def known_with(self, membership: Membership | None) -> dict[str, Address]:
-        """The nodes in the flags, and the voters of a membership that a peer has."""
+        """Return the addresses of the nodes in the flags and of the voters in `membership`."""
         return self.given | self._addresses([membership or FOUNDERS])
 
     def to_dial(
         self, dialing_in: Collection[str], connected: Collection[str]
     ) -> dict[str, Address]:
-        """The voters of this node and of those that dial it, and the nodes in the flags while they may be needed."""
-        heard = {one for peer, one in self.heard.items() if peer in dialing_in}
+        """Return the addresses to dial, by node name.
+
+        These are the voters known to this node or to peers that dial it, plus the nodes in the flags while they may be
+        needed.
+        """
+        heard = {membership for peer, membership in self.heard.items() if peer in dialing_in}
         voters = self._addresses(sorted({*heard, self.own or FOUNDERS}, key=Membership.order))
         return self.given | voters if self._dials_given(connected) else voters
 
@@ -69,17 +79,17 @@ class AddressBook:
         return bool(others) and others.isdisjoint(connected)
 
     def _addresses(self, memberships: Iterable[Membership]) -> dict[str, Address]:
-        """Of the voters in any of these memberships, of which later ones count before earlier ones.
+        """Return the addresses of the voters in `memberships`; later memberships take precedence.
 
-        A founder's address in the flags counts before the one in the log: that is how it is moved, and nodes may reach it at
-        different addresses.
+        A founder's address in the flags overrides the one in the log. This is how a founder is moved, and it lets nodes
+        reach it at different addresses.
         """
-        found: dict[str, Address] = {}
+        addresses: dict[str, Address] = {}
         for membership in memberships:
             for voter in membership.voters:
                 if voter.name in self.given and not voter.advertised:
-                    found[voter.name] = self.given[voter.name]
+                    addresses[voter.name] = self.given[voter.name]
                 else:
                     with contextlib.suppress(ValueError):
-                        found[voter.name] = Address.parse(voter.address)
-        return found
+                        addresses[voter.name] = Address.parse(voter.address)
+        return addresses

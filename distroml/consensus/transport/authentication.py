@@ -1,4 +1,4 @@
-"""Who may be a peer: proof of the cluster key, tags on frames, and what a node's links require.
+"""Peer authentication: proofs of the cluster key, frame tags, and a node's link security settings.
 
 In the handshake (`frames.py`) both sides send fresh nonces. From the key and the transcript, both
 derive four secrets with HKDF (RFC 5869): a proof for each role and a tag key for each direction. A
@@ -35,7 +35,7 @@ class LinkSecrets(Struct, frozen=True):
     acceptor_proof: bytes = b""
     dialer_proof: bytes = b""
     dialer_tag_key: bytes = b""
-    """For frames from the dialer to the acceptor."""
+    """The key for tags on frames from the dialer to the acceptor."""
     acceptor_tag_key: bytes = b""
 
     def __repr__(self) -> str:
@@ -46,7 +46,7 @@ NO_SECRETS: Final = LinkSecrets()
 
 
 def derive_secrets(key: bytes, transcript: bytes) -> LinkSecrets:
-    """HKDF-SHA-256 of the cluster key, salted with the handshake transcript."""
+    """Derive a link's secrets from the cluster key with HKDF-SHA-256, salted with the transcript."""
     salt = hashlib.sha256(transcript).digest()
     extracted = hmac.digest(salt, key, "sha256")
     return LinkSecrets(
@@ -58,12 +58,12 @@ def derive_secrets(key: bytes, transcript: bytes) -> LinkSecrets:
 
 
 def _expand(extracted: bytes, label: bytes) -> bytes:
-    """The first block of HKDF-Expand; all of our outputs are one block long."""
+    """Return the first block of HKDF-Expand, which is all that any secret here needs."""
     return hmac.digest(extracted, _PURPOSE + label + b"\x01", "sha256")
 
 
 class FrameTags:
-    """The tags of one direction of one connection; sender and receiver count frames alike."""
+    """A generator of authentication tags for one direction of a connection, bound to frame order."""
 
     __slots__ = ("_fresh", "_sequence")
 
@@ -72,7 +72,7 @@ class FrameTags:
         self._sequence = 0
 
     def next(self, header: bytes, body: bytes) -> bytes:
-        """The tag of the next frame; each call counts one frame."""
+        """Return the next frame's tag and advance the sequence number."""
         mac = self._fresh.copy()
         mac.update(_SEQUENCE.pack(self._sequence) + header)
         mac.update(body)
@@ -81,14 +81,14 @@ class FrameTags:
 
 
 class LinkSecurity(Struct, frozen=True, kw_only=True):
-    """What a node's links require of peers. Default: nothing, names are taken on trust."""
+    """The credentials that a node's links require of peers. By default, peers are not authenticated."""
 
     keys: ClusterKeys = ClusterKeys()
     tls: LinkTls | None = None
 
     @property
     def authenticates(self) -> bool:
-        """Whether strangers are kept out, so that links may leave the loopback interface."""
+        """Whether peers are authenticated, so that links may use interfaces other than loopback."""
         return bool(self.keys) or self.tls is not None
 
     @property
@@ -97,25 +97,25 @@ class LinkSecurity(Struct, frozen=True, kw_only=True):
         return bool(self.keys) and self.tls is None
 
     def as_acceptor(self, transcript: bytes) -> LinkSecrets:
-        """The secrets derived from the active key, which is the first one."""
+        """Return the acceptor's secrets, derived from the active (first) key."""
         keys = self.keys.all
         return derive_secrets(keys[0], transcript) if keys else NO_SECRETS
 
     def as_dialer(self, transcript: bytes, proof: bytes) -> LinkSecrets | None:
-        """The secrets of whichever accepted key matches the acceptor's proof; None if none does."""
+        """Return the secrets of the accepted key that matches the acceptor's proof, or None."""
         if not self.keys:
             return NO_SECRETS if not proof else None
-        found = None
+        matching = None
         for key in self.keys.all:
             secrets = derive_secrets(key, transcript)
             if same(proof, secrets.acceptor_proof):
-                found = secrets
-        return found
+                matching = secrets
+        return matching
 
 
-def same(one: bytes, other: bytes) -> bool:
-    """Compare in constant time."""
-    return hmac.compare_digest(one, other)
+def same(actual: bytes, expected: bytes) -> bool:
+    """Return whether two byte strings are equal, comparing in constant time."""
+    return hmac.compare_digest(actual, expected)
 
 
 def load_link_security(

@@ -1,6 +1,6 @@
-"""Large frames that many nodes get are compressed, from level 14 on. Pure.
+"""Zstandard compression of large frames that go to many nodes, from feature level 14 on.
 
-Such a frame is a MessagePack extension, which no other message is.
+A compressed frame is a MessagePack extension, which distinguishes it from ordinary messages.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ FROM_BYTES: Final = 4 * 1024
 MAX_CONTENT_BYTES: Final = 4 * 1024 * 1024
 _ZSTANDARD: Final = 1
 _EFFORT: Final = 3
-"""Zstandard's default. Below it, the near repeats among Gloo's keys are missed."""
+"""The compression level, Zstandard's default. Lower levels miss the near repeats in Gloo's keys."""
 _EXTENSIONS: Final = frozenset({0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)})
 
 _decoder: Final = msgspec.msgpack.Decoder(Ext)
 
 
 def compressed(body: bytes) -> bytes:
-    """The frame for an encoded message. A small one stays as it is, and so does one that would not shrink."""
+    """Compress an encoded message, or return it unchanged if it is small or would not shrink."""
     if len(body) < FROM_BYTES:
         return body
     import zstandard  # most nodes never need it
@@ -30,7 +30,7 @@ def compressed(body: bytes) -> bytes:
 
 
 def decompressed(frame: bytes) -> bytes:
-    """The encoded message in a frame. Raises ValueError if it is damaged or too large."""
+    """Decompress a frame if it is compressed. Raises ValueError if it is damaged or too large."""
     extension = extension_in(frame)
     if extension is None or extension.code != _ZSTANDARD:
         return frame
@@ -46,5 +46,5 @@ def decompressed(frame: bytes) -> bytes:
 
 
 def extension_in(frame: bytes) -> Ext | None:
-    """Raises ValueError for one that is damaged."""
+    """Decode a frame that is a MessagePack extension, or return None. Raises ValueError if damaged."""
     return _decoder.decode(frame) if frame and frame[0] in _EXTENSIONS else None

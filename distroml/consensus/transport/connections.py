@@ -88,7 +88,7 @@ peer displays only 64 characters."""
 
 
 class Owner(Protocol):
-    """What a connection needs of `PeerLinks`."""
+    """The part of `PeerLinks` that a connection uses."""
 
     name: str
     incarnation: int
@@ -103,10 +103,10 @@ class Owner(Protocol):
         """Count an event. Returns the total and whether to log a warning about this peer ("": a stranger)."""
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:
-        """Why this hello is refused, as a counter's name, or None."""
+        """Return the reason to refuse a hello, as a counter name, or None to accept it."""
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
-        """Take what an authenticated peer reports about its log. False: it is of another timeline."""
+        """Record an authenticated peer's membership. Return False if its cluster timeline differs."""
 
     def established_inbound(self, connection: Inbound) -> None: ...
     def closed_inbound(self, connection: Inbound) -> None: ...
@@ -114,7 +114,7 @@ class Owner(Protocol):
 
 
 class _Connection(asyncio.Protocol):
-    """What both ends share: framing, TLS and tags, orderly refusal, a deadline for the handshake."""
+    """The base class of both connection ends: framing, TLS, tags, refusal and handshake timeout."""
 
     def __init__(self, owner: Owner, tls: TlsEndpoint | None) -> None:
         self.owner = owner
@@ -148,7 +148,7 @@ class _Connection(asyncio.Protocol):
             self.transport.write(self._tls.outgoing())
 
     def on_secured(self) -> None:
-        """The stream is ready for frames: at once, or after the TLS handshake."""
+        """Handle the stream becoming ready for frames, which is after the TLS handshake if there is one."""
 
     def _handshake_late(self) -> None:
         if not self.established:
@@ -173,8 +173,8 @@ class _Connection(asyncio.Protocol):
             plain = tls.receive(data)
         finally:
             # This includes the TLS alert that tells the other side what was wrong.
-            if not self.closing and (answer := tls.outgoing()):
-                cast(asyncio.Transport, self.transport).write(answer)
+            if not self.closing and (response := tls.outgoing()):
+                cast(asyncio.Transport, self.transport).write(response)
         if tls.secured and not was_secured:
             self.on_secured()
         return plain
@@ -217,7 +217,7 @@ class _Connection(asyncio.Protocol):
 
     @property
     def local_host(self) -> str:
-        """The address of this machine at this end."""
+        """The local IP address of this connection."""
         name = self.transport.get_extra_info("sockname") if self.transport else None
         return str(name[0]) if name else ""
 
@@ -246,13 +246,13 @@ class _Connection(asyncio.Protocol):
     def send_message(self, message: LinkMessage) -> None:
         self.write(LINK_CHANNEL, msgspec.msgpack.encode(message))
 
-    def refuse(self, reason: str, detail: str, told: str = "") -> None:
-        """Count and log the reason, notify the other end (`told`, by default the reason), and close."""
+    def refuse(self, reason: str, detail: str, peer_message: str = "") -> None:
+        """Count and log a refusal, send `peer_message` (by default `reason`) to the peer, and close."""
         if self.closing:
             return
         self._log(f"refused_{reason}", f"closes a connection: {detail}")
         if self._tls is None or self._tls.secured:
-            self.send_message(Refused(told or reason))
+            self.send_message(Refused(peer_message or reason))
         assert self.transport is not None
         self.transport.close()
 
@@ -267,11 +267,11 @@ class _Connection(asyncio.Protocol):
         if self.transport is not None:
             self.transport.abort()
         elif not self.closed.done():
-            # One that was accepted while its listener closed never gets a transport, nor loses it.
+            # A connection accepted while its listener was closing never gets a transport or connection_lost.
             self.closed.set_result(None)
 
     def _log(self, counter: str, what: str) -> None:
-        """Count, and warn now and then: a stranger must not fill the log."""
+        """Count an event and log it, rate-limiting warnings so that unknown peers cannot flood the log."""
         total, loud = self.owner.count_and_warn(counter, self.known_as)
         level = logging.WARNING if loud else logging.DEBUG
         logger.log(level, "%s %s (%s, %d so far)", self.owner.name, what, counter, total)
@@ -287,7 +287,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Outbound(_Connection):
-    """The dialing end: sends a hello, then only sends."""
+    """The dialing end of a connection, which only sends after the handshake."""
 
     def __init__(self, owner: Owner, hello: Hello) -> None:
         tls = owner.security.tls
@@ -360,9 +360,10 @@ class Outbound(_Connection):
             self.ready.set_result(False)
 
     def send(self, channel: int, body: bytes, queue_bytes: int) -> bool:
-        """Queues a frame unless more than `queue_bytes` would then be unsent.
+        """Queue a frame. Return False if the connection is closing or would exceed `queue_bytes`.
 
-        Proposals come in bursts, so those of one iteration of the event loop share a write: each write wakes the leader.
+        Proposals from one event loop iteration share a write, because they come in bursts and each write wakes the
+        leader.
         """
         transport = self.transport
         if transport is None or transport.is_closing():
@@ -380,7 +381,10 @@ class Outbound(_Connection):
         return True
 
     def round_trip_s(self) -> float | None:
-        """The shortest of the last minutes, as the kernel has measured it: a busy process does not lengthen that."""
+        """Return the kernel's minimum recent round-trip time, or None if it is unavailable.
+
+        Unlike a measurement in user space, it is not inflated by a busy process.
+        """
         sock = self.transport.get_extra_info("socket") if self.transport else None
         if sys.platform != "linux" or sock is None:
             return None
@@ -399,7 +403,7 @@ class Outbound(_Connection):
 
 
 class Inbound(_Connection):
-    """The accepting end: lets the dialer prove itself, then only receives."""
+    """The accepting end of a connection, which authenticates the dialer and then only receives."""
 
     def __init__(self, owner: Owner) -> None:
         tls = owner.security.tls
@@ -447,9 +451,13 @@ class Inbound(_Connection):
         hello = proved(hello)
         reason = self._certificate_refusal(hello) or self.owner.admit(self, hello)
         if reason is not None:
-            said = f"it is {hello.name!r} of cluster {hello.cluster_id!r}, incarnation {hello.incarnation}"
-            told = about_versions(hello) if reason == "version" else _SPELLED_OUT.get(reason, "")
-            self.refuse(reason, f"{self.other} claims that {said}{_about(reason, hello)}", told)
+            claim = f"it is {hello.name!r} of cluster {hello.cluster_id!r}, incarnation {hello.incarnation}"
+            peer_message = (
+                about_versions(hello) if reason == "version" else _SPELLED_OUT.get(reason, "")
+            )
+            self.refuse(
+                reason, f"{self.other} claims that {claim}{_about(reason, hello)}", peer_message
+            )
             return
         self.hello = hello
         owner, version = self.owner, agreed_version(hello) or OLDEST_VERSION

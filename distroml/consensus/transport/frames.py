@@ -24,17 +24,17 @@ from distroml.consensus.raft.membership import FOUNDERS, Membership
 from distroml.model import levels
 
 OLDEST_VERSION: Final = 2
-"""Versions of the protocol that this node speaks; two nodes agree on the newest that both do."""
+"""The oldest supported protocol version. Two nodes use the newest version that both support."""
 NEWEST_VERSION: Final = 4
 LINK_CHANNEL: Final = 0
 NONCE_BYTES: Final = 32
 _HEADER: Final = struct.Struct(">IB")
 HEADER_BYTES: Final = _HEADER.size
 MAX_HANDSHAKE_BYTES: Final = 4 * 1024
-"""Before a peer is known it may send only this much."""
+"""The frame size limit until a peer is authenticated."""
 
 _ITEMS: Final = {2: (11, 6), 3: (13, 7)}
-"""How many items hello and welcome had in earlier versions, their tags included."""
+"""The number of items in `Hello` and `Welcome`, including the tag, for each earlier version."""
 
 _AGREED_ON_LESS: Final = b"\0agreed\0"
 """Suffix of the nonce if the acceptor supports a newer version than the negotiated one."""
@@ -46,7 +46,7 @@ Counter = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class Channel(enum.IntEnum):
-    """Who a frame is for. ``LANE_OF`` says on which lane it travels."""
+    """The subsystem that a frame is addressed to. ``LANE_OF`` maps it to a lane."""
 
     RAFT = 1
     PROPOSE = 2
@@ -62,7 +62,7 @@ class Channel(enum.IntEnum):
 
 
 class Lane(enum.IntEnum):
-    """One TCP connection per lane and direction: bulk traffic cannot delay Raft."""
+    """A traffic class with its own TCP connections, so that bulk traffic cannot delay Raft."""
 
     CONTROL = 0
     BULK = 1
@@ -84,14 +84,14 @@ LANE_OF: Final[dict[int, Lane]] = {
 
 
 class Address(msgspec.Struct, frozen=True):
-    """Where a node listens. `host` is a name, an IPv4 or a bare IPv6 address."""
+    """A node's listen address. `host` is a name, an IPv4 address or an unbracketed IPv6 address."""
 
     host: str
     port: int
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Reads `host:port` or `[ipv6]:port`. Raises ValueError that names what is wrong."""
+        """Parse `host:port` or `[ipv6]:port`. Raises ValueError if the string is malformed."""
         host, colon, port = text.strip().rpartition(":")
         hint = f"address {text!r} is not host:port, such as 127.0.0.1:7101 or [::1]:7101"
         if not colon or not host:
@@ -113,8 +113,10 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
+    """The size limits and timeouts of peer connections."""
+
     frame_bytes: int = 4 * 1024 * 1024
-    """Body of one frame. A peer that announces more is disconnected."""
+    """The maximum size of a frame's body. A peer that announces more is disconnected."""
     control_queue_bytes: int = 16 * 1024 * 1024
     """Unsent bytes per peer on the control lane; what does not fit is dropped and counted."""
     bulk_queue_bytes: int = 32 * 1024 * 1024
@@ -135,6 +137,8 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The dialer's first handshake message."""
+
     version: Counter
     """The oldest version that the dialer supports; a dialer with a single version sends
     only this."""
@@ -156,12 +160,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The newest version that the dialer speaks. This field and the following were added in version
     3."""
     level: Counter = levels.FIRST
-    """The newest level that it knows (``model.levels``)."""
+    """The newest feature level that the dialer supports (``model.levels``)."""
     membership: Membership | None = FOUNDERS
-    """The newest in its log; None while that is blank. Added in version 4."""
+    """The newest membership in the dialer's log; None while the log is blank. Added in version 4."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The acceptor's response to `Hello`, with its proof of the cluster key."""
+
     version: Counter
     """The negotiated version."""
     name: Text
@@ -173,6 +179,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The last handshake message, with the dialer's proof of the cluster key."""
+
     proof: DigestBytes
 
 
@@ -185,7 +193,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The dialer's membership has changed since its hello. From version 4 on."""
+    """A notification that the dialer's membership has changed since its hello. Added in version 4."""
 
     membership: Membership | None
 
@@ -193,7 +201,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, tag=6):
 _Greeting = TypeVar("_Greeting", Hello, Welcome)
 LinkMessage = Hello | Welcome | Confirm | Refused | Ping | Members
 TagOf = Callable[[bytes, bytes], bytes]
-"""The tag of the next frame of one direction, from its header and body."""
+"""A function that computes the next frame's tag from its header and body."""
 _decoder: msgspec.msgpack.Decoder[LinkMessage] = msgspec.msgpack.Decoder(LinkMessage)
 
 
@@ -222,7 +230,7 @@ def decode_link_message(body: bytes) -> LinkMessage:
 
 
 class FrameReader:
-    """Cuts a byte stream into frames. `limit_bytes` may be raised once the peer is known."""
+    """An incremental frame parser. `limit_bytes` may be raised once the peer is authenticated."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
@@ -231,7 +239,7 @@ class FrameReader:
         self._tag_bytes = 0
 
     def expect_tags(self, tag_of: TagOf, tag_bytes: int) -> None:
-        """From the next frame on each must carry its tag."""
+        """Require a valid authentication tag on every following frame."""
         self._tag_of = tag_of
         self._tag_bytes = tag_bytes
 
@@ -276,23 +284,22 @@ class FrameReader:
 
 
 def transcript(hello: Hello, welcome: Welcome) -> bytes:
-    """The bytes that both proofs cover: every field known to both sides, except the acceptor's
-    proof."""
+    """Return the bytes that both proofs cover: all mutually known fields but the acceptor's proof."""
     unproved = msgspec.structs.replace(welcome, proof=b"")
     if welcome.version not in _ITEMS:
         return msgspec.msgpack.encode((hello, unproved))
-    fields = [msgspec.to_builtins(one, builtin_types=(bytes,)) for one in (hello, unproved)]
+    fields = [msgspec.to_builtins(message, builtin_types=(bytes,)) for message in (hello, unproved)]
     of_hello, of_welcome = _ITEMS[welcome.version]
     return msgspec.msgpack.encode((fields[0][:of_hello], fields[1][:of_welcome]))
 
 
 def voters_digest(voters: Iterable[str]) -> bytes:
-    """A digest that is equal exactly on nodes configured with the same voters."""
+    """Return an order-independent digest of voter names, used to compare nodes' configurations."""
     return hashlib.sha256(msgspec.msgpack.encode(sorted(voters))).digest()
 
 
 def agreed_version(hello: Hello) -> int | None:
-    """The newest version that the dialer and this node speak; None where there is none."""
+    """Return the newest protocol version that both the dialer and this node support, or None."""
     newest = min(max(hello.newest, hello.version), NEWEST_VERSION)
     return newest if newest >= max(hello.version, OLDEST_VERSION) else None
 
@@ -306,7 +313,7 @@ def fresh_nonce(version: int) -> bytes:
 
 
 def proved(message: _Greeting) -> _Greeting:
-    """The message, minus the fields that the negotiated version does not authenticate."""
+    """Return the message with the fields reset that the negotiated version does not authenticate."""
     version = agreed_version(message) if isinstance(message, Hello) else message.version
     if version not in _ITEMS:
         return message
@@ -315,8 +322,10 @@ def proved(message: _Greeting) -> _Greeting:
 
 
 def about_versions(hello: Hello) -> str:
-    """The refusal for a dialer with no common version. Kept short: version 2 displays only 64
-    characters."""
+    """Return the refusal message for a dialer with no common protocol version.
+
+    It is short because version 2 displays only 64 characters.
+    """
     whom = "that" if hello.version > NEWEST_VERSION else "this"
     return f"it speaks protocol {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade {whom} node"
 
@@ -330,10 +339,10 @@ def hello_refusal(
     voters: bytes,
     level: int = levels.FIRST,
 ) -> str | None:
-    """Why a dialer is refused, as a counter's name, or None.
+    """Return the reason to refuse a dialer, as a counter name, or None to accept it.
 
-    `peers`: who may dial, learners aside. `voters`: as in this node's own hello. `level`: the
-    cluster's level.
+    `peers` are the non-learners that may dial, `voters` is this node's `voters_digest`, and `level` is the cluster's
+    feature level.
     """
     if agreed_version(hello) is None:
         return "version"
@@ -351,8 +360,7 @@ def hello_refusal(
 
 
 def welcome_refusal(welcome: Welcome, *, expected: str, level: int = levels.FIRST) -> str | None:
-    """Why the dialer rejects a welcome, as a counter's name, or None. `level` is the cluster's
-    level."""
+    """Return the reason to reject a welcome at the cluster's `level`, as a counter name, or None."""
     if not OLDEST_VERSION <= welcome.version <= NEWEST_VERSION:
         return "version"
     if welcome.version < NEWEST_VERSION and welcome.nonce.endswith(_AGREED_ON_LESS):

@@ -12,13 +12,16 @@ from typing import Final
 from distroml.consensus.transport.frames import Address, Hello
 
 MAX_LEARNERS: Final = 2048
-"""Twice the nodes that the state holds: those that are gone keep their places here for a while."""
+"""The table's capacity: twice the state's node limit, since departed learners stay for a while."""
 FORGET_S: Final = 600.0
-"""A learner that has not been connected for this long is removed; it may come back as if it were new."""
+"""The time after which a disconnected learner is removed. It may rejoin as a new one."""
 
 
 class LearnerTable:
-    """`connected` returns whether a learner has an established connection to this node now."""
+    """The addresses and last-seen times of the learners that have dialed this node.
+
+    `connected` returns whether a learner currently has an established connection.
+    """
 
     def __init__(self, connected: Callable[[str], bool]) -> None:
         self._connected = connected
@@ -36,11 +39,11 @@ class LearnerTable:
         return self._addresses
 
     def address(self, name: str) -> Address:
-        """Raises KeyError for a name that is not in the table."""
+        """Return a learner's address. Raises KeyError if it is not in the table."""
         return self._addresses[name]
 
     def refusal(self, hello: Hello) -> str | None:
-        """Why a learner is not let in, as a counter's name, or None."""
+        """Return the reason to refuse a learner, as a counter name, or None to accept it."""
         try:
             address = Address.parse(hello.learner_at or "")
         except ValueError:
@@ -53,7 +56,7 @@ class LearnerTable:
         return None
 
     def enter(self, hello: Hello, now: float) -> bool:
-        """Add an authenticated learner; True if it must be dialed again."""
+        """Add an authenticated learner, and return whether its address is new or has changed."""
         address = Address.parse(hello.learner_at or "")
         changed = self._addresses.get(hello.name) != address
         self._addresses[hello.name] = address
@@ -61,7 +64,7 @@ class LearnerTable:
         return changed
 
     def forgettable(self, now: float) -> list[str]:
-        """Learners that have been disconnected for `FORGET_S`. Those that are connected count as seen now."""
+        """Refresh the last-seen times, and return the learners disconnected for over `FORGET_S`."""
         for name in self._addresses:
             if self._connected(name):
                 self._seen_at[name] = now

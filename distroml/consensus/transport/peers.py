@@ -1,4 +1,4 @@
-"""The links between nodes: who is connected, and frames to and from subscribers.
+"""Manages the links between nodes and routes their frames to subscribers.
 
 Each node dials every peer, once per lane, and sends only on connections it dialed; it receives on
 those it accepted. A peer is *connected* while its control lane is up in both directions. Only the
@@ -76,7 +76,7 @@ class PeerLinks:
         self.listen = listen
         self._book = AddressBook(name, peers, advertise)
         self.peers = {peer: address for peer, address in peers.items() if peer != name}
-        """Those that are dialed."""
+        """The addresses of the peers that this node dials."""
         self._membership_handlers: list[MembershipHandler] = []
         self._voters = b"" if advertise else voters_digest({name, *peers})
         self.limits = limits or LinkLimits()
@@ -105,15 +105,18 @@ class PeerLinks:
     # ------------------------------------------------------------------ use
 
     def subscribe(self, channel: Channel, handler: FrameHandler) -> None:
-        """`handler(peer, body)` receives the frames of `channel`; one handler per channel."""
+        """Register `handler(peer, body)` as the only receiver of a channel's frames."""
         self._handlers[channel] = handler
 
     def on_link(self, handler: LinkHandler) -> None:
-        """`handler(peer, up)` is called in the loop when a peer's pair of connections came or went."""
+        """Register `handler(peer, up)`, called in the loop when a peer connects or disconnects."""
         self._link_handlers.append(handler)
 
     def on_membership(self, handler: MembershipHandler) -> None:
-        """`handler(peer, membership)` is called with what an authenticated peer reports about its log, also of another timeline."""
+        """Register `handler(peer, membership)` for authenticated peers' memberships.
+
+        It is also called for peers of a different cluster timeline.
+        """
         self._membership_handlers.append(handler)
 
     @property
@@ -121,7 +124,7 @@ class PeerLinks:
         return self._book.own
 
     def follow(self, membership: Membership | None) -> None:
-        """This node's log has this membership now: notify the peers, and dial its voters."""
+        """Adopt the local log's membership: announce it to the peers and dial its voters."""
         if membership == self.membership:
             return
         self._book.own = membership
@@ -132,7 +135,7 @@ class PeerLinks:
         self._update_peers()
 
     def voter(self, name: str) -> Voter:
-        """This node or a peer, as a membership would list it."""
+        """Return the `Voter` record under which this node or a peer would appear in a membership."""
         own = self._book.advertise
         advertised = own if name == self.name else self.learners.addresses.get(name)
         return self._book.voter(name, advertised, self.peers.get(name))
@@ -141,23 +144,23 @@ class PeerLinks:
         return peer in self._up
 
     def connected_peers(self) -> list[str]:
-        """Names of the peers that are connected now, in order."""
+        """Return the sorted names of the currently connected peers."""
         return sorted(self._up)
 
     def round_trip_s(self, peer: str) -> float | None:
-        """None without a connection, and where the system does not tell."""
+        """Return the round-trip time to a peer, or None if it is disconnected or the OS reports none."""
         connection = self._outbound.get((peer, Lane.CONTROL))
         return None if connection is None else connection.round_trip_s()
 
     def addresses_here(self) -> list[str]:
-        """The local addresses that peers are connected to, the most used first."""
+        """Return the local addresses that peers are connected to, most used first."""
         ends = [connection.local_host for connection in self._inbound.values()]
         return sorted({host for host in ends if host}, key=lambda host: (-ends.count(host), host))
 
     def send(self, peer: str, channel: Channel, body: bytes) -> bool:
-        """Queues one frame. Never blocks; False (counted) if the peer is down or its lane is full.
+        """Queue a frame without blocking. Return False, and count a drop, if the lane is down or full.
 
-        Raises ValueError for a body over the frame limit: that is a defect of the sender.
+        Raises ValueError if the body exceeds the frame limit, which is a bug in the caller.
         """
         if len(body) > self.limits.frame_bytes:
             raise ValueError(f"frame of {len(body)} bytes; the limit is {self.limits.frame_bytes}")
@@ -177,23 +180,24 @@ class PeerLinks:
         return self.limits.bulk_queue_bytes
 
     def require(self, level: int) -> None:
-        """The cluster has reached this level: disconnect peers that do not know it, and refuse them from now on."""
+        """Raise the required feature level, and disconnect and refuse peers that do not support it."""
         if level <= self.level:
             return
         self.level = level
         logger.info("%s: the cluster is at level %d", self.name, level)
-        inbound = [one for one in self._inbound.values() if one.hello and one.hello.level < level]
-        outbound = [one for one in self._outbound.values() if one.peer_level < level]
+        inbound = [
+            link for link in self._inbound.values() if link.hello and link.hello.level < level
+        ]
+        outbound = [link for link in self._outbound.values() if link.peer_level < level]
         for connection in (*inbound, *outbound):
             connection.abort()
 
     def knows(self, node: str) -> int:
-        """The newest level that a node supported when it last connected; 0 if it never
-        connected."""
+        """Return the newest feature level that a node supported when it last connected, or 0 if never."""
         return levels.NEWEST if node == self.name else self._known_levels.get(node, 0)
 
     async def start(self) -> None:
-        """Listens and begins to dial. Raises OSError where the address can not be bound."""
+        """Start listening and dialing. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             self._accept, self.listen.host, self.listen.port, reuse_address=True
@@ -206,7 +210,7 @@ class PeerLinks:
         self._watching = asyncio.create_task(self._watch(), name="links-watch")
 
     async def close(self) -> None:
-        """Closes everything at once; unsent frames are lost, as they would be in a crash."""
+        """Abort all connections. Unsent frames are lost, as in a crash."""
         self._closed = True
         if self._server is not None:
             self._server.close()
@@ -236,6 +240,7 @@ class PeerLinks:
     # ------------------------------------------------------------------ memberships
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
+        """Record an authenticated peer's membership. Return False if its cluster timeline differs."""
         book = self._book
         if membership is None:
             book.heard.pop(peer, None)
@@ -256,7 +261,7 @@ class PeerLinks:
 
     def _drop_other_timelines(self) -> None:
         timeline, heard = self._book.timeline, self._book.heard
-        for peer in [peer for peer, one in heard.items() if one.timeline != timeline]:
+        for peer in [peer for peer, membership in heard.items() if membership.timeline != timeline]:
             del heard[peer]
             for table in (self._inbound, self._outbound):
                 for connection in filter(None, (table.get((peer, lane)) for lane in Lane)):
@@ -288,7 +293,7 @@ class PeerLinks:
             inbound = self._inbound.get((peer, lane))
             if inbound is not None:
                 inbound.abort()
-        self._warned = {key: told for key, told in self._warned.items() if key[1] != peer}
+        self._warned = {key: warning for key, warning in self._warned.items() if key[1] != peer}
         self._known_levels.pop(peer, None)
         self._book.heard.pop(peer, None)
         del self.peers[peer]
@@ -335,7 +340,7 @@ class PeerLinks:
                 backoff_s = backoff.after(backoff_s)
 
     async def _dial(self, peer: str, lane: Lane) -> Outbound | None:
-        """One attempt: an established connection, or None."""
+        """Make one connection attempt; return the established connection, or None."""
         self._epoch += 1
         address = self.peers[peer]
         at = self._book.address_for(peer)
@@ -384,11 +389,12 @@ class PeerLinks:
         return connection
 
     def _refusal(self, hello: Hello) -> str | None:
-        theirs = hello.membership or FOUNDERS
-        has_changed = bool(theirs.voters or self._book.newest.voters)
+        peer_membership = hello.membership or FOUNDERS
+        has_changed = bool(peer_membership.voters or self._book.newest.voters)
         lasting = {peer for peer in self.peers if peer not in self.learners}
         if has_changed and hello.learner_at:
-            # The flags say nothing of roles any more: whoever gives an address may come, unless its name is in use.
+            # The flags no longer determine roles: any node that announces an address may join, unless its name is in
+            # use.
             linked = self._inbound.get((hello.name, Lane.CONTROL))
             if (
                 linked is None
@@ -397,7 +403,7 @@ class PeerLinks:
             ):
                 lasting.discard(hello.name)
         elif has_changed:
-            lasting = {*self.peers, *self._book.known_with(theirs)}
+            lasting = {*self.peers, *self._book.known_with(peer_membership)}
         reason = hello_refusal(
             hello,
             name=self.name,
@@ -508,7 +514,7 @@ class PeerLinks:
     # ------------------------------------------------------------------ up and down
 
     def _refresh(self, peer: str, *, broken: bool = False) -> None:
-        """Notifies subscribers when the pair of control connections came up or went down."""
+        """Notify subscribers if a peer's pair of control connections has come up or gone down."""
         both = (peer, Lane.CONTROL) in self._inbound and (peer, Lane.CONTROL) in self._outbound
         if peer in self._up and (broken or not both):
             self._up.discard(peer)

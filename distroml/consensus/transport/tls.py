@@ -45,8 +45,8 @@ class _Files(NamedTuple):
 
     def read(self) -> tuple[bytes, bytes, bytes]:
         key = read_private(self.private_key, what="TLS key", field="tls_key")
-        shown = read_public(self.certificate, what="TLS certificate", field="tls_cert")
-        return shown, key, read_public(self.authority, what="CA certificate", field="tls_ca")
+        certificate = read_public(self.certificate, what="TLS certificate", field="tls_cert")
+        return certificate, key, read_public(self.authority, what="CA certificate", field="tls_ca")
 
 
 class _Loaded(NamedTuple):
@@ -54,11 +54,11 @@ class _Loaded(NamedTuple):
     client: ssl.SSLContext
     facts: dict[Path, CredentialFact]
     digest: bytes
-    """Of the files as they were before OpenSSL read them, so that a change meanwhile is noticed."""
+    """The digest of the files from before OpenSSL read them, so that a concurrent change is detected."""
 
 
 class LinkTls:
-    """The two TLS contexts of a node, and how it names its peers. They follow their files; see `renewal`."""
+    """A node's server and client TLS contexts for peer links, reloaded by `security.renewal`."""
 
     def __init__(self, name: str, cluster_id: str, files: _Files) -> None:
         self._name, self.cluster_id, self._files = name, cluster_id, files
@@ -66,7 +66,10 @@ class LinkTls:
         self.refused = ""
 
     def reload(self, now: float) -> bool:
-        """New connections use what the files hold now, if this node could have started with it."""
+        """Reload the TLS files for new connections, and return whether they had changed.
+
+        Invalid files raise ConfigError, and the previous contexts stay in use.
+        """
         contents = self._files.read()
         if _digest(contents) == self._loaded.digest:
             return False
@@ -83,7 +86,7 @@ class LinkTls:
         return TlsEndpoint(self._loaded.client, server_side=False)
 
     def names(self, endpoint: TlsEndpoint, peer: str) -> bool:
-        """Whether the certificate at the other end is that of node `peer`."""
+        """Return whether the certificate at the other end of `endpoint` identifies node `peer`."""
         return node_uri(self.cluster_id, peer) in endpoint.peer_uris()
 
 
@@ -93,7 +96,7 @@ class TlsEndpoint:
     def __init__(self, context: ssl.SSLContext, *, server_side: bool) -> None:
         self.server_side = server_side
         self.secured = False
-        """The peer has shown a certificate of our CA, and nothing went wrong since."""
+        """Whether the peer has presented a certificate from the cluster's CA, with no TLS error since."""
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
@@ -111,7 +114,7 @@ class TlsEndpoint:
         return self._read()
 
     def handshake(self) -> bool:
-        """One step; whether the peer has now shown a certificate of our CA."""
+        """Advance the handshake, and return whether it is complete and the peer verified."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -134,18 +137,18 @@ class TlsEndpoint:
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
-        """The bytes for the wire that carry `data`."""
+        """Encrypt `data` and return the bytes to send."""
         rest = memoryview(data)
         while rest:
             rest = rest[self._tls.write(rest) :]
         return self.outgoing()
 
     def outgoing(self) -> bytes:
-        """Pending handshake or alert bytes to send."""
+        """Return the pending handshake or alert bytes to send."""
         return self._outgoing.read()
 
     def peer_uris(self) -> frozenset[str]:
-        """The URIs in the peer's certificate, which the cluster's CA has signed."""
+        """Return the URIs in the peer's verified certificate."""
         certificate = self._tls.getpeercert() if self.secured else None
         names = (certificate or {}).get("subjectAltName", ())
         return frozenset(
@@ -156,11 +159,11 @@ class TlsEndpoint:
         )
 
     def peer_expires_at(self) -> float:
-        """The end of the peer's certificate, once the connection is secured."""
+        """Return the expiry time of the peer's certificate. The handshake must be complete."""
         return ssl.cert_time_to_seconds(str((self._tls.getpeercert() or {})["notAfter"]))
 
     def peer_names(self) -> str:
-        """The peer's names, formatted for messages; empty if there are none."""
+        """Return the peer's URIs formatted for messages, or "" if there are none."""
         return ", ".join(sorted(self.peer_uris()))
 
 
@@ -179,7 +182,7 @@ def _refusal(error: ssl.SSLError) -> BadFrame:
 def load_link_tls(
     *, name: str, cluster_id: str, certificate: Path, private_key: Path, authority: Path
 ) -> LinkTls:
-    """Reads PEM files and tries them out: this node must be able to talk to itself.
+    """Load a node's PEM files, and validate them with an in-memory handshake against itself.
 
     Raises:
         ConfigError: a file is unusable, the key is accessible to other users or belongs to another
@@ -192,8 +195,8 @@ def load_link_tls(
 def _load(
     name: str, cluster_id: str, files: _Files, contents: tuple[bytes, bytes, bytes]
 ) -> _Loaded:
-    shown, key, ca = contents
-    causes = saved_as(shown) or saved_as(key), saved_as(ca)
+    certificate, key, ca = contents
+    causes = saved_as(certificate) or saved_as(key), saved_as(ca)
     server, client = (
         _context(purpose, *files, causes)
         for purpose in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)
@@ -211,7 +214,7 @@ def _load(
             f"{node_uri(cluster_id, name)}. 'distroml certs node {name}' makes the right one.",
             field="tls_cert",
         )
-    ends = (dialer.peer_expires_at(), *map(_expires_at, certificates_in(shown)[1:]))
+    ends = (dialer.peer_expires_at(), *map(_expires_at, certificates_in(certificate)[1:]))
     own = CredentialFact(use="links", expires_at=min(filter(None, ends)))
     facts = {files.authority: _authority_fact(server, certificates_in(ca)), files.certificate: own}
     return _Loaded(server, client, facts, _digest(contents))
@@ -222,9 +225,12 @@ def _digest(contents: tuple[bytes, bytes, bytes]) -> bytes:
 
 
 def _authority_fact(server: ssl.SSLContext, authorities: list[str]) -> CredentialFact:
-    """While a CA is being replaced the file has two. Only the end of the one that has signed for this node matters."""
-    signers = (one for one in authorities if _has_signed(one, server))
-    signer = max(signers, key=lambda one: _expires_at(one) or 0.0, default=None)
+    """Describe the trusted CAs, with the expiry time of the one that signed this node's certificate.
+
+    During a CA rotation the file contains two, and the other's expiry does not matter here.
+    """
+    signers = (authority for authority in authorities if _has_signed(authority, server))
+    signer = max(signers, key=lambda authority: _expires_at(authority) or 0.0, default=None)
     return CredentialFact(
         use="links_ca",
         expires_at=_expires_at(signer) if signer else None,
@@ -250,8 +256,8 @@ def _has_signed(authority: str, server: ssl.SSLContext) -> bool:
 
 
 def _expires_at(authority: str) -> float | None:
-    found = _trusting(authority).get_ca_certs()
-    return ssl.cert_time_to_seconds(str(found[0]["notAfter"])) if found else None
+    certificates = _trusting(authority).get_ca_certs()
+    return ssl.cert_time_to_seconds(str(certificates[0]["notAfter"])) if certificates else None
 
 
 def _fingerprint(certificate: str) -> str:
@@ -300,7 +306,7 @@ def _words(error: Exception) -> str:
 
 
 def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
-    """The dialing end after a complete handshake in memory. Raises BadFrame."""
+    """Run a full handshake in memory and return the dialing end. Raises BadFrame on failure."""
     dialer, acceptor = TlsEndpoint(client, server_side=False), TlsEndpoint(server, server_side=True)
     _greet(dialer, acceptor)
     acceptor.receive(dialer.outgoing())
@@ -308,7 +314,7 @@ def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
 
 
 def _greet(dialer: TlsEndpoint, acceptor: TlsEndpoint) -> None:
-    """The first half of a handshake, after which the dialer has checked the acceptor's certificate."""
+    """Run the first half of a handshake, in which the dialer verifies the acceptor's certificate."""
     dialer.handshake()
     acceptor.receive(dialer.outgoing())
     dialer.receive(acceptor.outgoing())

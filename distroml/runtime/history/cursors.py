@@ -1,4 +1,4 @@
-"""Where a reader of a job's history stands, as a token that any node understands.
+"""Cursors: a reader's position in a job's history, encoded as a token that is valid on any node.
 
 A ``Position`` records for each stream which record comes next; its token is opaque to clients and
 means the same at every node, since sequence numbers do. Size is bounded: the oldest generations are
@@ -21,11 +21,11 @@ from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.runtime.history.records import KINDS, MAX_GENERATION, MAX_RANK, Id, Kind, StreamKey
 
 MAX_TOKEN_CHARACTERS = 32 * 1024
-"""A job of 16 ranks stays under 1 KiB; only one of hundreds of ranks comes near the limit."""
+"""The token length limit. A job with 16 ranks needs under 1 KiB; only hundreds of ranks come close."""
 MAX_POSITIONS = 1024
 """Streams whose position a token records exactly; more are folded, oldest generation first."""
 KEPT_GENERATIONS = 4
-"""The newest generations are never folded just because they are read to the end."""
+"""The number of recent generations that are not folded even when fully read."""
 VERSION = 1
 
 _Seq = Annotated[int, Meta(ge=0, le=2**62)]
@@ -60,19 +60,17 @@ class RunPosition:
     floor: int = 0
     """Generations below this one were read completely."""
     generations: dict[int, tuple[dict[int, int], ...]] = field(default_factory=dict)
-    """By generation, already in the token's layout, because a token is made for every record sent
-    to a client."""
+    """The next sequence numbers by generation, in the token's layout since each record needs a token."""
 
     def fold(self, oldest: int) -> int:
-        """Mark the oldest generation as read. Returns how many streams it named."""
+        """Mark the oldest generation as fully read, and return the number of streams it listed."""
         self.floor = max(self.floor, oldest + 1)
         return sum(map(len, self.generations.pop(oldest)))
 
 
 @dataclass(slots=True)
 class Position:
-    """For each stream of a job, the next record that a reader wants. Unlisted streams are read from
-    the start."""
+    """A reader's next sequence number in each stream of a job. Unlisted streams start at 0."""
 
     job_id: str
     runs: dict[str, RunPosition] = field(default_factory=dict)
@@ -81,14 +79,14 @@ class Position:
 
     @classmethod
     def at(cls, job_id: str, next_seqs: Mapping[StreamKey, int]) -> Position:
-        """The position that names these streams."""
+        """Create a position from the next sequence number of each stream."""
         position = cls(job_id)
         for key, next_seq in next_seqs.items():
             position._set(key, next_seq)
         return position
 
     def wanted(self, key: StreamKey) -> int | None:
-        """The next sequence number wanted; None for a stream of a folded generation."""
+        """Return the next sequence number to read from a stream, or None if its generation is folded."""
         run = self.runs.get(key.run_id)
         if run is None:
             return 0
@@ -98,7 +96,7 @@ class Position:
         return generation[_PLACE_OF_KIND[key.kind]].get(key.rank, 0) if generation else 0
 
     def advance(self, key: StreamKey, next_seq: int) -> None:
-        """Take note that everything before ``next_seq`` was delivered."""
+        """Record that all of a stream's records before ``next_seq`` were delivered."""
         wanted = self.wanted(key)
         if wanted is not None and next_seq > wanted:
             self._set(key, next_seq)
@@ -111,7 +109,7 @@ class Position:
         generations[key.generation][_PLACE_OF_KIND[key.kind]][key.rank] = next_seq
 
     def listed(self) -> dict[StreamKey, int]:
-        """The inverse of ``at``, without what is folded."""
+        """Return the next sequence number of each listed stream, excluding folded generations."""
         return {
             StreamKey(self.job_id, run_id, number, rank, kind): seq
             for run_id, run in self.runs.items()
@@ -121,7 +119,7 @@ class Position:
         }
 
     def streams(self) -> int:
-        """Number of streams listed."""
+        """Return the number of streams listed."""
         return sum(
             len(of_kind)
             for run in self.runs.values()
@@ -130,7 +128,7 @@ class Position:
         )
 
     def foldable(self) -> bool:
-        """Whether ``fold`` could shrink it; cheap if the answer is no."""
+        """Return whether ``fold`` could shrink this position. The negative case is cheap."""
         held = [len(run.generations) for run in self.runs.values()]
         has_old = self._has_new_generation and max(held, default=0) > KEPT_GENERATIONS
         return has_old or (sum(held) > 1 and self.streams() > MAX_POSITIONS)
@@ -163,7 +161,7 @@ class Position:
             excess -= self.runs[run_id].fold(generation)
 
     def token(self) -> str:
-        """The opaque form for clients: unpadded base64url, usable in a query string."""
+        """Encode the position as an opaque, unpadded base64url token for use in query strings."""
         runs = [
             (run_id, run.floor, sorted(run.generations.items()))
             for run_id, run in sorted(self.runs.items())
@@ -173,7 +171,7 @@ class Position:
 
 
 def parse_token(token: str, job_id: str) -> Position:
-    """Inverse of ``Position.token``.
+    """Parse a cursor token created by ``Position.token``.
 
     Raises:
         InvalidRequest: it is not a cursor, or one of another job.

@@ -1,4 +1,4 @@
-"""Following a job's history: what is on disk from a position on, then what comes in, without loss or repetition.
+"""Streams a job's stored and then live records from a position, without loss or duplicates.
 
 A follower pulls; it owns a bounded buffer and nothing ever waits for it. Replay goes generation by generation,
 merged by time within one, at a bounded rate. When it has reached the end it subscribes; when the subscription
@@ -21,17 +21,16 @@ from distroml.runtime.history.storage.subscriptions import Subscription, Written
 REPLAY_BYTES_PER_S = 16 * 1024 * 1024
 """Bound on what one follower reads from disk, so that many cannot starve the node."""
 FIRST_ROUND_BYTES = 16 * 1024
-"""Read from disk in one go, all streams of a generation together: little at first, for readers that
-want only one page."""
+"""The bytes read over all streams in the first round; small, since many readers want one page."""
 ROUND_BYTES = 256 * 1024
-"""Bound of later rounds; each is twice the one before."""
+"""The maximum bytes read per round. Each round doubles in size up to this limit."""
 MIN_CHUNK_BYTES = 2 * 1024
 STREAMS_PER_TURN = 64
 """Streams read from disk before yielding to the event loop: a few ms."""
 
 
 class Entry(NamedTuple):
-    """One record as delivered."""
+    """A history record with its stream and sequence number."""
 
     key: StreamKey
     seq: int
@@ -50,7 +49,7 @@ class _Buffered(NamedTuple):
 def merge_ready(
     buffers: Mapping[StreamKey, deque[_Buffered]], more: Collection[StreamKey]
 ) -> list[Entry]:
-    """Take from ``buffers`` what can be delivered in order of time.
+    """Pop and return, in time order, the buffered records that no unread record can precede.
 
     Args:
         more: streams that have unread records. Nothing later than the last buffered record of any
@@ -69,9 +68,9 @@ def merge_ready(
 
 
 class Follower:
-    """One reader of one job, made by ``follow``; iterate over it or take batches.
+    """An async iterator over one job's history records, created by ``follow``.
 
-    ``ended`` turns true when the store closes or the job is removed. End it with ``close``.
+    ``ended`` becomes true when the store closes or the job is removed. Call ``close`` when done.
     """
 
     def __init__(
@@ -95,18 +94,20 @@ class Follower:
         self._round_bytes = FIRST_ROUND_BYTES
 
     def caught_up(self) -> bool:
-        """Whether every stored record has been delivered."""
+        """Return whether every stored record has been delivered."""
         return not self._ready and not self._unread()
 
     def cursor(self) -> str:
-        """A token that resumes after the last delivered entry, on any node."""
+        """Return a token that resumes after the last delivered entry, on any node."""
         if self._position.foldable():
             self._position.fold(self._store.heads(self._position.job_id), self._kinds)
         return self._position.token()
 
     async def batch(self, timeout_s: float | None = None) -> list[Entry]:
-        """All entries available now, waiting up to ``timeout_s`` for the first; [] on timeout or at
-        the end."""
+        """Return all available entries, waiting up to ``timeout_s`` for the first.
+
+        The list is empty on timeout or once the follower has ended.
+        """
         await self._fill(timeout_s)
         return [self._take() for _ in range(len(self._ready))]
 
@@ -120,7 +121,7 @@ class Follower:
         return self._take()
 
     async def stored(self) -> Entry | None:
-        """The next entry that is in the store by now; None when all was taken."""
+        """Return the next stored entry, or None if there is none, without waiting for new records."""
         while not self._ready:
             if not self._unread():
                 return None
@@ -133,7 +134,7 @@ class Follower:
         return entry
 
     def close(self) -> None:
-        """End it; harmless if it has ended."""
+        """Stop following and unsubscribe. Idempotent."""
         self.ended = True
         if self._live is not None:
             self._store.unsubscribe(self._live)
@@ -170,7 +171,7 @@ class Follower:
         self._live = None
 
     def _accept(self, written: Written) -> bool:
-        """Queue the new records of a batch. False: records before it are missing."""
+        """Queue a batch's new records. Return False if there is a gap before the batch."""
         reach = self._reached(written.key)
         if reach is None or written.next_seq <= reach:
             return True
@@ -194,13 +195,13 @@ class Follower:
         return wanted is not None and self._reach[key] > wanted
 
     def _unread(self) -> list[StreamKey]:
-        """Streams of which the store has more than was fetched or buffered."""
-        found: list[StreamKey] = []
+        """Return the streams that have unfetched or buffered records."""
+        unread: list[StreamKey] = []
         for key, head in self._store.heads(self._position.job_id).items():
             reach = self._reached(key)
             if reach is not None and (reach < head or self._buffers.get(key)):
-                found.append(key)
-        return found
+                unread.append(key)
+        return unread
 
     async def _replay(self) -> None:
         unread = self._unread()

@@ -1,6 +1,7 @@
-"""Carries a query to a voter and its answer back, both as bytes.
+"""Forwards history queries to a voter and returns its responses, both as opaque bytes.
 
-Queries only read, so one that gets no answer is sent again, and then to another voter. A long answer is fetched part by part.
+Queries are read-only, so an unanswered one is safely resent, and then sent to another voter. A large response is
+fetched in parts.
 """
 
 from __future__ import annotations
@@ -27,29 +28,29 @@ log = logging.getLogger(__name__)
 
 RESEND_S = 0.25
 FIRST_SIGN_S = 2.0
-"""Time within which a voter must reply at all."""
+"""The timeout for a voter's first reply."""
 SILENCE_S = 5.0
-"""The same once it has replied, and so has begun the work."""
+"""The timeout between later replies, once a voter has started on a query."""
 PATIENCE_S = 5.0
-"""For how long new rounds over the voters are begun."""
+"""The time after which no new round of attempts over the voters is started."""
 AVOID_S = 30.0
-"""For how long a voter that gave no answer is asked last."""
+"""The time for which an unresponsive voter is tried last."""
 MAX_AVOIDED = 16
 WORK_S = 60.0
-"""Limit on the work for one query."""
+"""The time limit for serving one query."""
 PART_BYTES = 512 * 1024
 MAX_PARTS = 128
 MAX_SERVED = 4096
-"""Queries of other nodes at a time."""
+"""The maximum number of other nodes' queries served concurrently."""
 KEPT_BYTES = PART_BYTES * MAX_PARTS
-"""Limit on the answers that are kept, ``SILENCE_S`` for each part, for repeated requests and later parts."""
+"""The size of the response cache for retries and later parts. Entries last ``SILENCE_S`` per part."""
 
 _Number = Annotated[int, Meta(ge=0, le=2**62)]
 _Index = Annotated[int, Meta(ge=0, le=MAX_PARTS)]
 
 
 class Ask(Struct, frozen=True, array_like=True, tag=1):
-    """Send this part of the answer. Only the request for the first part has the query."""
+    """A request for one part of a query's response. Only the first part's request carries the query."""
 
     number: _Number
     part: _Index
@@ -64,13 +65,13 @@ class Part(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Working(Struct, frozen=True, array_like=True, tag=3):
-    """The reply to a repeated request whose answer is not ready."""
+    """The reply to a repeated request whose response is not ready."""
 
     number: _Number
 
 
 class Declined(Struct, frozen=True, array_like=True, tag=4):
-    """Ask another voter."""
+    """A reply that directs the requester to another voter."""
 
     number: _Number
 
@@ -80,7 +81,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes) -> Message:
-    """Raises one of ``UNDECODABLE`` for a body that is none of the messages."""
+    """Decode a forwarding message. Raises one of ``UNDECODABLE`` if it is invalid."""
     return _decoder.decode(body)
 
 
@@ -90,7 +91,7 @@ class Answer(NamedTuple):
 
 
 class Links(Protocol):
-    """What is needed of ``transport.peers.PeerLinks``."""
+    """The part of ``transport.peers.PeerLinks`` that forwarding uses."""
 
     def subscribe(self, channel: Channel, handler: Callable[[str, bytes], None]) -> None: ...
     def connected(self, peer: str) -> bool: ...
@@ -98,7 +99,7 @@ class Links(Protocol):
 
 
 class _Replies:
-    """What a voter has replied to one query."""
+    """The replies received so far from one voter for one query."""
 
     def __init__(self, deadline_s: float) -> None:
         self.deadline_s = deadline_s
@@ -118,11 +119,10 @@ class _Replies:
 
 
 class Forwarding:
-    """Both ends.
+    """The client and server for forwarded history queries.
 
-    Args:
-        leader: is asked only if no other voter answers.
-        serve: answers a query at this node; None if another voter should.
+    ``leader`` returns the current leader, which is queried only if no other voter responds. ``serve`` executes a query
+    locally, or returns None to defer to another voter.
     """
 
     def __init__(
@@ -150,7 +150,10 @@ class Forwarding:
     # --- asking ------------------------------------------------------------------------------------------------
 
     def voters(self) -> list[str]:
-        """Those that can be asked, in that order. Nodes spread over the voters, and each stays with one."""
+        """Return the connected voters in the order in which to query them.
+
+        The order spreads nodes across the voters and is stable for each node.
+        """
         now_s, leader = asyncio.get_running_loop().time(), self._leader()
 
         def place(voter: str) -> tuple[float, bool, int]:
@@ -160,7 +163,10 @@ class Forwarding:
         return sorted(filter(self._links.connected, self._placement().voters), key=place)
 
     async def ask(self, query: bytes, only: str | None = None) -> Answer:
-        """The answer of any voter, or ``only`` of that one. Raises Unavailable."""
+        """Send a query to any voter, or ``only`` to that one, and return the response.
+
+        Raises Unavailable if none responds in time.
+        """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + PATIENCE_S
         while True:
@@ -192,7 +198,7 @@ class Forwarding:
             return b"".join(replies.parts)
         finally:
             del self._awaited[voter, number]
-            if not replies.is_heard:  # also for a caller with less patience
+            if not replies.is_heard:  # also when the caller timed out first
                 self._avoid(voter)
 
     def _avoid(self, voter: str) -> None:
@@ -203,8 +209,8 @@ class Forwarding:
 
     def _on_ask(self, peer: str, ask: Ask) -> None:
         key = (peer, ask.number)
-        if (kept := self._kept.get(key)) is not None:
-            self._send(peer, _part(ask, kept))
+        if (cached := self._kept.get(key)) is not None:
+            self._send(peer, _part(ask, cached))
         elif key in self._serving:
             self._send(peer, Working(ask.number))
         elif ask.part or len(self._serving) >= MAX_SERVED:
@@ -213,21 +219,21 @@ class Forwarding:
             self._serving[key] = asyncio.create_task(self._answer(peer, ask), name="history-query")
 
     async def _answer(self, peer: str, ask: Ask) -> None:
-        key, answer = (peer, ask.number), None
+        key, response = (peer, ask.number), None
         try:
             async with asyncio.timeout(WORK_S):
-                answer = await self._serve(ask.query)
+                response = await self._serve(ask.query)
         except Exception:
             log.exception("history: a query of node %s failed", peer)
         finally:
             del self._serving[key]
-        if answer is None or len(answer) > KEPT_BYTES:
+        if response is None or len(response) > KEPT_BYTES:
             self._send(peer, Declined(ask.number))
             return
-        self._kept.put(key, answer, len(answer))
-        kept_s = SILENCE_S * -(-len(answer) // PART_BYTES)
+        self._kept.put(key, response, len(response))
+        kept_s = SILENCE_S * -(-len(response) // PART_BYTES)
         asyncio.get_running_loop().call_later(kept_s, self._kept.pop, key)
-        self._send(peer, _part(ask, answer))
+        self._send(peer, _part(ask, response))
 
     # --- links -------------------------------------------------------------------------------------------------
 
@@ -246,6 +252,6 @@ class Forwarding:
             replies.take(message, asyncio.get_running_loop().time())
 
 
-def _part(ask: Ask, answer: bytes) -> Part:
-    start, parts = ask.part * PART_BYTES, max(1, -(-len(answer) // PART_BYTES))
-    return Part(ask.number, ask.part, parts, answer[start : start + PART_BYTES])
+def _part(ask: Ask, response: bytes) -> Part:
+    start, parts = ask.part * PART_BYTES, max(1, -(-len(response) // PART_BYTES))
+    return Part(ask.number, ask.part, parts, response[start : start + PART_BYTES])

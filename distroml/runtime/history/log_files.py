@@ -1,7 +1,7 @@
-"""Reads the files of one stream of log lines from any place, in either direction. Blocks its thread.
+"""Blocking reads of one log stream's files, from any position and in either direction.
 
-Frames can only be walked from the start of a segment, so each segment is divided once into *blocks* of a few
-kilobytes. The files only grow or go, so what ``HistoryStore.held_logs`` returned stays valid in another thread.
+Frames can only be parsed from the start of a segment, so each segment is indexed once into *blocks* of a few kilobytes.
+Files are only appended to or deleted, so the result of ``HistoryStore.held_logs`` stays valid in another thread.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from distroml.runtime.history.storage.streams import HeldStream
 
 BLOCK_BYTES = 16 * 1024
 INDEXED_SEGMENTS = 2048
-"""Segments whose blocks are remembered, at about 6 KB each."""
+"""The number of segments whose block index is cached, at about 6 KB each."""
 DECODING_COST = 16
-"""Decoding a block takes about so many times as long as finding that a text is not in it."""
+"""The approximate cost of decoding a block, relative to searching its raw bytes."""
 _STYLE = re.compile(rb"\x1b\[[0-?]*[ -/]*[@-~]")
 
 
 class Block(NamedTuple):
-    """Whole frames of a segment."""
+    """A range of complete frames within a segment."""
 
     first_seq: int
     offset: int
     end: int
     at: float
-    """Of its first line."""
+    """The timestamp of the block's first line."""
 
 
 Blocks = dict[Path, list[Block]]
-"""By segment, the least recently used first."""
+"""A cache of block indexes by segment path, least recently used first."""
 _Part = TypeVar("_Part", Segment, Block)
 
 
 class Step(NamedTuple):
-    """A line, or without ``text`` how far a search has come."""
+    """A log line, or a search progress marker if ``text`` is None."""
 
     at: float
     seq: int
@@ -52,7 +52,7 @@ class Step(NamedTuple):
 
 
 class Needle:
-    """Plain text to search for. Colours within it do not hide it."""
+    """A literal search string that also matches across ANSI escape sequences."""
 
     def __init__(self, text: str, *, match_case: bool) -> None:
         self._match_case, self._is_ascii = match_case, text.isascii()
@@ -73,37 +73,40 @@ class Needle:
 
 
 class LogFiles:
-    """One stream for one request. A segment that was dropped meanwhile has no lines."""
+    """A reader of one log stream for one request. Segments deleted in the meantime read as empty."""
 
     def __init__(self, held: HeldStream, known: Blocks) -> None:
         self.key, self.first, self.head = held.key, held.first_seq, held.head
         self.work = 0
         """Bytes that were searched, with those that were decoded counted ``DECODING_COST`` times."""
         self._directory, self._known = held.directory, known
-        self._segments = [one for one in held.segments if one.size_bytes]
+        self._segments = [segment for segment in held.segments if segment.size_bytes]
 
     def first_time(self) -> float:
-        """Of its oldest line; infinite without one."""
+        """Return the timestamp of the oldest line, or infinity if there is none."""
         return self._first_time(self._segments[0]) if self._segments else math.inf
 
     def seek(self, at: float) -> int:
-        """The number of the first line from that time on."""
+        """Return the sequence number of the first line at or after time ``at``."""
         earlier = bisect_left(self._segments, at, key=self._first_time)
         if not earlier:
             return self.first
         blocks = self._blocks(self._segments[earlier - 1])
         before = blocks[: bisect_left(blocks, at, key=lambda block: block.at)]
         start = before[-1].first_seq if before else self._segments[earlier - 1].first_seq
-        later = (one.seq for one in self.steps(start, self.head) if one.at >= at)
+        later = (step.seq for step in self.steps(start, self.head) if step.at >= at)
         return next(later, self.head)
 
     def steps(
         self, start: int, end: int, *, backward: bool = False, needle: Needle | None = None
     ) -> Iterator[Step]:
-        """The lines from ``start`` to before ``end``. With a ``needle``, each block also gives a step without text."""
+        """Yield the lines with sequence numbers in ``[start, end)``.
+
+        With a ``needle``, yield only matching lines, plus a progress marker for each block.
+        """
         for segment in _covering(self._segments, start, end, backward):
             for block in _covering(self._blocks(segment), start, end, backward):
-                time.sleep(0)  # lets the event loop's thread have the interpreter
+                time.sleep(0)  # yield the GIL to the event loop's thread
                 if needle and not backward and block.first_seq > start:
                     yield Step(block.at, block.first_seq - 1, None)
                 lines = self._lines(segment, block, needle)

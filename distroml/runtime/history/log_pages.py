@@ -1,7 +1,7 @@
-"""Pages of a job's log: all ranks merged, generation by generation and by time within one.
+"""Pagination of a job's log, with all ranks merged by generation and then by time.
 
-A cursor is a *cut*: for each stream, the number of the line before which it stands (``cursors.Position``). So paging
-neither skips nor repeats a line, at whichever node, whatever the clocks did, and however late a line arrives.
+A cursor is a *cut*: the next line number in each stream (``cursors.Position``). Paging therefore never skips or repeats
+a line, regardless of the serving node, clock skew or late lines.
 """
 
 from __future__ import annotations
@@ -29,14 +29,18 @@ _Cut = dict[StreamKey, int]
 
 
 class LogRequest(Struct, frozen=True, kw_only=True):
-    """Which lines, and from where: ``cursor``, ``line``, ``at``, or else the end that lies behind."""
+    """The filters and start position of a request for a log page.
+
+    The page starts at ``cursor``, ``line`` or ``at``. By default it starts at the log's beginning, or at its end if
+    ``backward``.
+    """
 
     rank: int | None = None
     text: str = ""
     match_case: bool = False
     since: float | None = None
     until: float | None = None
-    """Exclusive."""
+    """The exclusive end of the time range."""
     cursor: str | None = None
     line: str | None = None
     at: float | None = None
@@ -52,13 +56,13 @@ class Line(Struct, frozen=True, gc=False):
 
     @property
     def id(self) -> str:
-        """The same at every node."""
+        """The line's identifier, which is identical on every node."""
         return _line_id(self.key, self.seq)
 
 
 class LogPage(Struct, frozen=True, kw_only=True):
     lines: list[Line]
-    """Oldest first."""
+    """The page's lines, oldest first."""
     before: str
     after: str
     more: bool
@@ -66,11 +70,14 @@ class LogPage(Struct, frozen=True, kw_only=True):
     kept: int
     dropped: int
     complete: bool
-    """False also where whole generations are gone, whose lines are not in ``dropped``."""
+    """Whether no lines were evicted. Evicted generations count here, although not in ``dropped``."""
 
 
 class LogPages:
-    """Reads in a thread, one page at a time: more threads would only take the interpreter from the event loop."""
+    """A reader of log pages that runs in a thread, one page at a time.
+
+    More threads would only compete with the event loop for the GIL.
+    """
 
     def __init__(self, store: HistoryStore, *, max_work: int = MAX_WORK) -> None:
         self._store, self._max_work = store, max_work
@@ -78,29 +85,32 @@ class LogPages:
         self._turn = asyncio.Lock()
 
     async def read(self, job_id: str, request: LogRequest) -> LogPage:
-        """Raises InvalidRequest for a cursor that is not this job's, and NotFound for a line that is not kept."""
+        """Read one page of a job's log.
+
+        Raises InvalidRequest for an invalid cursor, and NotFound for a line that is not stored.
+        """
         async with self._turn:
-            streams = [LogFiles(one, self._blocks) for one in self._store.held_logs(job_id)]
+            streams = [LogFiles(stream, self._blocks) for stream in self._store.held_logs(job_id)]
             reading = _Reading(job_id, streams, request, self._max_work)
             try:
                 return await asyncio.to_thread(reading.page, self._store.lost_streams(job_id))
             except asyncio.CancelledError:
-                self._blocks = {}  # the thread goes on with the old ones
+                self._blocks = {}  # the thread continues to use the old cache
                 raise
 
 
 class _Reading:
-    """One request."""
+    """The state of one request for a log page."""
 
     def __init__(
         self, job_id: str, streams: list[LogFiles], request: LogRequest, max_work: int
     ) -> None:
         self._job_id, self._request, self._max_work = job_id, request, max_work
-        self._all = sorted(streams, key=lambda one: (*_generation(one), one.key.rank))
-        self._streams = [one for one in self._all if request.rank in (None, one.key.rank)]
+        self._all = sorted(streams, key=lambda stream: (*_generation(stream), stream.key.rank))
+        self._streams = [stream for stream in self._all if request.rank in (None, stream.key.rank)]
         self._generations = [list(group) for _, group in groupby(self._streams, _generation)]
         self._needle = Needle(request.text, match_case=request.match_case) if request.text else None
-        self._heads = {one.key: one.head for one in self._streams}
+        self._heads = {stream.key: stream.head for stream in self._streams}
         self._work = 0
 
     def page(self, lost_streams: bool) -> LogPage:
@@ -120,7 +130,7 @@ class _Reading:
             cut[key] = step.seq if request.backward else step.seq + 1
             if more := step.text is None and self._work >= self._max_work:
                 break
-        dropped = sum(one.first for one in self._streams)
+        dropped = sum(stream.first for stream in self._streams)
         return LogPage(
             lines=lines[::-1] if request.backward else lines,
             before=self._token(cut if request.backward else start),
@@ -134,16 +144,18 @@ class _Reading:
     def _merged(self, cut: _Cut, low: _Cut, high: _Cut) -> Iterator[tuple[StreamKey, Step]]:
         backward = self._request.backward
         for group in reversed(self._generations) if backward else self._generations:
-            each = [self._steps(one, cut, low[one.key], high[one.key]) for one in group]
+            iterators = [
+                self._steps(stream, cut, low[stream.key], high[stream.key]) for stream in group
+            ]
             yield from heapq.merge(
-                *each, key=lambda one: (one[1].at, one[0].rank), reverse=backward
+                *iterators, key=lambda item: (item[1].at, item[0].rank), reverse=backward
             )
 
     def _steps(
         self, stream: LogFiles, cut: _Cut, low: int, high: int
     ) -> Iterator[tuple[StreamKey, Step]]:
         key, backward = stream.key, self._request.backward
-        counted = None  # each request pays for the first step again, so with many ranks none would get further
+        counted = None  # the first step is free: every request repeats it, so with many ranks none would progress
         start, end = (low, min(high, cut[key])) if backward else (max(low, cut[key]), high)
         for step in stream.steps(start, end, backward=backward, needle=self._needle):
             self._work += 0 if counted is None else stream.work - counted
@@ -155,7 +167,7 @@ class _Reading:
         request = self._request
         if request.cursor is not None:
             position = parse_token(request.cursor, self._job_id)
-            # What it says of streams that have not reached this node yet must not get lost.
+            # Preserve the cursor's positions in streams that have not reached this node yet.
             cut = position.listed()
             for key, head in self._heads.items():
                 wanted = position.wanted(key)
@@ -173,40 +185,46 @@ class _Reading:
         for group in reversed(self._generations):
             # In a planned change, a generation still writes after the next one has begun.
             if begun == 2:
-                cut |= {one.key: one.head for one in group}
-            elif at > -math.inf and any(one.first_time() < at for one in group):
-                cut |= {one.key: one.seek(at) for one in group}
+                cut |= {stream.key: stream.head for stream in group}
+            elif at > -math.inf and any(stream.first_time() < at for stream in group):
+                cut |= {stream.key: stream.seek(at) for stream in group}
                 begun += 1
             else:
-                cut |= {one.key: one.first for one in group}
+                cut |= {stream.key: stream.first for stream in group}
         return cut
 
     def _cut_before(self, line_id: str) -> _Cut:
         own, line = self._find(line_id)
         cut: _Cut = {}
-        for one in self._streams:
-            if one is own:
-                cut[one.key] = line.seq
-            elif _generation(one) != _generation(own):
-                cut[one.key] = one.head if _generation(one) < _generation(own) else one.first
+        for stream in self._streams:
+            if stream is own:
+                cut[stream.key] = line.seq
+            elif _generation(stream) != _generation(own):
+                cut[stream.key] = (
+                    stream.head if _generation(stream) < _generation(own) else stream.first
+                )
             else:  # of lines with the same time, those of lower ranks come first
-                is_lower = one.key.rank < own.key.rank
-                cut[one.key] = one.seek(math.nextafter(line.at, math.inf) if is_lower else line.at)
+                is_lower = stream.key.rank < own.key.rank
+                cut[stream.key] = stream.seek(
+                    math.nextafter(line.at, math.inf) if is_lower else line.at
+                )
         return cut
 
     def _find(self, line_id: str) -> tuple[LogFiles, Step]:
         seq = int(line_id.split(".")[2])
-        for one in self._all:
-            if _line_id(one.key, seq) == line_id:
-                for line in one.steps(seq, min(seq + 1, one.head)):
-                    return one, line
+        for stream in self._all:
+            if _line_id(stream.key, seq) == line_id:
+                for line in stream.steps(seq, min(seq + 1, stream.head)):
+                    return stream, line
         raise NotFound(
             f"The log has no line {line_id}; old lines are dropped when a log grows too large.",
             field="line",
         )
 
     def _token(self, cut: _Cut) -> str:
-        unread = {one.key for one in self._streams if cut[one.key] <= one.first < one.head}
+        unread = {
+            stream.key for stream in self._streams if cut[stream.key] <= stream.first < stream.head
+        }
         listed = {key: seq for key, seq in cut.items() if seq and key not in unread}
         position = Position.at(self._job_id, listed)
         position.fold(self._heads)
@@ -218,5 +236,8 @@ def _generation(stream: LogFiles) -> tuple[int, str]:
 
 
 def _line_id(key: StreamKey, seq: int) -> str:
-    """A cluster that was restored from a backup repeats generations, under the id of another run."""
+    """Return a line's id, which includes a hash of the run id.
+
+    A cluster restored from a backup can repeat generation numbers under a different run id.
+    """
     return f"{key.generation}.{key.rank}.{seq}.{zlib.crc32(key.run_id.encode()) & 0xFFFF:04x}"

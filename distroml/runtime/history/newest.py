@@ -40,7 +40,7 @@ class Newest(Struct, frozen=True):
     """Steps completed."""
     epoch: int = 0
     values: dict[str, float] = {}
-    """By metric: that of its highest step in the newest generation."""
+    """Each metric's value at its highest step in the newest generation."""
 
 
 class _Value(Struct, frozen=True, gc=False):
@@ -50,19 +50,19 @@ class _Value(Struct, frozen=True, gc=False):
 
 
 class _JobValues:
-    """What is known of one job."""
+    """The cached newest metric values of one job."""
 
     def __init__(self) -> None:
         self.at = 0.0
         """When the newest record was made, in Unix seconds."""
         self._place = (0, 0, 0)
-        """Generation, step and epoch."""
+        """The highest (generation, step, epoch) seen."""
         self._values: dict[str, _Value] = {}
         self._newest: Newest | None = None
-        """Made once between two records, however many ask."""
+        """The cached result of ``newest``, reset when records are added."""
 
     def add(self, generation: int, records: Iterable[bytes]) -> None:
-        """Take records of one generation in their order; older generations may come later."""
+        """Add one generation's records in order. Generations may arrive in any order."""
         self._newest = None
         for raw in records:
             try:
@@ -80,13 +80,13 @@ class _JobValues:
 
     @property
     def size(self) -> int:
-        """In values; a job without any takes memory too."""
+        """The cache cost: the number of values, plus one for the job itself."""
         return 1 + len(self._values)
 
     def newest(self) -> Newest:
         if self._newest is None:
             _, step, epoch = self._place
-            values = {name: one.value for name, one in self._values.items()}
+            values = {name: entry.value for name, entry in self._values.items()}
             self._newest = Newest(step, epoch, values)
         return self._newest
 
@@ -106,12 +106,12 @@ class NewestValues:
         store.listen(self._on_written)
 
     def known(self, job_id: str) -> Newest:
-        """A job's newest values from memory only; empty if it is not cached."""
+        """Return a job's newest values from memory only; they are empty if the job is not cached."""
         known = self._jobs.get(job_id)
         return known.newest() if known else Newest()
 
     async def find(self, job_id: str, *, one_of_many: bool = False) -> Newest:
-        """From memory, or else from disk.
+        """Return a job's newest values, reading them from disk if they are not cached.
 
         Args:
             one_of_many: skip the disk for jobs recorded long ago: reading thousands takes seconds.
@@ -128,7 +128,7 @@ class NewestValues:
         return self.known(job_id)
 
     def forget(self, job_id: str) -> None:
-        """Drop what is known of a job."""
+        """Remove a job from the cache."""
         if known := self._jobs.pop(job_id, None):
             self._size -= known.size
         self._unread.discard(job_id)
@@ -151,7 +151,7 @@ class NewestValues:
     def _grew(self, values: int) -> None:
         self._size += values
         while self._size > MAX_VALUES:
-            self.forget(min(self._jobs, key=lambda one: self._jobs[one].at))
+            self.forget(min(self._jobs, key=lambda job_id: self._jobs[job_id].at))
 
     def _on_written(self, written: Written, local: bool) -> None:
         key = written.key
@@ -159,7 +159,7 @@ class NewestValues:
             return
         if key.job_id not in self._jobs:
             self._read(key.job_id)
-        # Any record may be the last with some metric, as the final loss is before a long curve.
+        # Process every record: any may hold a metric's last value, such as a final loss logged before a long curve.
         if known := self._jobs.get(key.job_id):
             before = known.size
             known.add(key.generation, written.records)

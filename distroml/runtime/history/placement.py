@@ -1,4 +1,4 @@
-"""Which nodes keep the history of all jobs. Pure."""
+"""The rule for which nodes store the history of all jobs."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import Final, NamedTuple
 from distroml.model.levels import Feature
 
 MAX_NODES_KEEPING_ALL: Final = 16
-"""In a larger cluster only the voters keep all history."""
+"""The largest cluster in which every node stores all history. In larger ones, only voters do."""
 
 
 class Placement(NamedTuple):
-    """What a node knows of its cluster, as far as history depends on it."""
+    """The cluster facts that determine which nodes store all history."""
 
     level: int = 1
     nodes: int = 1
-    """Those that are registered, whatever their status: an outage must not change who keeps history."""
+    """The number of registered nodes in any status, so that an outage does not change the placement."""
     voters: Collection[str] = ()
     is_current: bool = True
-    """False while this node applies its log after a start, and may not know all jobs."""
+    """Whether this node has caught up with its log since starting, and so knows all jobs."""
 
     @property
     def only_voters(self) -> bool:

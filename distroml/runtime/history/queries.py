@@ -1,4 +1,4 @@
-"""What the API asks of history: metric series, latest values, log lines.
+"""History queries for the API: metric series, latest values and log lines.
 
 ``HistoryQueries`` keeps an in-memory index of decoded metrics per job and rank, which each query
 extends with newly written records. The first query on a long job reads all of it, yielding to the
@@ -37,7 +37,7 @@ MAX_TAIL_BYTES = 4 * 1024 * 1024
 PORTION_BYTES = 64 * 1024
 """Bytes that are decoded before other tasks get their turn: about 2 ms."""
 INDEX_POINTS = 4_000_000
-"""Points (24 bytes each) in all indexes together; beyond it the least recently asked for are thinned, then dropped."""
+"""The limit on points (24 bytes each) in all indexes. Excess is downsampled, then dropped, by LRU."""
 THINNED_POINTS = 16_384
 """Points that are left of a metric when its index is thinned: more than any response has."""
 RECORDS_PER_TURN = 500
@@ -51,7 +51,7 @@ LAST_STEP = 2**62
 
 
 class MetricSeries(Struct, frozen=True, kw_only=True):
-    """One metric over steps."""
+    """One metric's values over a range of steps, possibly downsampled."""
 
     points: list[MetricPoint]
     total: int
@@ -60,11 +60,11 @@ class MetricSeries(Struct, frozen=True, kw_only=True):
     """The first step of the range from which all points were kept; before it at most the extremes
     remain. 0 means that the whole range is complete."""
     means: list[float] = []
-    """For each point, if they are known: see ``series.thinned``."""
+    """The mean of the values that each point represents; empty if unavailable (``series.thinned``)."""
 
 
 class LogLine(Struct, frozen=True):
-    """One line of output with where it came from."""
+    """One line of a worker's output, with its run, generation and rank."""
 
     at: float
     line: str
@@ -88,11 +88,11 @@ class _RankIndex:
     reached: dict[StreamKey, int] = field(default_factory=dict)
     columns: dict[str, dict[StreamKey, Column]] = field(default_factory=dict)
     whole_from: dict[StreamKey, int] = field(default_factory=dict)
-    """For each stream with evicted records, the first step from which it is complete."""
+    """The first step from which each stream with evicted records is complete."""
     unsettled: dict[tuple[str, StreamKey], Column] = field(default_factory=dict)
-    """The columns that have got values since they were last settled."""
+    """The columns that have received values since their last ``settle``."""
     complete: bool = True
-    """False where there were more than ``MAX_NAMES``."""
+    """Whether all metric names fit within ``MAX_NAMES``."""
     points: int = 0
     thinned: bool = False
     """Whether some columns have fewer points than the store."""
@@ -100,7 +100,7 @@ class _RankIndex:
 
 
 class HistoryQueries:
-    """Serves queries about what ``store`` holds; one per node.
+    """Serves metric and log queries from ``store``; one instance per node.
 
     Args:
         index_points: bound of the index of metrics in memory, in points.
@@ -116,7 +116,7 @@ class HistoryQueries:
         self._store, self._is_undone = store, is_undone
         self._index_points = index_points
         self._indexes: dict[tuple[str, int], _RankIndex] = {}
-        """By job and rank, the least recently used first."""
+        """The indexes by job and rank, least recently used first."""
 
     # --- metrics -----------------------------------------------------------------------------------------------
 
@@ -129,13 +129,13 @@ class HistoryQueries:
         max_points: int = 1000,
         rank: int | None = None,
     ) -> MetricSeries:
-        """One metric over the steps of a job, merged over generations (``series.merge``) and thinned (``series.thin``).
+        """Return a metric's series, merged across generations and downsampled to ``max_points``.
 
         Rank 0 reports the values that all ranks share. If it is lost along with its last records,
         another rank reports them again in the next generation.
 
         Args:
-            to_step: the last step asked for; None: all.
+            to_step: the last step to include; None for no limit.
             rank: the rank to read; None: for each step, the lowest rank that reported it in the
                 newest generation that did.
 
@@ -165,15 +165,18 @@ class HistoryQueries:
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
     ) -> tuple[int, float] | None:
-        """Step and value of a metric's lowest or highest point. A thinned series may omit it, next to a NaN."""
+        """Return the step and value of a metric's lowest or highest finite point, or None.
+
+        A downsampled series may omit this point if it is next to a NaN.
+        """
         columns = await self._columns(job_id, self.metric_ranks(job_id), name)
         return extreme(merge(columns, 0, LAST_STEP), highest=highest)
 
     async def latest_metrics(self, job_id: str) -> tuple[dict[str, MetricPoint], bool]:
-        """The newest value of each metric by name, from the lowest rank that has it, and whether
-        all fit within ``MAX_NAMES``.
+        """Return each metric's newest point, and whether all names fit within ``MAX_NAMES``.
 
-        That is the value of the highest step in the newest generation that has the metric.
+        The point is that of the highest step in the newest generation with the metric, from the lowest rank that has
+        it.
         """
         latest: dict[str, MetricPoint] = {}
         complete = True
@@ -204,11 +207,11 @@ class HistoryQueries:
         ]
 
     def metric_ranks(self, job_id: str) -> list[int]:
-        """The ranks that have reported any metric, ascending."""
+        """Return the ranks that have reported any metric, in ascending order."""
         return sorted({key.rank for key, head in self._metric_streams(job_id) if head})
 
     async def _indexed(self, job_id: str, rank: int) -> _RankIndex:
-        """The index of one rank, updated to what the store has now."""
+        """Update a rank's index with newly stored records, and return it."""
         index = self._indexes.pop((job_id, rank), None) or _RankIndex()
         self._indexes[job_id, rank] = index
         async with index.lock:
@@ -245,14 +248,17 @@ class HistoryQueries:
         for first in range(0, len(before), RECORDS_PER_TURN):
             records = list(_decoded(before[first : first + RECORDS_PER_TURN]))
             _add(index, key, records)
-            for one in records:
-                for name in one.values:
-                    outlined[name] = max(outlined.get(name, 0), one.step)
+            for record in records:
+                for name in record.values:
+                    outlined[name] = max(outlined.get(name, 0), record.step)
             await asyncio.sleep(0)
-        last_step, steps = max(outlined.values(), default=-1), [one.step for one in _decoded(whole)]
+        last_step, steps = (
+            max(outlined.values(), default=-1),
+            [record.step for record in _decoded(whole)],
+        )
         index.whole_from[key] = whole_from = next(iter(steps), None) or last_step + 1
-        # Steps that fall show that metrics count their own, so that no one step is right for all.
-        is_rising = all(one <= later for one, later in pairwise([last_step, *steps]))
+        # Decreasing steps show that metrics use different step counters, so each needs its own boundary.
+        is_rising = all(step <= later for step, later in pairwise([last_step, *steps]))
         for name, columns in index.columns.items():
             if key in columns:
                 is_own = not is_rising and name in outlined
@@ -287,7 +293,7 @@ class HistoryQueries:
                 del self._indexes[job_id, rank]
 
     def forget(self, job_id: str) -> None:
-        """Drop what is indexed of a removed job."""
+        """Drop the indexes of a removed job."""
         for key in [key for key in self._indexes if key[0] == job_id]:
             del self._indexes[key]
 
@@ -301,11 +307,11 @@ class HistoryQueries:
         generation: int | None = None,
         after: str | None = None,
     ) -> LogPage:
-        """The last ``tail`` lines of a job's workers, or the first ``tail`` after a cursor, in order of time.
+        """Return a job's last ``tail`` log lines, or the first ``tail`` after a cursor, in time order.
 
         Args:
-            rank: only of this rank; None: of all.
-            generation: only of this generation; None: of all.
+            rank: the rank to read; None for all.
+            generation: the generation to read; None for all.
             after: cursor of an earlier page: the lines that follow it, oldest first.
 
         Raises:
@@ -332,33 +338,33 @@ class HistoryQueries:
     async def _last_lines(
         self, keys: list[StreamKey], heads: Mapping[StreamKey, int], tail: int
     ) -> list[LogLine]:
-        """The last ``tail`` lines, read from the newest generation back until there are enough."""
+        """Return the last ``tail`` lines, reading backward from the newest generation."""
         lines: list[LogLine] = []
         older = sorted(keys, key=lambda key: (-key.generation, key.run_id, key.rank))
         for _, group in groupby(older, key=lambda key: (key.generation, key.run_id)):
             if len(lines) >= tail:
                 break
-            found: list[tuple[float, LogLine]] = []
+            timed_lines: list[tuple[float, LogLine]] = []
             for key in group:
-                found += await self._tail_of(key, heads[key], tail - len(lines))
-                found.sort(key=lambda item: (item[0], item[1].rank, item[1].seq))
-                del found[: max(0, len(found) + len(lines) - tail)]
-            lines = [line for _, line in found] + lines
+                timed_lines += await self._tail_of(key, heads[key], tail - len(lines))
+                timed_lines.sort(key=lambda item: (item[0], item[1].rank, item[1].seq))
+                del timed_lines[: max(0, len(timed_lines) + len(lines) - tail)]
+            lines = [line for _, line in timed_lines] + lines
         return _within(lines, MAX_TAIL_BYTES)
 
     async def _tail_of(self, key: StreamKey, head: int, count: int) -> list[tuple[float, LogLine]]:
-        """The last ``count`` lines of one stream with times that never decrease, for sorting."""
+        """Return a stream's last ``count`` lines, each with a non-decreasing timestamp for sorting."""
         seq = max(self._store.first_seq(key), head - count)
-        found: deque[tuple[float, LogLine]] = deque(maxlen=count)
+        timed_lines: deque[tuple[float, LogLine]] = deque(maxlen=count)
         at = 0.0
         while seq < head and (records := self._store.read(key, seq, PORTION_BYTES)):
             for number, raw in enumerate(records, seq):
                 if line := _line_of(Entry(key, number, raw)):
                     at = max(at, line.at)
-                    found.append((at, line))
+                    timed_lines.append((at, line))
             seq += len(records)
             await asyncio.sleep(0)
-        return list(found)
+        return list(timed_lines)
 
     async def _lines_after(
         self, position: Position, count: int, chosen: Callable[[StreamKey], bool]
@@ -377,7 +383,7 @@ class HistoryQueries:
 
 
 def _decoded(raws: Iterable[bytes]) -> Iterator[MetricRecord]:
-    """The records that can be decoded."""
+    """Decode metric records, skipping invalid ones."""
     for raw in raws:
         try:
             yield decode_metric(raw)
@@ -387,8 +393,8 @@ def _decoded(raws: Iterable[bytes]) -> Iterator[MetricRecord]:
 
 def _add(index: _RankIndex, key: StreamKey, records: Sequence[MetricRecord]) -> None:
     for names, rows in _tables(records):
-        steps, ats = [one.step for one in rows], [one.at for one in rows]
-        by_name = zip(*[one.values.values() for one in rows], strict=True)
+        steps, ats = [record.step for record in rows], [record.at for record in rows]
+        by_name = zip(*[record.values.values() for record in rows], strict=True)
         for name, values in zip(names, by_name, strict=True):
             columns = index.columns.get(name)
             if columns is None:
@@ -408,8 +414,11 @@ def _add(index: _RankIndex, key: StreamKey, records: Sequence[MetricRecord]) -> 
 def _tables(
     records: Sequence[MetricRecord],
 ) -> Iterable[tuple[tuple[str, ...], list[MetricRecord]]]:
-    """Records with the same names together, so that a column takes many values at once. Each name keeps its order."""
-    names = [tuple(one.values) for one in records]
+    """Group records by their metric names, so that columns can be extended in bulk.
+
+    The order of each metric's values is preserved.
+    """
+    names = [tuple(record.values) for record in records]
     tables: dict[tuple[str, ...], list[MetricRecord]] = {}
     for named, record in zip(names, records, strict=True):
         tables.setdefault(named, []).append(record)
@@ -429,7 +438,7 @@ def _line_of(entry: Entry) -> LogLine | None:
 
 
 def _within(lines: list[LogLine], max_bytes: int) -> list[LogLine]:
-    """The longest suffix of ``lines`` that stays within ``max_bytes`` characters."""
+    """Return the longest suffix of ``lines`` with at most ``max_bytes`` characters."""
     for index in range(len(lines) - 1, -1, -1):
         max_bytes -= len(lines[index].line)
         if max_bytes < 0:

@@ -1,4 +1,4 @@
-"""What history is made of: the key of a stream, and its records as bytes and back.
+"""Stream keys, and the serialization of metric and log records.
 
 Every other part of ``runtime.history`` moves records as opaque bytes; only this module knows their form. Agents
 encode here, the routes and queries decode here.
@@ -22,7 +22,7 @@ Kind = Literal["metrics", "logs"]
 KINDS: tuple[Kind, ...] = ("logs", "metrics")
 
 ID_PATTERN = r"^[A-Za-z0-9_-]{1,64}\Z"
-"""Ids become names of directories and files, so every entry point checks them against this."""
+"""The pattern of valid ids. Every entry point checks it, because ids become file names."""
 Id = Annotated[str, Meta(pattern=ID_PATTERN)]
 _ID = re.compile(ID_PATTERN)
 MAX_GENERATION = 2**31 - 1
@@ -30,7 +30,7 @@ MAX_RANK = 65_535
 
 
 class StreamKey(Struct, frozen=True, order=True, array_like=True):
-    """Names one append-only stream; only the node that runs this rank originates records of it."""
+    """The identifier of an append-only stream. Only the node that runs the rank originates its records."""
 
     job_id: Id
     run_id: Id
@@ -68,7 +68,7 @@ UndecodableRecord = UNDECODABLE
 
 
 def valid_id(value: str) -> bool:
-    """Whether ``value`` may be part of a file name here."""
+    """Return whether ``value`` is a valid id and thus safe in a file name."""
     return _ID.match(value) is not None
 
 
@@ -94,22 +94,22 @@ def check_key(key: StreamKey) -> None:
 
 
 def encode_metric(record: MetricRecord) -> bytes:
-    """A metric record as stored; with too many names, the first ``MAX_METRIC_NAMES`` are kept."""
+    """Serialize a metric record, truncating long names and dropping any beyond ``MAX_METRIC_NAMES``."""
     values = record.values
     if len(values) > MAX_METRIC_NAMES or any(len(name) > MAX_METRIC_NAME_CHARS for name in values):
-        kept = sorted(values)[:MAX_METRIC_NAMES]
-        values = {name[:MAX_METRIC_NAME_CHARS]: values[name] for name in kept}
+        names = sorted(values)[:MAX_METRIC_NAMES]
+        values = {name[:MAX_METRIC_NAME_CHARS]: values[name] for name in names}
         record = MetricRecord(step=record.step, epoch=record.epoch, at=record.at, values=values)
     return _encoder.encode(record)
 
 
 def decode_metric(raw: bytes) -> MetricRecord:
-    """Raises UndecodableRecord."""
+    """Deserialize a metric record. Raises UndecodableRecord if it is invalid."""
     return _metric_decoder.decode(raw)
 
 
 def encode_log(at: float, line: str) -> bytes:
-    """A log line as stored, lone surrogates replaced."""
+    """Serialize a log line, replacing any lone surrogates."""
     try:
         return _encoder.encode(LogRecord(at, line))
     except UnicodeEncodeError:
@@ -117,12 +117,12 @@ def encode_log(at: float, line: str) -> bytes:
 
 
 def decode_log(raw: bytes) -> LogRecord:
-    """Raises UndecodableRecord."""
+    """Deserialize a log record. Raises UndecodableRecord if it is invalid."""
     return _log_decoder.decode(raw)
 
 
 def record_time(kind: Kind, raw: bytes) -> float:
-    """When the record was made, in Unix seconds; 0.0 for one that cannot be read."""
+    """Return a record's timestamp in Unix seconds, or 0.0 if it cannot be decoded."""
     try:
         return _metric_time.decode(raw).at if kind == "metrics" else _log_time.decode(raw).at
     except UndecodableRecord:

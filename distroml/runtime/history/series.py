@@ -1,7 +1,4 @@
-"""Metric series in compact arrays: merging generations and thinning out for a chart.
-
-Pure: what ``queries`` has decoded goes in, the points of a chart come out.
-"""
+"""Metric series in compact arrays, merged across generations and downsampled for charts."""
 
 from __future__ import annotations
 
@@ -38,9 +35,9 @@ class MetricPoint(Struct, frozen=True):
 
 @dataclass(slots=True)
 class Passage:
-    """Works out which steps a generation has trained through, from the order in which it logs one metric.
+    """The range of steps that a generation trained through, inferred from one metric's logging order.
 
-    That is from the step that it logs first to its highest one. A point that comes late does not widen the range, nor does a
+    The range runs from the first logged step to the highest. A point that comes late does not widen the range, nor does a
     baseline after which the script jumps ahead.
     """
 
@@ -50,7 +47,7 @@ class Passage:
     """How many more points came in rising order than late."""
 
     def add(self, step: int) -> None:
-        """Take the step of the next point."""
+        """Record the step of the next logged point."""
         if step <= self.last:
             self.rising_lead -= step < self.last
             return
@@ -62,7 +59,7 @@ class Passage:
         self.rising_lead += 1
 
     def extend(self, steps: Sequence[int]) -> None:
-        """Take rising steps above ``last``, without looking at each."""
+        """Record increasing steps above ``last`` in bulk."""
         for count, step in enumerate(steps):
             if self.steps:
                 self.last = steps[-1]
@@ -96,10 +93,13 @@ class Column:
     """How many points each one stands for, once the column was thinned to save memory."""
     passage: Passage = field(default_factory=Passage)
     _late: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """Value and time by step, until ``settle``."""
+    """The (value, time) of out-of-order points by step, buffered until ``settle``."""
 
     def add(self, step: int, value: float, at: float) -> int:
-        """Take a value, and return by how many points the column grew. That of an earlier step shows after ``settle``."""
+        """Add a value, and return the number of points by which the column grew.
+
+        A new point at an earlier step becomes visible only after ``settle``.
+        """
         self.passage.add(step)
         if self.steps and step <= self.steps[-1]:
             index = bisect_left(self.steps, step)
@@ -116,7 +116,7 @@ class Column:
         return 1
 
     def extend(self, steps: list[int], values: Sequence[float], ats: list[float]) -> int:
-        """``add`` for many values. Returns the number of points added."""
+        """Add many values, and return the number of points by which the column grew."""
         is_next = len(steps) > 1 and not (self.steps and steps[0] <= self.steps[-1])
         if not (is_next and all(map(lt, steps, steps[1:]))):
             return sum(map(self.add, steps, values, ats))
@@ -129,7 +129,7 @@ class Column:
         return len(steps)
 
     def settle(self) -> int:
-        """Sort the points that came late into their places, and return their number."""
+        """Insert the buffered out-of-order points, and return their number."""
         if not self._late:
             return 0
         late, self._late = self._late, {}
@@ -153,21 +153,21 @@ class Column:
         )
         if count - first <= max_points or not self.passage.steps:
             return 0
-        kept = [*range(first), *(first + i for i in thin(self.values[first:], max_points))]
+        indexes = [*range(first), *(first + i for i in thin(self.values[first:], max_points))]
         reached = range(1, count + 1) if self.stands_for is None else [*accumulate(self.stands_for)]
-        sums = [reached[index] for index in kept]
+        sums = [reached[index] for index in indexes]
         self.stands_for = array("q", map(sub, sums, [0, *sums]))
-        self.steps = array("q", map(self.steps.__getitem__, kept))
-        self.values = array("d", map(self.values.__getitem__, kept))
-        self.ats = array("d", map(self.ats.__getitem__, kept))
-        return count - len(kept)
+        self.steps = array("q", map(self.steps.__getitem__, indexes))
+        self.values = array("d", map(self.values.__getitem__, indexes))
+        self.ats = array("d", map(self.ats.__getitem__, indexes))
+        return count - len(indexes)
 
     def point(self, index: int) -> MetricPoint:
         return MetricPoint(self.steps[index], self.values[index], self.ats[index], self.generation)
 
 
 def _inserted(old: array[_Number], places: list[int], items: list[_Number]) -> array[_Number]:
-    """Return a copy with each item before the old one at its place. The places are ascending."""
+    """Return a copy of ``old`` with each item inserted at its index in the ascending ``places``."""
     new = old[: places[0]]
     for item, (start, end) in zip(items, pairwise([*places, len(old)]), strict=True):
         new.append(item)
@@ -184,7 +184,7 @@ class Piece(Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """Its points, before the column was thinned."""
+        """The number of points that the piece had before the column was downsampled."""
         if self.column.stands_for is None:
             return self.end - self.start
         return sum(self.column.stands_for[self.start : self.end])
@@ -230,32 +230,34 @@ def merge(columns: Iterable[Column], from_step: int, to_step: int) -> list[Piece
 
 def _filled(pieces: Iterable[Piece], other: Piece) -> Iterator[Piece]:
     """Yield the pieces in step order, with those points of ``other`` whose steps they lack."""
-    theirs, their_index = other.column.steps, other.start
+    other_steps, other_index = other.column.steps, other.start
     for piece in pieces:
-        ours, start = piece.column.steps, piece.start
+        steps, start = piece.column.steps, piece.start
         index = start
-        while their_index < other.end:
-            index = bisect_left(ours, theirs[their_index], index, piece.end)
+        while other_index < other.end:
+            index = bisect_left(steps, other_steps[other_index], index, piece.end)
             if index == piece.end:
                 break
-            if ours[index] == theirs[their_index]:
+            if steps[index] == other_steps[other_index]:
                 # Ranks mostly log the same steps, so try to pass over many at once.
-                count = min(piece.end - index, other.end - their_index, COMPARED_STEPS)
-                same = ours[index : index + count] == theirs[their_index : their_index + count]
-                their_index += count if same else 1
+                count = min(piece.end - index, other.end - other_index, COMPARED_STEPS)
+                same = (
+                    steps[index : index + count] == other_steps[other_index : other_index + count]
+                )
+                other_index += count if same else 1
                 continue
             if start < index:
                 yield Piece(piece.column, start, index)
-            their_end = bisect_left(theirs, ours[index], their_index, other.end)
-            yield Piece(other.column, their_index, their_end)
-            start, their_index = index, their_end
+            other_end = bisect_left(other_steps, steps[index], other_index, other.end)
+            yield Piece(other.column, other_index, other_end)
+            start, other_index = index, other_end
         yield Piece(piece.column, start, piece.end)
-    if their_index < other.end:
-        yield Piece(other.column, their_index, other.end)
+    if other_index < other.end:
+        yield Piece(other.column, other_index, other.end)
 
 
 def _uncovered(covered: Sequence[tuple[int, int]], low: int, high: int) -> list[tuple[int, int]]:
-    """The parts of ``low..high`` outside the sorted, disjoint intervals ``covered``; all ends inclusive."""
+    """Return the parts of ``low..high`` outside the sorted, disjoint ``covered``; bounds are inclusive."""
     parts: list[tuple[int, int]] = []
     for begin, end in covered:
         if begin > high:
@@ -280,7 +282,7 @@ def _union(covered: Sequence[tuple[int, int]], new: tuple[int, int]) -> list[tup
 
 
 def thin(values: Sequence[float], max_points: int, steps: Sequence[int] | None = None) -> list[int]:
-    """Indexes of at most ``max_points`` of ``values`` that keep the shape of their curve, ascending.
+    """Downsample a curve: return the sorted indexes of at most ``max_points`` that preserve its shape.
 
     The first and the last are kept; what is between is cut into equal buckets, and each bucket
     keeps its minimum and maximum (the first on ties). A bucket with a value that is not finite
@@ -297,7 +299,7 @@ def thin(values: Sequence[float], max_points: int, steps: Sequence[int] | None =
     if max_points < 4:
         return [count - 1] if max_points == 1 else [0, count - 1][:max_points]
     buckets = (max_points - 2) // 2
-    kept = {0, count - 1}
+    indexes = {0, count - 1}
     if steps is None:
         bounds = [1 + bucket * (count - 2) // buckets for bucket in range(buckets + 1)]
     else:
@@ -309,11 +311,11 @@ def thin(values: Sequence[float], max_points: int, steps: Sequence[int] | None =
         if not part:
             continue
         if math.isfinite(sum(part)):
-            kept.add(start + part.index(min(part)))
-            kept.add(start + part.index(max(part)))
+            indexes.add(start + part.index(min(part)))
+            indexes.add(start + part.index(max(part)))
         else:
-            kept.update(start + index for index in _extremes_of_broken(part))
-    return sorted(kept)
+            indexes.update(start + index for index in _extremes_of_broken(part))
+    return sorted(indexes)
 
 
 def _extremes_of_broken(part: Sequence[float]) -> set[int]:
@@ -326,9 +328,9 @@ def _extremes_of_broken(part: Sequence[float]) -> set[int]:
 
 
 def thinned(pieces: Sequence[Piece], max_points: int) -> tuple[list[MetricPoint], list[float]]:
-    """The points of a merged series, at most ``max_points`` of them (see ``thin``), and their ``means``.
+    """Downsample a merged series to ``max_points``, and return the points and their ``means``.
 
-    There are no means if no point is left out, or if some were already gone.
+    The means are empty if no point was omitted, or if the input was already downsampled.
     """
     values: array[float] = array("d")
     steps: array[int] = array("q")
@@ -340,36 +342,36 @@ def thinned(pieces: Sequence[Piece], max_points: int) -> tuple[list[MetricPoint]
         if uneven:
             steps.extend(piece.column.steps[piece.start : piece.end])
     points: list[MetricPoint] = []
-    kept = thin(values, max_points, steps if uneven else None)
-    for index in kept:
+    indexes = thin(values, max_points, steps if uneven else None)
+    for index in indexes:
         number = bisect_right(starts, index) - 1
         piece = pieces[number]
         points.append(piece.column.point(piece.start + index - starts[number]))
-    return points, [] if uneven or len(kept) == len(values) else means(values, kept)
+    return points, [] if uneven or len(indexes) == len(values) else means(values, indexes)
 
 
 def means(values: Sequence[float], kept: Sequence[int]) -> list[float]:
-    """For each kept index, the mean of the finite values after the one before, up to itself; NaN without any.
+    """Return the mean of the finite values in each interval that ends at a ``kept`` index, or NaN.
 
-    Kept points are extremes, so a curve that is smoothed from them would follow the outliers.
+    The retained points are extremes, so smoothing them directly would follow the outliers.
     """
-    found = []
+    averages = []
     for before, index in pairwise([-1, *kept]):
         part = values[before + 1 : index + 1]
         if not math.isfinite(total := sum(part)):
             part = list(filter(math.isfinite, part))
             total = sum(part)
-        found.append(total / len(part) if part else math.nan)
-    return found
+        averages.append(total / len(part) if part else math.nan)
+    return averages
 
 
 def extreme(pieces: Iterable[Piece], *, highest: bool) -> tuple[int, float] | None:
-    """Step and value of the first lowest, or highest, finite point of a merged series."""
+    """Return the step and value of a merged series' first lowest or highest finite point, or None."""
     choose = max if highest else min
-    found = []
+    candidates = []
     for piece in pieces:
         values = piece.column.values[piece.start : piece.end]
         value = choose(filter(math.isfinite, values), default=None)
         if value is not None:
-            found.append((piece.column.steps[piece.start + values.index(value)], value))
-    return choose(found, key=itemgetter(1), default=None)
+            candidates.append((piece.column.steps[piece.start + values.index(value)], value))
+    return choose(candidates, key=itemgetter(1), default=None)

@@ -1,4 +1,4 @@
-"""What `raft_core` adds to the library: linearizable reads (S15) and leadership transfer."""
+"""What `raft.core` adds to the library: linearizable reads (S15) and leadership transfer."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""PySyncObj without its clock, randomness, sockets and files: what stands in for each, and the pin of its source.
+"""Replacements for PySyncObj's clock, randomness, sockets and files, and a check of its source.
 
-``adopt_library`` is the one place that changes the library's module. The stand-ins carry the names under which the
-library calls them; what it then does is up to ``hardening``.
+``adopt_library`` is the only function that patches the library's module. The replacements use the method names that the
+library calls. The protocol fixes are in ``hardening``.
 """
 
 from __future__ import annotations
@@ -29,20 +29,19 @@ LIBRARY_SHA256: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7
 
 
 def check_library(path: Path | None = None) -> None:
-    """Raises UnsafeLibrary unless the installed library is exactly the source that `hardening` was
-    written for."""
+    """Raise UnsafeLibrary unless PySyncObj is exactly the source that `hardening` was written for."""
     source = Path(path or syncobj.__file__)
-    found = hashlib.sha256(source.read_bytes()).hexdigest()
-    if found != LIBRARY_SHA256:
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()
+    if digest != LIBRARY_SHA256:
         raise UnsafeLibrary(
-            f"{source} has SHA-256 {found}, expected {LIBRARY_SHA256}: it is not the PySyncObj "
+            f"{source} has SHA-256 {digest}, expected {LIBRARY_SHA256}: it is not the PySyncObj "
             "0.3.17 whose hazards are fixed here, and running it could lose acknowledged state. "
             "Install pysyncobj==0.3.17"
         )
 
 
 class _Ambient(threading.local):
-    """Clock and randomness of the core that is running now: cores of one process take turns."""
+    """The clock and random generator of the Raft core that is currently running in this thread."""
 
     now: float = 0.0
     rng: random.Random = random.Random(0)
@@ -53,14 +52,14 @@ ambient = _Ambient()
 
 
 class _AmbientRandom:
-    """Stands in for the module `random` inside the library."""
+    """A replacement for the `random` module inside the library."""
 
     def random(self) -> float:
         return ambient.rng.random()
 
 
 class _NoPoller:
-    """The library's poller, with nothing to poll: sockets are ours."""
+    """A no-op replacement for the library's poller, since the library has no sockets here."""
 
     def subscribe(self, *_: object) -> None: ...
     def unsubscribe(self, *_: object) -> None: ...
@@ -69,7 +68,7 @@ class _NoPoller:
 
 @functools.cache
 def adopt_library() -> None:
-    """Checks the library, then replaces its module globals: the one place that does."""
+    """Verify the library's source, then patch its clock, randomness, poller and journal."""
     check_library()
     syncobj.monotonicTime = lambda: ambient.now
     syncobj.random = _AmbientRandom()
@@ -78,9 +77,11 @@ def adopt_library() -> None:
 
 
 class Peer(Node):  # type: ignore[misc]
-    """A voter or learner. It compares by identity and its name is a plain attribute, because both
-    are used several times per message. Broadcasts follow the order of `others`, never that of a
-    set."""
+    """A voter or learner, represented as one of the library's nodes.
+
+    It compares by identity and stores its name in a plain attribute, because both are used several times per message.
+    Broadcasts follow the order of `others`, never that of a set.
+    """
 
     id = ""
     __eq__ = object.__eq__
@@ -101,7 +102,7 @@ class Journal(RaftLog):
         return len(self.entries)
 
     no_op: bytes = NO_OP
-    """What replaces the library's no-op of a new leader. The first no-op of a cluster names its founders."""
+    """The command that replaces a new leader's no-op. A cluster's first no-op names its founders."""
 
     def add(self, command: bytes, index: int, term: int) -> None:
         self.append(self.no_op if command == NO_OP else command, index, term)
@@ -123,7 +124,7 @@ class Journal(RaftLog):
 
 
 class Outbox(Transport):  # type: ignore[misc]
-    """The library's transport: collects what it wants sent. Only vote replies are left to it."""
+    """A transport that passes the library's vote grants to a callback and rejects other messages."""
 
     def __init__(self, grant: Callable[[Any, int], None]) -> None:
         super().__init__(None, None, None)

@@ -1,4 +1,4 @@
-"""Where PySyncObj comes from: DistroML's wheels bundle it, a checkout uses the installed one."""
+"""Locates PySyncObj: DistroML's wheels bundle it, and a checkout uses the installed package."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 BUNDLED: Final = Path(__file__).parent / "bundled"
-"""Made by ``wheels/backend.py``; there is none in a checkout."""
+"""The directory of the bundled copy, created by ``wheels/backend.py``; absent in a checkout."""
 
 
 @contextmanager

@@ -28,11 +28,11 @@ slightly later."""
 
 
 class Elections(Rollbacks):
-    """The candidate's and the voter's side; mixed into `hardening.HardenedRaft`."""
+    """The candidate and voter logic of elections; a mixin of `hardening.HardenedRaft`."""
 
     heard_leader_at: float
     leader_pause_s: float
-    """How much later than usual the leader has said that its next message may come."""
+    """The extra delay that the leader has announced for its next message."""
     pre_vote_term: int | None
     """The term for which a round of pre-votes is under way."""
     pre_vote_rounds: int
@@ -42,74 +42,88 @@ class Elections(Rollbacks):
     supporters: set[str]
     """Voters that granted the current pre-vote or vote, this node included."""
     pre_votes: dict[str, int]
-    """Voters that granted the last pre-vote, whether they count or not, with their `unproven`."""
+    """The `unproven` nonce of each voter that granted the last pre-vote, whether or not it counts."""
     votes_again: dict[str, int]
-    """Those of them that then granted their vote from the same directory."""
+    """The subset of `pre_votes` that also granted the real vote, with the same nonce."""
     directories: dict[str, int]
-    """The `unproven` of each voter that has replied to this node's requests."""
+    """The `unproven` nonce of each voter that has replied to this node's requests."""
     started_at: float
 
     def _majority(self, count: int) -> bool:
         return count > len(self.voters) // 2
 
     def retry_s(self) -> float:
-        """Pause before the next round of pre-votes; they disturb nobody, so it may be short."""
+        """Return a random delay before the next pre-vote. It can be short, as pre-votes disrupt nothing."""
         return self.settings.pre_vote_retry_s * self.rng.uniform(0.5, 1.5)
 
     def _may_campaign(self) -> bool:
-        """Whether this voter may start an election. One that has forgotten its votes needs those of all voters
-        (`proofs`), so it must not know that there are others by now."""
+        """Return whether this voter may start an election.
+
+        A voter that may have forgotten its votes needs a unanimous election (see `voter_proofs`), so it must not
+        campaign if it knows of a newer membership.
+        """
         if self.learner or self.log.proven:
             return not self.learner
         waits = not self.peers and self.now < self.started_at + self.settings.alone_wait_s
         return (self.log.blank or is_copy(self.log.nonce)) and not waits and not self.is_outdated()
 
     def _founding(self) -> bool:
-        """Whether this node has no history yet, so that its election could only found the cluster,
-        which needs all voters."""
+        """Return whether this node has no history, so that its election would found the cluster.
+
+        Founding needs the votes of all voters.
+        """
         return self.log.blank and not self.log.proven and not is_copy(self.log.nonce)
 
     def _enough(self) -> bool:
         return self.log.proven and self._majority(len(self.supporters))
 
     def is_unanimous(self, directories: dict[str, int]) -> bool:
-        """Whether these votes are enough although too few of them count: see `proofs`."""
+        """Return whether these votes win an election by unanimity (see `voter_proofs`).
+
+        This allows an election even if too few voters are proven to form a majority.
+        """
         if not self._all_voters() <= directories.keys() or self.is_outdated():
             return False
         if self._founding():
             return all(directories.values())
-        kept = [name for name in self.voters if not directories[name] or is_copy(directories[name])]
-        return self._majority(len(kept))
+        with_data = [
+            name for name in self.voters if not directories[name] or is_copy(directories[name])
+        ]
+        return self._majority(len(with_data))
 
     def _all_voters(self) -> set[str]:
-        """With those before a change that may not be committed: a majority of them may have continued without it."""
+        """Return the current voters, plus the previous ones if the last change may be uncommitted.
+
+        A majority of the previous voters may have continued without that change.
+        """
         if self.membership.index <= self.known_committed:
             return set(self.voters)
         before = self.membership_at(self.membership.index - 1)
         return {*self.voters, *(before.names or self.given_voters)}
 
     def _asked(self) -> list[Any]:
+        """Return the nodes from which to request votes."""
         if not self._meets_copies():
             return self.others
         names = sorted(self._all_voters().intersection(self.nodes) - {self.name})
         return [self.nodes[name] for name in names]
 
     def _meets_copies(self) -> bool:
+        """Return whether this node, or any voter that has replied, runs on a copied data directory."""
         return is_copy(self.unproven) or any(map(is_copy, self.directories.values()))
 
     def _accepted_nonce(self, node: Any) -> int:
-        """The unproven directory from which this candidate would take a vote of `node`."""
+        """Return the nonce of the unproven directory from which a vote by `node` is accepted."""
         if self._meets_copies():
             return self.directories.get(node.id, 0)
         return self.founder_nonce(node.id)
 
     def _counts(self, node: Any, unproven: int) -> bool:
-        """Whether a voter with such a directory counts toward a majority: it has lost no state."""
+        """Return whether a voter with this nonce has lost no state and so counts toward a majority."""
         return node in self.peers and unproven in (0, self.founder_nonce(node.id))
 
     def awaited(self) -> str:
-        """What has to happen before this voter may take part in elections; empty if it
-        already may."""
+        """Describe what this voter is waiting for before it can vote, or return "" if nothing."""
         if not self.unproven or self.learner:
             return ""
         silent = [node.id for node in self.others if node not in self.connected]
@@ -121,9 +135,11 @@ class Elections(Rollbacks):
             )
         if self.leader_node is not None or not self.log.blank:
             return "this voter's data directory is new; it votes once a leader has proven that it has everything"
-        if knowing := [name for name, one in self.directories.items() if not one or is_copy(one)]:
+        if with_data := [
+            name for name, nonce in self.directories.items() if not nonce or is_copy(nonce)
+        ]:
             return (
-                f"this voter's data directory is new, but not that of {', '.join(sorted(knowing))}: the cluster "
+                f"this voter's data directory is new, but not that of {', '.join(sorted(with_data))}: the cluster "
                 "exists, and needs a majority of the voters that still have their data"
             )
         if self.is_outdated():
@@ -132,8 +148,9 @@ class Elections(Rollbacks):
         return f"a new cluster starts once all of its voters have met{whom}"
 
     def seek_election(self) -> None:
-        patience_s = self.settings.election_max_s + self.leader_pause_s
-        if self.peers and self.now - self.heard_leader_at > patience_s:
+        """Handle an election timeout by starting a pre-vote round, if this node may campaign."""
+        timeout_s = self.settings.election_max_s + self.leader_pause_s
+        if self.peers and self.now - self.heard_leader_at > timeout_s:
             self.leader_node = (
                 None  # not sooner: the leader may just be late, and no election has begun
             )
@@ -152,7 +169,7 @@ class Elections(Rollbacks):
             self.emit(node, PreVote(self.pre_vote_term, last_index, last_term, *known))
 
     def campaign(self, *, transfer: bool) -> None:
-        """Starts a real election (Raft, section 5.2)."""
+        """Start a real election (Raft, section 5.2)."""
         self.pre_vote_term = None
         self.supporters = {self.name}
         self.election_deadline = self.now + self.election_timeout_s()
@@ -169,46 +186,48 @@ class Elections(Rollbacks):
             self.become_leader()
 
     def _loyal(self) -> bool:
-        """Whether a live leader was heard so recently that no other may be elected (L4)."""
+        """Return whether a leader was active so recently that no other may be elected (hazard L4)."""
         window_s = self.settings.election_min_s * _STICKY_SHARE
         if self.role != LEADER:
             return self.now - self.heard_leader_at < window_s
         answered = sum(self.now - self.last_response_at[node] < window_s for node in self.peers)
         return self._majority(answered + 1)
 
-    def _refuses_as_forgetful(self, question: PreVote | RequestVote) -> bool:
-        """Whether this voter refuses because it may have forgotten a vote. With an empty directory
-        it votes only to found a cluster, or for a candidate that names this same directory."""
-        if self.log.proven or is_copy(self.log.nonce) or question.founded == self.log.nonce:
+    def _refuses_as_forgetful(self, request: PreVote | RequestVote) -> bool:
+        """Return whether this voter must refuse a candidate because it may have forgotten a vote.
+
+        With an empty directory, it votes only to found a cluster, or for a candidate that names this directory's nonce.
+        """
+        if self.log.proven or is_copy(self.log.nonce) or request.founded == self.log.nonce:
             return False
-        blank_candidate = question.last_index == FIRST_INDEX and question.last_term == 0
+        blank_candidate = request.last_index == FIRST_INDEX and request.last_term == 0
         return not (self.log.blank and blank_candidate)
 
-    def _yields_to_me(self, node: Any, question: PreVote) -> bool:
-        """Break the tie when two voters with equal logs ask each other at the same time: the first
-        by name proceeds. If both did, they would split the vote and wait a whole election timeout.
+    def _yields_to_me(self, node: Any, request: PreVote) -> bool:
+        """Return whether this node wins the tie against a simultaneous candidate with an equal log.
+
+        The lower name wins. If both proceeded, they would split the vote and wait a whole election timeout.
         """
         return (
-            self.pre_vote_term == question.term
+            self.pre_vote_term == request.term
             and self.now - self.pre_vote_at < self.settings.pre_vote_retry_s / 2
-            and (question.last_term, question.last_index)
-            == (self.log.last_term, self.log.last_index)
+            and (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
             and self.name < node.id
         )
 
-    def on_pre_vote(self, node: Any, question: PreVote) -> None:
-        self.check_held(node, question.held)
-        behind = (question.last_term, question.last_index) < (
+    def on_pre_vote(self, node: Any, request: PreVote) -> None:
+        self.check_held(node, request.held)
+        behind = (request.last_term, request.last_index) < (
             self.log.last_term,
             self.log.last_index,
         )
         granted = (
-            question.term > self.term
+            request.term > self.term
             and not behind
             and not self._loyal()
             and self.role != LEADER
-            and not self._refuses_as_forgetful(question)
-            and not self._yields_to_me(node, question)
+            and not self._refuses_as_forgetful(request)
+            and not self._yields_to_me(node, request)
         )
         if granted:
             # Let this candidate finish its election before we start our own: two at once split the
@@ -217,7 +236,7 @@ class Elections(Rollbacks):
             self.election_deadline = max(self.election_deadline, soonest)
         # Hazard L4: a refusal carries our term, else a candidate behind in terms never catches up.
         self.emit(
-            node, VoteReply(question.term, granted, self.term, self.unproven, self.held_by(node))
+            node, VoteReply(request.term, granted, self.term, self.unproven, self.held_by(node))
         )
 
     def on_vote_reply(self, node: Any, reply: VoteReply) -> None:
@@ -265,8 +284,8 @@ class Elections(Rollbacks):
         # Hazard S8: each voter counts once per term.
         if vote.term != self.term or self.role != CANDIDATE or node.id in self.supporters:
             return
-        # With the same directory as in the pre-vote, it had lost what it has lost before this election began. A new round
-        # of pre-votes discards this one.
+        # The same nonce as in the pre-vote shows that any data loss happened before this election. A new pre-vote round
+        # discards these votes.
         if self.votes_again and vote.unproven == self.pre_votes.get(node.id):
             self.votes_again[node.id] = vote.unproven
         if self.is_unanimous(self.votes_again):
@@ -285,7 +304,7 @@ class Elections(Rollbacks):
             self.campaign(transfer=True)
 
     def step_down(self, term: int) -> None:
-        """Adopts a higher term without a vote in it (Raft, section 5.1)."""
+        """Become a follower, adopting `term` without a vote if it is higher (Raft, section 5.1)."""
         if term > self.term:
             self.adopt_term(term, None)
         self.set_role(FOLLOWER)

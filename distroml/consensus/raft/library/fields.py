@@ -1,7 +1,7 @@
-"""The library's private state and methods under typed names: the only place that spells them.
+"""Typed accessors for PySyncObj's private state and methods.
 
-PySyncObj keeps its state in name-mangled attributes. Our overrides read and write them through
-these; the hash check in `library.py` guarantees that they exist and mean what we think.
+PySyncObj stores its state in name-mangled attributes, which the overrides access only through this module. The hash
+check in `adapter.check_library` guarantees that they exist and have the expected meaning.
 """
 
 from __future__ import annotations
@@ -55,20 +55,20 @@ class LibraryFields:
     name: str
     voters: tuple[str, ...]
     given_voters: tuple[str, ...]
-    """Those that the flags name. They vote until the log has a membership."""
+    """The voters named by the node's flags. They apply until the log contains a membership."""
     membership: Membership
-    """The newest in the log."""
+    """The newest membership in the local log."""
     newest_heard: Membership
-    """The newest in any peer's log."""
+    """The newest membership that any peer has reported."""
     settings: RaftSettings
     machine: StateMachine
     rng: random.Random
     now: float
     """Monotonic seconds, read once per turn."""
     snapshot: Snapshot | None
-    """The newest snapshot, durable or about to be in this very turn."""
+    """The newest Raft snapshot. It is durable, or will be by the end of this turn."""
     learner: bool
-    """This node follows and never votes."""
+    """Whether this node follows the log without voting."""
     nodes: dict[str, Any]
     """This node, the voters, and the learners that are connected."""
     others: list[Any]
@@ -77,13 +77,13 @@ class LibraryFields:
     """Connected learners. They are in none of the library's sets that elect or commit."""
     outbox: list[tuple[str, Message]]
     refused: int
-    """Messages that no correct peer sends, or that came from a stranger."""
+    """The number of messages rejected as invalid or as coming from an unknown node."""
 
     def grant(self, node: Any, term: int) -> None:
         self.emit(node, VoteGranted(term, self.unproven))
 
     def emit(self, node: Any, message: Message) -> None:
-        """Puts a message into the turn's outbox; it leaves once the turn is on disk."""
+        """Queue a message to be sent once the turn is durable."""
         self.outbox.append((node.id, message))
 
     @property
@@ -92,11 +92,11 @@ class LibraryFields:
         return 0 if self.log.proven else self.log.nonce
 
     def is_outdated(self) -> bool:
-        """Whether a peer's log has a newer membership than this one."""
+        """Return whether a peer's log has a newer membership than the local log."""
         return self.newest_heard.is_newer_than(self.membership)
 
     def founder_nonce(self, name: str) -> int:
-        """The voter's nonce in the entry that founded the cluster; 0 where this log does not hold that entry.
+        """Return a voter's nonce from the cluster's founding entry, or 0 if that is not in the log.
 
         That is the very first entry, since the founding leader's log was empty. All other proofs
         come after a leader's own no-op.
@@ -107,7 +107,7 @@ class LibraryFields:
         return nonces_in(entries[1][0]).get(name, 0)
 
     def followers_in_order(self) -> list[Any]:
-        """Everyone that the leader replicates to: voters in name order, then learners."""
+        """Return the nodes that the leader replicates to: voters in name order, then learners."""
         return [*self.others, *self.learners.values()] if self.learners else self.others
 
     def adopt_term(self, term: int, vote: str | None) -> None:
@@ -125,17 +125,17 @@ class LibraryFields:
         return float(cast(Any, self)._SyncObj__generateRaftTimeout())
 
     def receive_in_library(self, node: Any, message: dict[str, Any]) -> None:
-        """Hand a message, in the library's own form, to the library's own handler."""
+        """Pass a message in the library's format to the library's handler."""
         cast(Any, self)._SyncObj__onMessageReceived(node, message)
 
     def step_down(self, term: int) -> None:
-        """Adopts a higher term without a vote in it (Raft, section 5.1)."""
+        """Become a follower, adopting `term` without a vote if it is higher (Raft, section 5.1)."""
         raise NotImplementedError
 
     def membership_at(self, index: int) -> Membership:
-        """The newest membership up to an entry that is not before the snapshot."""
+        """Return the membership in effect at `index`, which must not precede the Raft snapshot."""
         raise NotImplementedError
 
     def follow_log(self) -> None:
-        """Go by the newest membership in the log."""
+        """Update the voters and learners to match the newest membership in the log."""
         raise NotImplementedError

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 class Following(Rollbacks):
-    """Mixed into `hardening.HardenedRaft`."""
+    """The follower logic of log replication; a mixin of `hardening.HardenedRaft`."""
 
     heard_leader_at: float
     leader_pause_s: float
@@ -42,8 +42,7 @@ class Following(Rollbacks):
         self.election_deadline = self.now + self.election_timeout_s()
 
     def answer_to_heartbeat(self, node: Any, message: Append) -> AppendReply | None:
-        """The reply to an append that would change nothing here; None if it might change
-        something."""
+        """Handle an append that carries nothing new and return the reply; return None for any other."""
         log = self.log
         nothing_new = (
             not message.entries
@@ -105,7 +104,7 @@ class Following(Rollbacks):
         self.emit(node, AppendReply(self.term, accepted, next_index, self.unproven))
 
     def _shown_proven(self, message: Append) -> bool:
-        """Whether the log holds a proof of this directory. `proofs` explains why each kind is enough."""
+        """Return whether the log contains a valid proof of this data directory (see `voter_proofs`)."""
         log, commit = self.log, message.commit_index
         for command, index, term in log.special:
             if nonces_in(command).get(self.name) != log.nonce:
@@ -118,7 +117,10 @@ class Following(Rollbacks):
         return False
 
     def _conflict_hint(self, previous: int) -> int:
-        """Hazard L3: skips the whole conflicting term instead of one entry per round trip."""
+        """Return the index from which the leader should retry after a log mismatch.
+
+        This skips the whole conflicting term instead of one entry per round trip (hazard L3).
+        """
         log = self.log
         if previous > log.last_index:
             return log.last_index + 1

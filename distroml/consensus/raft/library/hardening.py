@@ -8,11 +8,11 @@ X = security):
 
 ====  ===========================================================================================
 S1    a snapshot chunk moved the commit index over unverified entries → `on_snapshot_chunk`
-S2    a restart between snapshot and trim dropped acknowledged entries → `storage.join`
+S2    a restart between snapshot and trim dropped acknowledged entries → `directory.join`
 S3-5  journal and term/vote file were neither atomic, checksummed nor synced → `wal`
 S6    a delayed append truncated entries that match → `on_append`
 S7    acknowledgements carried no term → `on_append_reply`
-S8    votes were counted, not identified; strangers were heard → `on_vote_granted`, `receive`
+S8    votes were counted, not identified; unknown senders were accepted → `on_vote_granted`, `receive`
 S9    snapshot streams had no identity, offset or hash → `snapshot`, `on_snapshot_chunk`
 S10   an exception after apply applied the entry again → `_SyncObj__applyLogEntries`
 S11   forwarded commands could acknowledge the wrong one → nothing is forwarded: leader-only `submit`
@@ -21,12 +21,12 @@ S13   membership changes could overlap → `reconfiguration`; the library's own 
 S14   a code version switch could replay entries → one kind of entry, our own bytes
 S15   no linearizable read → `core`
 S16   an only voter committed entries before they were on its disk → `_onTick`
-L1    two rejections in flight overwrote each other for ever → `on_append_reply`, probe mode
+L1    two rejections in flight overwrote each other forever → `on_append_reply`, probe mode
 L2    a raising command blocked every node → `_SyncObj__applyLogEntries`
 L3    back-off by one entry per heartbeat → `_conflict_hint`, and a probe at once
-L4    no pre-vote, no loyalty, silent rejections → `_onTick`, `on_pre_vote`, `on_request_vote`
+L4    no pre-vote, no leader stickiness, silent rejections → `_onTick`, `on_pre_vote`, `on_request_vote`
 L5    lost forwards → see S11
-L6    an unreadable dump left a log that starts nowhere → `storage.join` refuses to start
+L6    an unreadable dump left a log that starts nowhere → `directory.join` refuses to start
 L7    compaction kept no trailing entries → `_SyncObj__tryLogCompaction`
 P1    the send loop spun while a dump was written → `_SyncObj__sendAppendEntries`
 P2    commands waited for a heartbeat → `_checkCommandsToApply` sends once per turn
@@ -37,8 +37,8 @@ X1    pickle on wire, in log and in dumps → `messages`, `_SyncObj__doApplyComm
 X2    anyone could change membership or pose as a node → `peers`, `receive`
 ====  ===========================================================================================
 
-Also: a voter whose directory was emptied or rolled back has forgotten its votes and acknowledgements. It counts for
-nothing until the log proves it, except in an election by all voters: see `voter_proofs` and `rollbacks`.
+Also: a voter whose directory was emptied or rolled back has forgotten its votes and acknowledgements. It counts toward
+no quorum until the log proves it, except in an election by all voters: see `voter_proofs` and `rollbacks`.
 """
 
 from __future__ import annotations
@@ -93,19 +93,22 @@ from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, new_nonce, p
 logger = logging.getLogger(__name__)
 
 APPLY_PER_TURN: Final = 1_024
-"""Entries applied in one turn, at most, so that a long replay does not stop the event loop."""
+"""The maximum number of entries applied per turn, so that a long replay cannot block the loop."""
 APPLY_FOR_S: Final = 0.04
-"""Or for this long: among thousands of jobs an entry takes milliseconds, and a leader that is late with its heartbeats is replaced."""
+"""The time limit for applying entries in one turn.
+
+With thousands of jobs an entry takes milliseconds, and a leader with late heartbeats is replaced.
+"""
 _APPLY_AT_LEAST: Final = 8
 _COMPACT_AT_LEAST: Final = 256
 """Minimum number of applied entries between snapshots, even if the log is over its byte limit."""
 
 
 class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # type: ignore[misc]
-    """One voter or, where its name is not among the voters, a learner. Input methods change state and fill `outbox`; `turn` runs the library's tick.
+    """A PySyncObj node, voter or learner, with all safety and liveness overrides applied.
 
-    The caller sets `now` (through `begin`) before any input, performs `log.take_ops()` after the
-    turn, and only then lets the outbox leave.
+    Input methods change state and fill `outbox`, and `turn` runs the library's tick. The caller must call `begin`
+    before any input, perform `log.take_ops()` after the turn, and only then send the outbox.
     """
 
     def __init__(
@@ -194,7 +197,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
     # ------------------------------------------------------------------ inputs
 
     def begin(self, now: float) -> None:
-        """Binds the library's clock and randomness to this node for the inputs that follow."""
+        """Bind the library's clock and random generator to this node for the inputs that follow."""
         self.now = ambient.now = now
         ambient.rng = self.rng
 
@@ -205,7 +208,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         if peer in self.learners and not self.may_lead(peer):
             handlers = self._HANDLERS_OF_LEARNERS
         elif self.learner and not (self.membership.voters or self.newest_heard.voters):
-            # Once voters change, it may be one in the log of whoever asks.
+            # Only until the first membership change: after it, this node may be a voter in the sender's log.
             handlers = self._HANDLERS_ON_LEARNERS
         node = self.nodes.get(peer)
         handler = handlers.get(type(message))
@@ -254,8 +257,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         # Coming last also means that a new leader counts its own no-op only in the next turn, once it
         # is durable.
         if self.role == LEADER:
-            # Hazard S16: the library counts the leader as holding its whole log, with the proof or the membership that
-            # an input of this turn has appended. For an only voter that is a majority, so its tick waits for the write.
+            # Hazard S16: the library assumes that the leader holds its whole log, including a proof or membership
+            # appended in this turn. A sole voter is a majority, so its tick must wait for the write.
             if self.peers or self.log.last_index <= self.log.durable_index:
                 super()._onTick(timeToWait)
             return
@@ -292,6 +295,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             self.submissions.insert(0, entry)
 
     def _prove_electors(self) -> None:
+        """Put a proof for each unproven voter of a unanimous election into the leader's first entry."""
         unproven = {name: nonce for name, nonce in self.votes_again.items() if nonce}
         if unproven:
             self.journal.no_op = proof(unproven)
@@ -315,7 +319,9 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         due = range(self.applied_index + 1, end + 1)
         entries = [self.log.entries[index - offset] for index in due]  # a slice would hide a gap
         if self._batching is not None and len(entries) > 1:
-            coming = [(index, one[1:]) for one, index, _ in entries if one[:1] == REGULAR]
+            coming = [
+                (index, command[1:]) for command, index, _ in entries if command[:1] == REGULAR
+            ]
             self._batching.announce(coming)
         for count, (command, index, _) in enumerate(entries, 1):
             self.applied_index = index
@@ -360,11 +366,10 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             self.compact(keep=self.settings.compaction_entries, may_defer=True)
 
     def compact(self, keep: int = 0, *, may_defer: bool = False) -> None:
-        """Takes a snapshot of the applied state and trims the log behind it, but for at least `keep` entries.
+        """Take a Raft snapshot of the applied state and trim the log, retaining at least `keep` entries.
 
-        With `may_defer`, a large state is only left in `draft`: the caller of the turn finishes that, and calls `end_draft`.
-        If the state machine cannot produce a snapshot, the log keeps growing and the next attempt comes
-        one compaction interval later.
+        With `may_defer`, a large state is only captured in `draft`; the driver must finish it and call `end_draft`. If
+        the snapshot fails, the log keeps growing until the next attempt, one compaction interval later.
         """
         index = self.compact_from = self.applied_index
         term = self.log.term_at(index)
@@ -383,7 +388,10 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self._trim_behind(snapshot, keep)
 
     def end_draft(self, result: Snapshot | Exception) -> None:
-        """What became of `draft`. The leader's snapshot may have overtaken it."""
+        """Adopt a deferred Raft snapshot or record its failure.
+
+        The result is discarded if a newer snapshot has arrived from the leader in the meantime.
+        """
         draft, self.draft = self.draft, None
         assert draft is not None, "each draft ends once"
         if isinstance(result, Exception):
@@ -403,8 +411,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.log.compact(snapshot, max(self.log.anchor_index, anchor))
 
     def _trim_to(self) -> int:
-        """The last index that followers no longer need, or the applied index if the log is
-        too big."""
+        """Return the last index that followers no longer need, or the applied index if the log is full."""
         if self.log.payload_bytes >= self.settings.compaction_bytes:
             return self.applied_index
         trailing = self.applied_index - self.settings.trailing_entries

@@ -30,13 +30,13 @@ from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.raft.voter_proofs import PROOF_PAUSE_S, nonces_in, proof
 
 _MESSAGES_PER_ROUND = 8
-"""Append messages to one follower in one turn, at most."""
+"""The maximum number of append messages sent to one follower per turn."""
 _FOLLOWING_S = 10.0
-"""A learner that has not replied for longer keeps no entries in the log."""
+"""The time without a reply after which a learner no longer holds back log compaction."""
 
 
 class Progress:
-    """What the leader knows of one follower beyond the library's next and match index."""
+    """The leader's replication state for one follower, beyond the library's next and match index."""
 
     __slots__ = (
         "match",
@@ -52,8 +52,10 @@ class Progress:
 
     def __init__(self) -> None:
         self.match = 0
-        """The follower's log equals ours up to there. The library's own match index, by which it commits, stays 0
-        while the follower is not proven."""
+        """The highest index known to match the follower's log.
+
+        The library's own match index, which determines commits, stays 0 while the follower is unproven.
+        """
         self.probing = True
         self.probe_in_flight = False
         self.sent_commit = 0
@@ -64,7 +66,7 @@ class Progress:
         """Index of the newest proof of that nonce; 0 if there is none."""
         self.proof_at = float("-inf")
         self.wants_vote = False
-        """A learner that is to become a voter, and is proven for that."""
+        """Whether this learner is about to be promoted and therefore needs a proof."""
 
     def lose_contact(self, now: float) -> None:
         self.match = 0
@@ -76,16 +78,16 @@ class Progress:
 
 
 class Replication(Rollbacks):
-    """Overrides of the library's leader side; mixed into `hardening.HardenedRaft`."""
+    """The leader logic of log replication; a mixin of `hardening.HardenedRaft`."""
 
     progress: dict[Any, Progress]
     send_needed: bool
     appends: dict[tuple[int, int], Append]
     """Messages of this round by (first index, limit): followers in step share them, encoded once."""
     held_at: float
-    """When this leader last checked whether the table of `rollbacks` has changed."""
+    """The time at which this leader last refreshed the `held` table (see `rollbacks`)."""
     held_is_new: bool
-    """The appends of this round carry it."""
+    """Whether the `held` table has changed, so that this round's appends must carry it."""
     rounds: LearnerRounds
     enqueued_commit: int
     """The commit index for which all learners were last put into `rounds`."""
@@ -99,7 +101,7 @@ class Replication(Rollbacks):
 
     @property
     def learner_pause_s(self) -> float:
-        """How much longer than a voter a learner may go without a message."""
+        """The extra time that a learner may go without a message, compared with a voter."""
         return heartbeat_pause_s(len(self.learners)) if self.has_many_learners else 0.0
 
     def send_soon(self, node: Any) -> None:
@@ -117,10 +119,10 @@ class Replication(Rollbacks):
         return False
 
     def lost_contact(self, node: Any) -> None:
-        """Whatever was in flight to `node` may be gone; find out anew where its log ends.
+        """Reset a follower to probe mode, because messages in flight to it may be lost.
 
-        What it had acknowledged is discarded too: it may come back with an emptied directory, and
-        `next_index` never falls below what is known to match. Knowing less is always safe.
+        Its match index is discarded too: it may return with an empty directory, and `next_index` never falls below the
+        match index. Underestimating a follower's log is always safe.
         """
         if node in self.progress:
             self.progress[node].lose_contact(self.now)
@@ -149,7 +151,7 @@ class Replication(Rollbacks):
 
     def _send_round(self, due: bool) -> None:
         rounds, learners = self.rounds, self.learners
-        self.appends.clear()  # those of the voters say nothing of a pause
+        self.appends.clear()  # the appends cached for voters have no pause_ms
         rounds.begin_turn(self.now, len(learners))
         sizes: dict[int, int] = {}
         while (name := rounds.next()) is not None:
@@ -165,7 +167,10 @@ class Replication(Rollbacks):
         self.send_needed |= rounds.wants_turn
 
     def _send_heartbeat(self, node: Any) -> None:
-        """Without entries, which only the budget pays for. It also repeats whatever may have been lost."""
+        """Send a learner a heartbeat, and queue it for a round if it is missing entries.
+
+        The heartbeat carries no entries, because those are subject to the send budget.
+        """
         progress = self.progress[node]
         if self.next_index[node] > self.log.anchor_index:
             self._send_append(node, progress, limit_entries=0)
@@ -204,7 +209,7 @@ class Replication(Rollbacks):
             self._send_append(node, progress, limit_entries=0)
 
     def _send_append(self, node: Any, progress: Progress, limit_entries: int | None = None) -> int:
-        """Sends entries from `next_index` on; returns the index after the last one sent."""
+        """Send entries starting at `next_index`, and return the index after the last one sent."""
         settings, first = self.settings, self.next_index[node]
         limit = settings.inflight_entries if limit_entries is None else limit_entries
         append = self.appends.get((first, limit))
@@ -241,15 +246,18 @@ class Replication(Rollbacks):
             self.emit(node, transfer.keepalive(self.term))
 
     def needed_after(self) -> int | None:
-        """The lowest index of any snapshot being sent, or of a learner that waits for its round: the entries after it are needed.
+        """Return the index after which followers still need the log, or None if there is no constraint.
 
-        Without this a leader that compacts faster than a snapshot arrives would start the transfer
-        anew with each snapshot, for ever; and a burst of entries would cost each of many learners a snapshot.
+        This covers Raft snapshots in transit and learners waiting for their round. Without it, a leader that compacts
+        faster than a snapshot arrives would restart the transfer forever, and a burst of entries would force a snapshot
+        on every learner.
         """
         if self.role != LEADER:
             return None
         transfers = [p.transfer for p in self.progress.values() if p.transfer is not None]
-        needed = [one.snapshot.index for one in transfers if one.progressing(self.now)]
+        needed = [
+            transfer.snapshot.index for transfer in transfers if transfer.progressing(self.now)
+        ]
         for node in self.learners.values() if self.has_many_learners else ():
             match = self.progress[node].match
             follows = self.now - self.last_response_at.get(node, 0.0) < _FOLLOWING_S
@@ -258,8 +266,7 @@ class Replication(Rollbacks):
         return min(needed, default=None)
 
     def hears_nothing_new(self, node: Any, reply: AppendReply) -> bool:
-        """Record that `node` is alive, and return whether its acknowledgement carries
-        nothing else."""
+        """Return whether a reply only shows that `node` is alive, and if so record the time."""
         nothing_new = (
             reply.accepted
             and reply.term == self.term
@@ -299,12 +306,17 @@ class Replication(Rollbacks):
         # count.
         progress.unproven = nonce
         progress.match = self.match_index[node] = 0
-        proofs = (at for one, at, _ in self.log.special if nonces_in(one).get(node.id) == nonce)
+        proofs = (
+            at for command, at, _ in self.log.special if nonces_in(command).get(node.id) == nonce
+        )
         progress.proof_index = max(proofs, default=0)
 
     def _prove(self, node: Any) -> None:
-        """Append a proof for an unproven voter. Another is appended only if the voter got past the
-        first without seeing it committed, for example because it arrived inside a snapshot."""
+        """Append a proof for an unproven voter.
+
+        A second proof is appended only if the voter passed the first without seeing it committed, for example because
+        it arrived inside a Raft snapshot.
+        """
         progress = self.progress[node]
         seen = min(progress.match, self.commit_index) >= progress.proof_index
         is_due = self._needs_proof(node) and self.now >= progress.proof_at + PROOF_PAUSE_S
@@ -330,7 +342,7 @@ class Replication(Rollbacks):
         if reply.next_index > self.log.last_index + 1:
             return  # hazard S7: ignore replies about entries beyond our log
         progress.match = max(progress.match, reply.next_index - 1)
-        # A voter that may have forgotten its acknowledgements does not count (`proofs`).
+        # A voter that may have forgotten its acknowledgements does not count (`voter_proofs`).
         self.match_index[node] = 0 if progress.unproven else progress.match
         self.next_index[node] = max(self.next_index[node], progress.match + 1)
         if progress.probing or self.next_index[node] <= self.log.last_index:

@@ -1,7 +1,7 @@
-"""When the leader sends to which learner, once there are too many to send each entry to all of them at once.
+"""Rate-limited replication to learners, for when there are too many to update on every entry.
 
-Pure. Learners count for no commit, so they can wait: each is sent what was committed since its last message, within a
-budget. The leader's cost then depends on that budget, and not on learners times entries.
+Learners do not count toward commits, so they can wait. Each receives the entries since its last message, within a
+shared budget. The leader's cost then depends on that budget and not on learners times entries. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,23 +13,26 @@ from typing import Final
 from distroml.common.rings import ring_slice
 
 HEARTBEATS_PER_S: Final = 1_000
-"""To all learners together."""
+"""The total rate of heartbeats to all learners."""
 MESSAGES_PER_S: Final = 2_000
-"""With entries, snapshots or a new commit index, to all learners together. One for each may be sent without a pause."""
+"""The total rate of messages with entries, Raft snapshots or a new commit index to all learners.
+
+A burst of one message per learner is allowed.
+"""
 MESSAGE_BYTES: Final = 64 * 1024
-"""A larger message counts as several."""
+"""The payload size that costs as much of the budget as one extra message."""
 MESSAGES_PER_TURN: Final = 128
-"""Voters wait for no more than these."""
+"""The maximum number of messages to learners per turn, which bounds the delay for voters."""
 _WORTH_A_TURN: Final = 16
 
 
 def heartbeat_pause_s(learners: int) -> float:
-    """The time between two heartbeats to one learner, where that is longer than the voters'."""
+    """Return the interval between heartbeats to one learner. It applies if it exceeds the voters'."""
     return learners / HEARTBEATS_PER_S
 
 
 class LearnerRounds:
-    """A queue of the learners that lack something, and the budget for serving them."""
+    """A queue of learners that are behind, with a token bucket that limits messages to them."""
 
     def __init__(self) -> None:
         self._queue: dict[str, None] = {}
@@ -38,7 +41,7 @@ class LearnerRounds:
         self._next_heartbeat = 0
 
     def enqueue(self, names: Iterable[str]) -> None:
-        """Those that wait already keep their places."""
+        """Add learners to the queue. Any that are already queued retain their position."""
         self._queue.update(dict.fromkeys(names))
 
     def begin_turn(self, now: float, learners: int) -> None:
@@ -47,7 +50,7 @@ class LearnerRounds:
         self._refilled_at, self._turn_budget = now, MESSAGES_PER_TURN
 
     def next(self) -> str | None:
-        """Whom to serve; None if nobody waits, or nothing more may be sent in this turn."""
+        """Pop the next learner to send to, or return None if the queue or the budget is empty."""
         if not self._queue or min(self._budget, self._turn_budget) < 1:
             return None
         name = next(iter(self._queue))
@@ -62,11 +65,11 @@ class LearnerRounds:
 
     @property
     def wants_turn(self) -> bool:
-        """Whether to go on at once. Otherwise the next heartbeat does."""
+        """Whether sending should continue immediately instead of at the next heartbeat."""
         return bool(self._queue) and self._budget >= _WORTH_A_TURN
 
     def due_heartbeats(self, learners: Collection[str], heartbeat_s: float) -> list[str]:
-        """The learners whose heartbeat goes out with this one of the voters."""
+        """Return the next learners, in round-robin order, to include in the voters' heartbeat."""
         names = list(learners)
         first = self._next_heartbeat % len(names)
         count = min(len(names), math.ceil(heartbeat_s * HEARTBEATS_PER_S))

@@ -1,4 +1,4 @@
-"""Changes of voters: how a node follows the membership in its log, and how the leader makes the next one.
+"""Membership changes: how nodes track the voters in their log, and how the leader changes them.
 
 Replaces the library's dynamic membership (hazard S13). The rules are those of the Raft dissertation, chapter 4, and:
 
@@ -6,7 +6,7 @@ Replaces the library's dynamic membership (hazard S13). The rules are those of t
   from one voter nothing could be committed afterwards without it.
 - A leader never removes itself; it hands leadership over first.
 - Nodes without a vote get no entries while a change is not committed. A voter that knew of its removal too early would
-  neither campaign nor vote for the shorter logs of those who need it.
+  neither campaign nor vote for the shorter logs of the voters that still need its vote.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from distroml.consensus.raft.types import Diverged
 
 
 class Reconfiguration(Replication):
-    """Mixed into `hardening.HardenedRaft`."""
+    """The logic of membership changes; a mixin of `hardening.HardenedRaft`."""
 
     claim_to_vote: set[str]
-    """Peers that are voters by their own logs, which this one may not show yet, or any more."""
+    """The peers that are voters according to their own logs, whatever the local log says."""
     describe: Callable[[str], Voter]
 
     def membership_at(self, index: int) -> Membership:
@@ -79,13 +79,14 @@ class Reconfiguration(Replication):
             table.pop(node, None)
 
     def may_lead(self, peer: str) -> bool:
-        """Whether this node listens to `peer` as to a voter (hazards S8, X2)."""
+        """Return whether this node accepts voter messages from `peer` (hazards S8, X2)."""
         return peer in self.voters or peer in self.given_voters or peer in self.claim_to_vote
 
     def hear(self, peer: str, membership: Membership) -> None:
-        """Take the membership that a peer's log has. Raises Diverged if it shows that this node's log is obsolete."""
+        """Process the membership that a peer reports. Raises Diverged if the local log is obsolete."""
         if membership.timeline != self.membership.timeline and not self.log.blank:
-            # A backup may have been restored for a drill, beside this cluster: not every node of it speaks for this one.
+            # A backup may have been restored next to this cluster as a drill, so not every node of a later cluster
+            # timeline may stop this node.
             is_meant = membership.revived or self.may_lead(peer)
             if membership.timeline > self.membership.timeline and is_meant:
                 raise Diverged(
@@ -99,7 +100,7 @@ class Reconfiguration(Replication):
             self.claim_to_vote.discard(peer)
         if membership.is_newer_than(self.newest_heard):
             self.newest_heard = membership
-        # Nobody but an only voter could have made the next membership.
+        # A sole voter creates the next membership itself, so it cannot have missed one.
         if self.voters == (self.name,) and self.log.proven and self.is_outdated():
             raise Diverged(
                 f"This node considers itself the only voter, but node {peer} shows that the voters have become "
@@ -109,13 +110,16 @@ class Reconfiguration(Replication):
     def change_voters(
         self, request: ChangeRequest, hand_over: Callable[[], object]
     ) -> ChangeRefused | None:
-        """On the leader: advance a change, or return why not. The request is repeated until the change is committed."""
+        """Advance a voter change on the leader, and return a refusal if it cannot proceed.
+
+        The requester repeats the request until the change is committed.
+        """
         name, votes = request.name, request.votes
         is_done = (name in self.voters) == votes
         if self.role != LEADER or is_done or request.after != self.membership.index:
             return None
         if self.commit_index < max(self.noop_index or 0, self.membership.index):
-            # Also this leader's first entry: an earlier leader may have begun another change that this one never saw.
+            # Wait for this leader's first entry too: an earlier leader may have started a change that it never saw.
             return ChangeRefused(request, "The leader waits for a majority of the voters.", True)
         node = self.learners.get(name)
         if votes and node is None:
@@ -123,7 +127,10 @@ class Reconfiguration(Replication):
         if votes and not self._has_caught_up(node):
             self.progress[node].wants_vote = True
             return ChangeRefused(request, f"Node '{name}' is still catching up.", True)
-        working = {self.name, *(one.id for one in self.followers_in_order() if self._works(one))}
+        working = {
+            self.name,
+            *(follower.id for follower in self.followers_in_order() if self._works(follower)),
+        }
         if reason := change_refusal(self.voters, working, name, votes):
             return ChangeRefused(request, reason, False)
         if name == self.name:
@@ -133,14 +140,14 @@ class Reconfiguration(Replication):
         return None
 
     def _works(self, node: Any) -> bool:
-        progress, patience_s = self.progress[node], self.settings.election_min_s
+        progress, timeout_s = self.progress[node], self.settings.election_min_s
         if node.id in self.learners:
-            patience_s += self.learner_pause_s
+            timeout_s += self.learner_pause_s
         return (
             node in self.connected
             and not progress.unproven
             and progress.match > 0
-            and self.now - self.last_response_at.get(node, 0.0) < patience_s
+            and self.now - self.last_response_at.get(node, 0.0) < timeout_s
         )
 
     def _has_caught_up(self, node: Any) -> bool:

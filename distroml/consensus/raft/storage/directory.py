@@ -1,7 +1,7 @@
-"""One node's raft directory: the log and its snapshot, opened together and kept consistent.
+"""A node's Raft directory: the log and the Raft snapshot, opened together and kept consistent.
 
-`open_storage` answers "what do we know after a crash at any instant"; `Storage.perform` carries out
-the operations of one turn in order. Everything here blocks and runs in the threads of `sync_thread`.
+`open_storage` recovers from a crash at any point, and `Storage.perform` executes a turn's operations. All calls block,
+so they run in the threads of `sync_thread`.
 """
 
 from __future__ import annotations
@@ -35,18 +35,21 @@ from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, nonces_in
 
 LOCK_WAIT_S: Final = 2.0
 COPIED: Final = "copied"
-"""A file of this name marks that the directory is a copy or was rolled back, where that cannot be seen."""
+"""The name of a file that marks the directory as copied or rolled back, if that is undetectable."""
 QUARANTINED: Final = "quarantined"
-"""A file of this name records why no node may start with this log."""
+"""The name of a file that records why no node may start with this log."""
 STAMP: Final = "stamp"
-"""This file is made anew as the log grows, and names itself. A copy that is written into the existing files leaves the log
-the same file as before, but puts the name of an earlier stamp into this one."""
+"""The name of a file that holds its own fingerprint and is recreated as the log grows.
+
+It detects a copy written over the existing files: the log retains its identity, but the stamp then holds the
+fingerprint of an earlier stamp.
+"""
 _NEXT: Final = "next-"
 _PREPARED: Final = "prepared.snap.tmp"
 
 
 class Recovered(msgspec.Struct):
-    """What a node knows when it starts."""
+    """The log and Raft snapshot recovered from disk at startup."""
 
     image: LogImage
     snapshot: Snapshot | None
@@ -65,12 +68,15 @@ class Storage:
         self._prepared: Snapshot | None = None
 
     def prepare(self, snapshot: Snapshot) -> None:
-        """Write a snapshot ahead, so that storing it only renames a file. May run beside `perform`."""
+        """Write a Raft snapshot in advance, so that storing it only renames a file.
+
+        This may run concurrently with `perform`.
+        """
         self._prepared = None
         try:
             write_synced(self._disk, self._directory / _PREPARED, encode_file(snapshot))
         except OSError:
-            # Storing it then writes it, and reports a disk that still fails.
+            # `perform` will write the snapshot itself, and report the error if it persists.
             with contextlib.suppress(OSError):
                 self._disk.remove(self._directory / _PREPARED)
         else:
@@ -87,7 +93,7 @@ class Storage:
                 self._store_snapshot(op.snapshot)
             case RewriteLog():
                 self._wal.rewrite(op.image)
-                # Only now does nothing need the older snapshots: the old log may have begun there.
+                # Older snapshots can be removed only now: the old log may have started at one of them.
                 self._remove_snapshots_below(op.image)
             case Quarantine():
                 write_atomically(self._disk, self._directory / QUARANTINED, op.reason.encode())
@@ -119,19 +125,19 @@ def snapshot_name(index: int, term: int) -> str:
 
 
 def _snapshot_files(disk: Disk, directory: Path) -> list[tuple[int, int, Path]]:
-    """(index, term, path) of each snapshot, oldest first."""
-    found = []
+    """Return (index, term, path) of each Raft snapshot file, oldest first."""
+    snapshots = []
     for name in disk.names(directory):
         parts = name.removesuffix(".snap").split("-")
         if name.endswith(".snap") and len(parts) == 3 and parts[0] == "snapshot":
             index, term = parts[1], parts[2]
             if index.isdecimal() and term.isdecimal():
-                found.append((int(index), int(term), directory / name))
-    return sorted(found)
+                snapshots.append((int(index), int(term), directory / name))
+    return sorted(snapshots)
 
 
 def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Storage, Recovered]:
-    """Opens or creates the raft directory.
+    """Open or create the Raft directory, lock it, and recover its contents.
 
     Raises StorageCorrupt if the content cannot be trusted, StorageInUse, or any OSError.
     """
@@ -155,7 +161,7 @@ def open_storage(directory: Path, identity: Identity, disk: Disk) -> tuple[Stora
 def inspect_storage(
     directory: Path, identity: Identity, disk: Disk
 ) -> tuple[LogImage, Snapshot | None, tuple[str, ...]]:
-    """Log, snapshot and founders of a node that does not run. Raises like `open_storage`."""
+    """Return the log, Raft snapshot and founders of a stopped node. Raises like `open_storage`."""
     lock = _lock(directory, disk)
     try:
         _finish_replacing(directory, disk)
@@ -170,9 +176,9 @@ def inspect_storage(
 def replace_storage(
     directory: Path, identity: Identity, disk: Disk, image: LogImage, snapshot: Snapshot
 ) -> None:
-    """Put another log in the place of the directory's, atomically. Nobody may use the directory meanwhile.
+    """Atomically replace the log and Raft snapshot in a directory that is not in use.
 
-    The directory itself stays, since it may be a disk of its own.
+    The directory itself is not replaced, because it may be a mount point.
     """
     building = directory / "building"
     shutil.rmtree(building, ignore_errors=True)
@@ -189,7 +195,10 @@ def replace_storage(
 
 
 def _finish_replacing(directory: Path, disk: Disk) -> None:
-    """Moves the old log aside, and then the new one in. The name of the new one's directory shows which is in progress."""
+    """Complete a pending `replace_storage`: move the old log out, then the new one in.
+
+    The name of the new log's directory shows which phase is in progress.
+    """
     incoming = directory / "incoming"
     for name in disk.names(directory):
         if name.startswith(_NEXT):
@@ -218,7 +227,10 @@ def quarantine_advice(reason: str, directory: Path) -> str:
 
 
 def _lock(directory: Path, disk: Disk) -> int:
-    """A killed process that is still in a disk call keeps its lock a moment longer: wait for it."""
+    """Lock the directory and return the descriptor, or raise StorageInUse.
+
+    This waits briefly, because a killed process holds its lock until its last disk call returns.
+    """
     deadline = time.monotonic() + LOCK_WAIT_S
     while True:
         try:
@@ -261,7 +273,7 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
     signs = _signs_of_a_copy(directory, names, disk)
     if wal.found_copy or signs:
         notes.append("it is a copy, so it does not count towards a quorum until it has caught up")
-        # Also an unproven one needs another nonce: the log may have proven the original since.
+        # Even an unproven copy needs a new nonce: the original may have been proven since.
         image.nonce = NEW_COPY if image.proven or is_copy(image.nonce) else 0
         image.proven = False
     joined = join(image, snapshot, str(directory))
@@ -274,7 +286,7 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
 
 
 def _signs_of_a_copy(directory: Path, names: list[str], disk: Disk) -> list[str]:
-    """The files beside the log that show it to be a copy."""
+    """Return the names of the marker files that show the directory to be a copy."""
     signs = [COPIED] if COPIED in names else []
     line = disk.read(directory / STAMP) if STAMP in names else b""
     is_whole = line.endswith(b"\n") and b"\0" not in line  # it is never synced
@@ -305,8 +317,7 @@ def refuse_other_voters(recorded: Iterable[str], identity: Identity, where: str)
 
 
 def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
-    """The voters when the log was written, even if an older version did not store their names in
-    it."""
+    """Infer the voters of a log from an older version, which did not record them in its header."""
     if snapshot is not None:
         return snapshot.voters
     founding = [command for command, index, _ in image.entries if index == FIRST_INDEX + 1]
@@ -314,7 +325,7 @@ def _voters_then(image: LogImage, snapshot: Snapshot | None) -> Iterable[str]:
 
 
 def join(image: LogImage, snapshot: Snapshot | None, where: str) -> LogImage:
-    """The log to start from, given the newest snapshot; `image` itself if it needs no change.
+    """Reconcile the log with the newest Raft snapshot; return `image` itself if it needs no change.
 
     Hazard S2: after a crash between "snapshot stored" and "log rewritten" the log still starts
     before the snapshot. Its tail is acknowledged state and is kept if it holds the snapshot's
@@ -344,7 +355,7 @@ def join(image: LogImage, snapshot: Snapshot | None, where: str) -> LogImage:
 
 
 def _newest_snapshot(directory: Path, disk: Disk, notes: list[str]) -> Snapshot | None:
-    """The newest intact snapshot; `join` refuses later if the log needs a newer one."""
+    """Return the newest intact Raft snapshot. `join` checks later that it is new enough for the log."""
     for index, _, path in reversed(_snapshot_files(disk, directory)):
         try:
             return decode_file(disk.read(path), str(path))

@@ -1,7 +1,7 @@
-"""The few file operations that durability rests on, behind one seam.
+"""The file operations that Raft's durability depends on, behind one interface.
 
-`storage.py` and `wal.py` touch the file system only through a `Disk`, so that tests can make any
-single call fail with ENOSPC or EIO. All calls block; they run in the threads of `sync_thread`.
+`directory` and `wal` access files through a `Disk`, so that tests can make any single call fail with ENOSPC or EIO. All
+calls block, so they run in the threads of `sync_thread`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from distroml.common.host.reserve import Reserve
 _WRITE_SLICE_BYTES = 64 * 1024 * 1024
 """One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
 STAMP_PAUSE_S = 0.05
-"""Least time between two stamps, so that a busy log does not pay for one with each write."""
+"""The minimum interval between stamps, so that a busy log does not pay for one on every write."""
 
 
 class Disk(Protocol):
@@ -43,7 +43,7 @@ class Disk(Protocol):
 
 
 class RealDisk:
-    """The operating system's files."""
+    """A `Disk` backed by the real file system."""
 
     _next_stamp_s = float("-inf")
 
@@ -57,11 +57,11 @@ class RealDisk:
         return path.read_bytes()
 
     def fingerprint(self, path: Path) -> str:
-        """Stays when the file is written or renamed; a copy has another one."""
+        """Return a file identity that survives writes and renames but differs for a copy."""
         return fingerprint(path)
 
     def stamp(self, path: Path) -> None:
-        """Make `path` a new file, whose one line is its own fingerprint. Not durable, and skipped on a full disk."""
+        """Recreate `path` with its own fingerprint as content. Rate-limited, unsynced and best-effort."""
         if time.monotonic() < self._next_stamp_s:
             return
         self._next_stamp_s = time.monotonic() + STAMP_PAUSE_S
@@ -102,7 +102,7 @@ class RealDisk:
             os.close(descriptor)
 
     def lock(self, path: Path) -> int:
-        """An exclusive lock that dies with its holder. Raises BlockingIOError if it is held."""
+        """Acquire an exclusive `flock` and return its descriptor. Raises BlockingIOError if it is held."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -113,7 +113,7 @@ class RealDisk:
 
 
 class ReservingDisk(RealDisk):
-    """The files of a node that must be written even if its jobs have filled the disk."""
+    """A `Disk` that draws on reserved space, so that Raft can write even if jobs fill the disk."""
 
     def __init__(self, data_dir: Path) -> None:
         self.reserve = Reserve(data_dir / "raft")
@@ -147,9 +147,9 @@ class ReservingDisk(RealDisk):
 
 
 def write_atomically(disk: Disk, target: Path, content: bytes | Callable[[str], bytes]) -> int:
-    """`target` has the old content or the new one, never a mixture, whenever we die.
+    """Replace `target` atomically and durably, and return its new size.
 
-    A function makes the content from the new file's fingerprint. Returns its size.
+    `content` may be a function that builds the bytes from the new file's fingerprint.
     """
     temporary = target.with_name(target.name + ".tmp")
     size_bytes = write_synced(disk, temporary, content)
@@ -159,7 +159,7 @@ def write_atomically(disk: Disk, target: Path, content: bytes | Callable[[str], 
 
 
 def write_synced(disk: Disk, path: Path, content: bytes | Callable[[str], bytes]) -> int:
-    """The first half of `write_atomically`: a new file whose content is durable, though its name is not."""
+    """Create a file, sync its content but not its directory entry, and return its size."""
     disk.remove(path)
     descriptor = disk.open_append(path)
     try:

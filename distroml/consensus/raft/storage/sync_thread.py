@@ -28,11 +28,14 @@ logger = logging.getLogger(__name__)
 
 RETRY: Final = Backoff(first_s=0.05, limit_s=1.0)
 CLOSE_LIMIT_S: Final = 5.0
-"""A hung disk must not keep the process from exiting: nothing unsynced was acknowledged."""
+"""The close timeout for a hung disk. Exiting is safe: nothing unsynced was acknowledged."""
 
 
 class SyncThread:
-    """`on_trouble` is called in the loop when the disk begins to fail or to hang."""
+    """An asyncio interface to the threads that perform Raft's disk I/O.
+
+    `on_trouble` is called in the event loop when the disk starts to fail or hang.
+    """
 
     def __init__(
         self,
@@ -51,14 +54,14 @@ class SyncThread:
         self._storage: Storage | None = None
         self._stopping = asyncio.Event()
         self.busy = False
-        """A turn's operations are under way: what it changed is not yet durable."""
+        """Whether a turn's operations are in progress, so that its changes are not yet durable."""
         self.trouble = ""
-        """What is wrong with the disk now; empty when nothing is."""
+        """A description of the current disk problem; empty if there is none."""
         self.last_sync_ms = 0.0
         self.syncs = 0
 
     async def open(self, directory: Path, identity: Identity, disk: Disk) -> Recovered:
-        """Raises StorageCorrupt or OSError."""
+        """Open the Raft directory and recover it. Raises StorageCorrupt, StorageInUse or OSError."""
         loop = asyncio.get_running_loop()
         self._storage, recovered = await loop.run_in_executor(
             self._executor, open_storage, directory, identity, disk
@@ -66,7 +69,7 @@ class SyncThread:
         return recovered
 
     async def persist(self, ops: list[DiskOp]) -> bool:
-        """Performs the operations in order. False if the node stopped before all were durable."""
+        """Perform operations in order, retrying on errors. Return False if stopped before all are durable."""
         loop = asyncio.get_running_loop()
         waiting = deque(ops)
         retry_s = RETRY.first_s
@@ -91,7 +94,7 @@ class SyncThread:
         return False
 
     async def prepare(self, draft: Draft) -> Snapshot | Exception:
-        """Finishes a snapshot and writes it ahead of the turn that stores it; or returns why there is none."""
+        """Encode and pre-write a Raft snapshot in the background; return it or the exception raised."""
         storage = self._storage
         assert storage is not None, "turns run only while it is open"
 
@@ -106,7 +109,7 @@ class SyncThread:
         return await asyncio.get_running_loop().run_in_executor(self._drafter, finish)
 
     def stop(self) -> None:
-        """Ends all retries; an operation in progress runs to its end."""
+        """Stop retrying. An operation in progress runs to completion."""
         self._stopping.set()
 
     async def close(self) -> None:
@@ -123,7 +126,7 @@ class SyncThread:
         storage.close()
 
     def _perform(self, waiting: deque[DiskOp]) -> None:
-        """Runs in the thread; leaves in `waiting` what is not yet durable."""
+        """Perform operations in the sync thread, removing each from `waiting` once it is durable."""
         storage = self._storage
         if storage is None:
             return

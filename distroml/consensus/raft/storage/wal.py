@@ -53,12 +53,12 @@ _decoder: msgspec.msgpack.Decoder[list[Record]] = msgspec.msgpack.Decoder(list[R
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Whose log this is; a data directory of another node or cluster is refused."""
+    """The owner of a log, recorded so that another node's or cluster's directory is rejected."""
 
     cluster_id: str
     name: str
     voters: tuple[str, ...] = ()
-    """In order; empty on a learner, and where an older version wrote the log."""
+    """The sorted founding voters; empty on a learner, or if an older version wrote the log."""
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ class _Header(msgspec.Struct, frozen=True):
     number: int
     salt: Annotated[int, msgspec.Meta(ge=0)]
     fingerprint: str = ""
-    """Of the file that it was written to, so that a copy is noticed; empty from an older version."""
+    """The fingerprint of the original file, used to detect copies; empty from older versions."""
 
 
 class Replayed(msgspec.Struct):
@@ -103,14 +103,14 @@ def encode_batch(salt: int, sequence: int, records: list[Record]) -> bytes:
 def encode_segment(
     identity: Identity, number: int, salt: int, image: LogImage, fingerprint: str = ""
 ) -> bytes:
-    """A complete new segment whose first batch rebuilds `image`."""
+    """Encode a complete segment whose first batch rebuilds `image`."""
     header = _encoder.encode(_Header(FORMAT, identity, number, salt, fingerprint))
     lengths = _HEADER_LENGTHS.pack(len(header), zlib.crc32(header))
     return b"".join((_MAGIC, lengths, header, encode_batch(salt, 0, image_records(image))))
 
 
 def replay(content: bytes, where: str, identity: Identity) -> Replayed:
-    """Rebuilds the log from a segment's bytes.
+    """Rebuild the log from a segment's bytes.
 
     Raises StorageCorrupt, naming `where` and the offset, for damage that a crash cannot explain.
     """
@@ -171,17 +171,17 @@ def _decode_header(content: bytes, where: str) -> tuple[_Header, int]:
 def _batch_at(
     content: bytes, offset: int, salt: int, sequence: int | None
 ) -> tuple[bytes, int] | None:
-    """(payload, end) of the intact batch at `offset`, or None."""
+    """Return the payload and end offset of the intact batch at `offset`, or None."""
     if len(content) - offset < _BATCH.size:
         return None
-    magic, found, length, checksum = _BATCH.unpack_from(content, offset)
+    magic, stored_sequence, length, checksum = _BATCH.unpack_from(content, offset)
     start = offset + _BATCH.size
     if magic != _BATCH_MAGIC or length > len(content) - start:
         return None
-    if sequence is not None and found != sequence:
+    if sequence is not None and stored_sequence != sequence:
         return None
     payload = content[start : start + length]
-    if _checksum(salt, found, payload) != checksum:
+    if _checksum(salt, stored_sequence, payload) != checksum:
         return None
     return payload, start + length
 
@@ -195,8 +195,8 @@ def _later_batch(content: bytes, offset: int, salt: int, sequence: int) -> str |
             # Bytes that were made to look like batches could keep us here for hours: refuse, never guess.
             return "and what follows looks like a batch in too many places to be searched"
         if _batch_at(content, offset, salt, None) is not None:
-            found: int = _BATCH.unpack_from(content, offset)[1]
-            if found >= sequence:
+            stored_sequence: int = _BATCH.unpack_from(content, offset)[1]
+            if stored_sequence >= sequence:
                 return "yet an intact one follows"
         if len(content) - offset >= _BATCH.size:
             length: int = _BATCH.unpack_from(content, offset)[2]
@@ -221,18 +221,18 @@ class Wal:
         self.found_voters: tuple[str, ...] = ()
         """`Identity.voters` of the segment that was opened."""
         self.found_copy = False
-        """That segment is another file than the one that it was written to."""
+        """Whether the opened segment is a copy of the file that was originally written."""
 
     def open(self) -> tuple[LogImage, int] | None:
-        """Replays the newest segment: (image, bytes of an unfinished write), or None if there is none.
+        """Replay the newest segment; return (image, size of any torn write), or None if there is none.
 
         `rewrite` must come next: nothing is ever appended to a segment of an earlier process.
         """
         numbers = [segment_number(name) for name in self._disk.names(self._directory)]
-        found = sorted(number for number in numbers if number is not None)
-        if not found:
+        segments = sorted(number for number in numbers if number is not None)
+        if not segments:
             return None
-        self._number = found[-1]
+        self._number = segments[-1]
         path = self._path
         replayed = replay(self._disk.read(path), str(path), self.identity)
         self.found_voters = replayed.voters
@@ -240,7 +240,7 @@ class Wal:
         return replayed.image, replayed.cut_bytes
 
     def append(self, records: list[Record]) -> None:
-        """Makes one batch durable. After an OSError nothing of it counts; call again to retry."""
+        """Append and sync one batch. After an OSError, none of it counts and the call may be retried."""
         assert self._sequence > 0, "rewrite comes first"
         self._make_clean()
         content = encode_batch(self._salt, self._sequence, records)
@@ -253,7 +253,7 @@ class Wal:
         self._sequence += 1
 
     def rewrite(self, image: LogImage) -> None:
-        """Replaces the log by `image` in a new segment. After an OSError the old one still holds."""
+        """Replace the log with `image` in a new segment. After an OSError, the old one remains valid."""
         number = self._number + 1
         salt = int.from_bytes(os.urandom(8), "little")
         content = partial(encode_segment, self.identity, number, salt, image)
@@ -281,7 +281,7 @@ class Wal:
             self._disk.close(descriptor)
 
     def _make_clean(self) -> None:
-        """Cuts what a failed or unfinished write left after the last good batch.
+        """Truncate any bytes that a failed write left after the last good batch.
 
         The file is reopened too: after a failed fsync the kernel may have dropped the pages, and
         reports the error only once per descriptor. The retry writes the same bytes afresh.

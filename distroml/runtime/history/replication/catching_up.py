@@ -1,4 +1,4 @@
-"""Before a job's history is read, fetches what other nodes recorded while this one was unavailable.
+"""Delays reads of a job's history until this node has fetched the records it missed.
 
 A node that was down or partitioned is missing what was recorded meanwhile, and a series with a gap looks
 complete. So the first read of a job after a link comes up asks the peer how much it has, and waits
@@ -25,14 +25,14 @@ POLL_S = 0.05
 
 
 class _Comparison(Struct):
-    """A peer's reply about a job."""
+    """The progress of comparing one job's streams with one peer."""
 
     number: int
     """Request id, echoed in the reply: the reply to an earlier request may still be arriving."""
     asked_s: float | None = None
-    """When the question was sent."""
+    """The time at which the request was last sent."""
     due: dict[StreamKey, int] = {}
-    """By stream: the sequence number after its newest record there."""
+    """The peer's head (next sequence number) of each stream."""
     replied: bool = False
     """Whether the reply is complete."""
     missing_before: float = math.inf
@@ -40,12 +40,12 @@ class _Comparison(Struct):
 
 
 class CatchingUp:
-    """Compares jobs with peers, each once for each link.
+    """A read barrier that waits for a job's missing records, once per peer connection.
 
     Args:
-        peers: those that are connected.
+        peers: returns the connected peers.
         ask: asks a peer how much it has of a job, with the request id; False if it cannot be sent.
-        lacks: how many records of a stream cannot be read here yet, up to a sequence number.
+        lacks: returns how many of a stream's records are missing locally, up to a sequence number.
         clock: monotonic seconds.
     """
 
@@ -59,21 +59,21 @@ class CatchingUp:
     ) -> None:
         self._peers, self._ask, self._lacks, self._clock = peers, ask, lacks, clock
         self._over: dict[str, set[str]] = {}
-        """By peer: the jobs that were compared since its link came up."""
+        """The jobs compared with each peer since its link came up."""
         self._open: dict[tuple[str, str], _Comparison] = {}
-        """By peer and job."""
+        """The unfinished comparisons, by peer and job."""
         self._numbers = itertools.count(1)
         self._news = asyncio.Event()
 
     @property
     def jobs(self) -> set[str]:
-        """Jobs that somebody wants to read."""
+        """The ids of the jobs with an unfinished comparison."""
         return {job_id for _, job_id in self._open}
 
     def is_behind(self, job_id: str) -> bool:
-        """Whether records of a job that a reader has waited for are still arriving."""
+        """Return whether records of a job that a reader has waited for are still missing."""
         comparisons = (self._open.get((peer, job_id)) for peer in self._peers())
-        return any(one and self._missing(one) for one in comparisons)
+        return any(comparison and self._missing(comparison) for comparison in comparisons)
 
     async def caught_up(self, job_id: str) -> None:
         """Return once this node has what its peers had of the job, or after ``COMPARISON_S``."""
@@ -88,8 +88,7 @@ class CatchingUp:
                     await self._news.wait()
 
     def _waiting(self, job_id: str) -> list[str]:
-        """The connected peers whose comparison is unfinished. Asks those that have not
-        replied yet."""
+        """Return the connected peers with an unfinished comparison, and query those yet to reply."""
         waiting = []
         for peer in self._peers():
             if job_id in self._over.get(peer, ()):
@@ -142,24 +141,24 @@ class CatchingUp:
         self._news.set()
 
     def written(self) -> None:
-        """Called when new records have become readable."""
+        """Wake waiting readers because new records have become readable."""
         self._news.set()
 
     def reset(self) -> None:
-        """This node has not been sent all records for a while: all earlier replies are stale."""
+        """Discard all comparisons, which are stale once this node stops receiving all records."""
         self._over.clear()
         self._open.clear()
         self._news.set()
 
     def link_changed(self, peer: str) -> None:
-        """The link with a peer came up or went down: its earlier replies are stale."""
+        """Discard the comparisons with a peer whose link came up or went down."""
         self._over.pop(peer, None)
         for key in [key for key in self._open if key[0] == peer]:
             del self._open[key]
         self._news.set()
 
     def forget(self, job_id: str) -> None:
-        """A job was removed."""
+        """Discard the comparisons of a removed job."""
         for jobs in self._over.values():
             jobs.discard(job_id)
         for key in [key for key in self._open if key[1] == job_id]:

@@ -1,7 +1,7 @@
-"""Makes sure that the voters have all that this node holds, without comparing what they are known to have.
+"""Ensures that the voters have all history stored on this node, tracking what each has confirmed.
 
-A node announces the heads of streams that a voter has not confirmed; the voter pulls what it lacks, and replies with its own
-heads. A confirmation counts for as long as the link lasts, since the voter may come back without its disk.
+A node announces the heads of streams that a voter has not confirmed. The voter pulls the missing records and replies
+with its own heads. A confirmation is valid only while the link lasts, because the voter may return with an empty disk.
 """
 
 from __future__ import annotations
@@ -27,25 +27,28 @@ ANNOUNCE_EVERY_S = 2.0
 MAX_JOBS_AT_ONCE = 32
 """Jobs that are read from disk for one announcement."""
 MAX_WRITTEN = 16_384
-"""Unconfirmed streams that are remembered per voter; beyond it, all jobs are announced anew."""
+"""The number of unconfirmed streams tracked per voter. Beyond it, all jobs are announced again."""
 ASK_EVERY_S, KEEP_ASKING_S = 0.3, 30.0
 ANSWER_VALID_S = 3.0
 MAX_ASKED = 4096
-"""Nodes whose answers are remembered."""
+"""The maximum number of nodes whose responses are stored."""
 
 
 @dataclass(slots=True)
 class _Unconfirmed:
-    """What one voter is not known to have."""
+    """The local history that one voter has not confirmed."""
 
     jobs: list[str] | None = None
-    """On disk and not announced yet, the most recently written last; None until they are listed."""
+    """The stored jobs not yet announced, most recently written last; None until they are listed."""
     stored: dict[StreamKey, int] = field(default_factory=dict)
     """Heads of the jobs that were taken from ``jobs``."""
     written: dict[StreamKey, int] = field(default_factory=dict)
     """Heads of streams that this node's ranks wrote since the link came up."""
     at_once: int = 1
-    """Jobs to take next. It grows while the voter has time for them, so a thousand nodes do not swamp one that restarted."""
+    """The number of jobs in the next announcement.
+
+    It grows while the voter keeps up, so that a thousand nodes cannot overwhelm a restarted voter.
+    """
     due_s: float = 0.0
 
     @property
@@ -54,7 +57,7 @@ class _Unconfirmed:
 
 
 class Handover:
-    """The announcing side.
+    """Announces this node's streams to the voters until they confirm them.
 
     Args:
         known_jobs: ids of the jobs that exist; the history of others is not wanted.
@@ -75,7 +78,7 @@ class Handover:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether somebody waits for the end of it."""
+        """Whether a caller is waiting for the handover to complete."""
         return self._clock() < self._urgent_until_s
 
     def hurry(self) -> None:
@@ -83,12 +86,14 @@ class Handover:
         self._store.hurry()
 
     def is_complete(self, voters: Collection[str]) -> bool:
-        """Whether a majority of these other nodes has confirmed all that this one holds or is about to write."""
-        done = sum(one.is_empty for name, one in self._by_voter.items() if name in voters)
+        """Return whether a majority of ``voters`` has confirmed all local history, with no write pending."""
+        done = sum(
+            unconfirmed.is_empty for name, unconfirmed in self._by_voter.items() if name in voters
+        )
         return done > len(voters) // 2 and not self._store.pending_bytes
 
     def written(self, written: Written) -> None:
-        """This node's ranks wrote something."""
+        """Mark records that local ranks have just written as unconfirmed by every voter."""
         for voter, unconfirmed in self._by_voter.items():
             unconfirmed.written[written.key] = written.next_seq
             if len(unconfirmed.written) > MAX_WRITTEN:
@@ -98,8 +103,8 @@ class Handover:
         self._by_voter.pop(peer, None)
 
     def tick(self, voters: Iterable[str]) -> None:
-        """Announce to these connected voters when it is time, and forget all others."""
-        self._by_voter = {one: self._by_voter.get(one) or _Unconfirmed() for one in voters}
+        """Send the due announcements to these connected voters, and forget all other voters."""
+        self._by_voter = {voter: self._by_voter.get(voter) or _Unconfirmed() for voter in voters}
         for voter, unconfirmed in self._by_voter.items():
             if self.is_urgent or self._clock() >= unconfirmed.due_s:
                 self._announce(voter, unconfirmed)
@@ -137,7 +142,7 @@ class Handover:
                 self._store.close_idle_jobs()
 
     def _page(self, heads: dict[StreamKey, int]) -> list[Span]:
-        """The streams whose turn it is. Those of which nothing is left to hand over are taken out."""
+        """Return the next spans to announce, rotating ``heads`` and dropping empty or unknown streams."""
         known, spans = self._known_jobs(), []
         for key in list(itertools.islice(heads, MAX_SPANS // 2)):
             head, span = heads.pop(key), Span(key, *self._store.span(key))
@@ -148,10 +153,9 @@ class Handover:
 
 
 class Questions:
-    """Asks other nodes whether their handover is complete. An answer echoes when it was asked for, and ages from then.
+    """Polls other nodes for whether their handover is complete.
 
-    Args:
-        clock: monotonic seconds.
+    A response echoes the request's time, from which its age is measured. ``clock`` returns monotonic seconds.
     """
 
     def __init__(
@@ -163,11 +167,13 @@ class Questions:
         self._due_s = 0.0
 
     def is_affirmed(self, node: str) -> bool:
-        """Whether the node said yes to a recent question. It is asked for the next ``KEEP_ASKING_S``."""
+        """Return whether a node recently reported a complete handover, and poll it for ``KEEP_ASKING_S``."""
         now_s = self._clock()
         put_newest(self._wanted_until_s, node, now_s + KEEP_ASKING_S, MAX_ASKED)
-        answer = self._answers.get(node)
-        return bool(answer and answer.is_complete and 0 <= now_s - answer.asked_s < ANSWER_VALID_S)
+        response = self._answers.get(node)
+        return bool(
+            response and response.is_complete and 0 <= now_s - response.asked_s < ANSWER_VALID_S
+        )
 
     def tick(self) -> None:
         now_s = self._clock()

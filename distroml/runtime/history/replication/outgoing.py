@@ -1,4 +1,4 @@
-"""What a node has just written of its own streams, on its way to the peers.
+"""The queue of newly written local records that are waiting to be pushed to peers.
 
 The queue is bounded by dropping: a push that is dropped here or by a link is noticed by the
 receiver as a hole, and pulled.
@@ -22,13 +22,13 @@ SpanOf = Callable[[StreamKey], tuple[int, int]]
 
 @dataclass(slots=True)
 class Outgoing:
-    """What was just written here and not yet pushed; the oldest is dropped beyond the limit."""
+    """A bounded queue of local records to push, which drops the oldest on overflow."""
 
     queue: deque[Written] = field(default_factory=deque)
     size_bytes: int = 0
 
     def add(self, written: Written) -> int:
-        """Returns how many older batches had to be dropped for it."""
+        """Queue a batch, and return the number of older batches dropped to make room."""
         self.queue.append(written)
         self.size_bytes += sum(map(len, written.records))
         dropped = 0
@@ -38,8 +38,9 @@ class Outgoing:
         return dropped
 
     def take(self, span: SpanOf) -> Iterator[Records]:
-        """Take everything out, as messages of at most ``MAX_BODY_BYTES`` of records each. ``span`` returns what is held in
-        all.
+        """Drain the queue into messages with at most ``MAX_BODY_BYTES`` of records each.
+
+        ``span`` returns the range of sequence numbers stored locally for a stream.
         """
         taken = tuple(self.queue)
         self.queue.clear()
@@ -48,7 +49,7 @@ class Outgoing:
 
 
 def _packed(written: Iterable[Written], span: SpanOf) -> Iterator[Records]:
-    """Pushes of at most ``MAX_BODY_BYTES`` of records each."""
+    """Pack batches into push messages with at most ``MAX_BODY_BYTES`` of records each."""
     chunks: list[Chunk] = []
     budget = sync.MAX_BODY_BYTES
     for batch in written:

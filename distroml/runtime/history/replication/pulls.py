@@ -21,7 +21,7 @@ MAX_OFFERS = 2048
 
 @dataclass(slots=True)
 class ReplicationCounts:
-    """What happened, for ``/metrics``."""
+    """Counters of history replication, exported at ``/metrics``."""
 
     pushed: int = 0
     push_dropped: int = 0
@@ -40,10 +40,10 @@ class _InFlight:
 
 
 class Pulls:
-    """Asks for what peers offered, in bounded chunks.
+    """Requests missing records, in bounded chunks, from the peers that offered them.
 
     Args:
-        urgent: ids of jobs that somebody waits for.
+        urgent: ids of jobs that a reader is waiting for.
         known_jobs: ids of the jobs that exist in the replicated state; others are refused.
         send: sends a pull to a peer; False if it cannot.
         clock: monotonic seconds.
@@ -85,7 +85,7 @@ class Pulls:
         offers[span.key] = Offer(span.first, span.next, since)
 
     def pump(self) -> None:
-        """Ask for what is missing, as far as pulls in flight and the disk allow; give up on late replies."""
+        """Expire overdue pulls and send new ones, within the limits on pulls and pending writes."""
         now = self._clock()
         for number, pull in list(self._in_flight.items()):
             if pull.deadline <= now:
@@ -99,10 +99,10 @@ class Pulls:
                 slots[pull.peer] -= 1
         if not any(slots.values()):
             return
-        mine = self._missing()
+        next_seqs = self._missing()
         busy = {key for pull in self._in_flight.values() for key in pull.wants}
         plan = sync.plan_pulls(
-            mine, self._offers, busy, slots, now - SKIP_AFTER_S, first=self._urgent()
+            next_seqs, self._offers, busy, slots, now - SKIP_AFTER_S, first=self._urgent()
         )
         for peer, wants in plan:
             number = self._next_pull
@@ -112,18 +112,18 @@ class Pulls:
                 self._in_flight[number] = _InFlight(peer, by_key, now + PULL_TIMEOUT_S)
 
     def _missing(self) -> dict[StreamKey, int]:
-        """The next record wanted of each stream on offer. Offers that have nothing new any more are dropped."""
-        mine: dict[StreamKey, int] = {}
+        """Return the next sequence number needed for each offered stream, and drop stale offers."""
+        next_seqs: dict[StreamKey, int] = {}
         for peer, offers in list(self._offers.items()):
             for key, offer in list(offers.items()):
                 wanted = self._wanted(key)
                 if wanted is None or offer.next <= wanted:
                     del offers[key]
                 else:
-                    mine[key] = wanted
+                    next_seqs[key] = wanted
             if not offers:
                 del self._offers[peer]
-        return mine
+        return next_seqs
 
     def take(self, peer: str, message: Records) -> None:
         """Handle incoming records: the reply to a pull, or (number 0) a push from ``peer``."""
@@ -141,19 +141,19 @@ class Pulls:
             self._end(message.number, replied=not empty)
 
     def forget(self, job_id: str) -> None:
-        """A job was removed."""
+        """Discard the offers for a removed job."""
         for offers in self._offers.values():
             for key in [key for key in offers if key.job_id == job_id]:
                 del offers[key]
 
     def link_changed(self, peer: str) -> None:
-        """The link with ``peer`` came up or went down: discard its offers and pending pulls."""
+        """Discard the offers and pending pulls of a peer whose link came up or went down."""
         self._offers.pop(peer, None)
         for number in [n for n, pull in self._in_flight.items() if pull.peer == peer]:
             self._end(number, replied=False)
 
     def _wanted(self, key: StreamKey) -> int | None:
-        """The next sequence number that this node is missing; None for what it does not keep.
+        """Return the next sequence number needed for a stream, or None if it is not stored here.
 
         A job that is still unknown here is requested by the first comparison after it becomes
         known.

@@ -58,7 +58,7 @@ MAX_OPENS = 32
 
 
 class Links(Protocol):
-    """What is needed of ``transport.peers.PeerLinks``."""
+    """The part of ``transport.peers.PeerLinks`` that replication uses."""
 
     def subscribe(self, channel: Channel, handler: Callable[[str, bytes], None]) -> None: ...
     def on_link(self, handler: Callable[[str, bool], None]) -> None: ...
@@ -71,7 +71,7 @@ class HistoryReplicator:
     ``tick``.
 
     Args:
-        name: of this node.
+        name: this node's name.
         peers: names of the nodes to exchange history with (this node's own is ignored).
         known_jobs: ids of the jobs that exist in the replicated state; others are refused.
         clock: monotonic seconds.
@@ -138,11 +138,11 @@ class HistoryReplicator:
     # --- life --------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Run in the background from now on."""
+        """Start the background replication task."""
         self._task = asyncio.create_task(self._run(), name="history-replication")
 
     async def close(self) -> None:
-        """Stop; what was not pushed is pulled by the peers from whoever has it."""
+        """Stop the background task. Peers later pull any records that were not pushed."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -159,7 +159,7 @@ class HistoryReplicator:
                 await asyncio.sleep(TICK_S)
 
     def tick(self) -> None:
-        """Push what is new, compare when it is time, ask for what is missing."""
+        """Push new records, compare digests if due, and pull missing records."""
         now = self._clock()
         self._push()
         self._hand_over()
@@ -175,16 +175,17 @@ class HistoryReplicator:
         self._pulls.pump()
 
     def is_handed_over(self, node: str) -> bool:
-        """Whether a majority of the other voters has all history that a node holds, as it said a moment ago.
+        """Return whether a node recently reported that most other voters have all its history.
 
-        Poll it: the first call only begins to ask, which makes the node hurry. False while the node cannot be reached.
+        Callers must poll: the first call only starts querying the node, which speeds up its handover. The result is
+        False while the node is unreachable.
         """
         if self._placement().level < Feature.HISTORY_PLACEMENT:
             return False
         return self._hurry() if node == self._name else self._questions.is_affirmed(node)
 
     def forget(self, job_id: str) -> None:
-        """A job was removed (and is no longer among ``known_jobs``): delete its history, take none of it again."""
+        """Delete a removed job's history. The job must already be absent from ``known_jobs``."""
         self._store.remove(job_id)
         self.sharing.forget(job_id)
         self._pulls.forget(job_id)
@@ -223,7 +224,7 @@ class HistoryReplicator:
         return placement.voters if placement.only_voters else self._peers()
 
     def _reachable(self) -> list[str]:
-        """The connected peers that keep all history."""
+        """Return the connected peers that store all history."""
         return sorted(
             peer for peer in self._keepers() if peer != self._name and self._links.connected(peer)
         )
@@ -252,7 +253,7 @@ class HistoryReplicator:
         return not (self._keeps_all() or self._handover.is_complete(self._other_voters()))
 
     def _hurry(self) -> bool:
-        """Hand over without pauses. Returns whether that is complete."""
+        """Speed up the handover, and return whether it is complete."""
         self._handover.hurry()
         self._wake.set()
         return self._handover.is_complete(self._other_voters())
@@ -278,7 +279,7 @@ class HistoryReplicator:
     # --- compare -----------------------------------------------------------------------------------------------
 
     def _digests_page(self) -> Digests:
-        """Digests of the most recently written jobs, and of some of the others in turn."""
+        """Return the digests of the most recently written jobs and of a rotating subset of the others."""
         known = self._known_jobs()
         jobs = [job_id for job_id in self._store.jobs() if job_id in known]
         recent, rest = jobs[:RECENT_JOBS], jobs[RECENT_JOBS:]
@@ -291,7 +292,7 @@ class HistoryReplicator:
         return Digests(tuple((job_id, self._store.digest(job_id)) for job_id in recent))
 
     def _affordable(self, job_ids: Collection[str]) -> Iterator[str]:
-        """The start of ``job_ids`` that needs at most ``MAX_OPENS`` jobs to be read from disk."""
+        """Yield the prefix of ``job_ids`` that needs at most ``MAX_OPENS`` jobs to be read from disk."""
         opens = 0
         for job_id in job_ids:
             if not self._store.digest_known(job_id):
@@ -302,18 +303,18 @@ class HistoryReplicator:
 
     def _on_digests(self, peer: str, message: Digests) -> None:
         known = self._known_jobs()
-        theirs = {
+        peer_digests = {
             job_id: digest
             for job_id, digest in message.jobs
             if job_id in known and not self._store.evicted(job_id)
         }
-        own = [(job_id, self._store.digest(job_id)) for job_id in self._affordable(theirs)]
-        theirs = {job_id: theirs[job_id] for job_id, _ in own}
-        if jobs := sync.differing(own, theirs):
+        own = [(job_id, self._store.digest(job_id)) for job_id in self._affordable(peer_digests)]
+        peer_digests = {job_id: peer_digests[job_id] for job_id, _ in own}
+        if jobs := sync.differing(own, peer_digests):
             self._send(peer, AskHeads(jobs))
 
     def _on_ask_heads(self, peer: str, message: AskHeads) -> None:
-        alike = {
+        identical = {
             job_id
             for job_id, digest in zip(message.jobs, message.digests, strict=False)
             if digest and digest == self._store.digest(job_id)
@@ -321,7 +322,7 @@ class HistoryReplicator:
         spans = (
             Span(key, first, head)
             for job_id in message.jobs
-            if job_id not in alike
+            if job_id not in identical
             for key, (first, head) in self._store.spans(job_id).items()
             if head
         )
@@ -372,7 +373,10 @@ class HistoryReplicator:
             self._announce_readers(peer, message)
 
     def _announce_readers(self, origin: str, pushed: Records) -> None:
-        """A node that is asked for heads stops collecting its metrics for ``EAGER_S``, so readers here get them live."""
+        """Notify a stream's origin that it has live readers on this node.
+
+        A request for heads stops the origin from batching its metrics for ``EAGER_S``.
+        """
         now = self._clock()
         if now < self._readers_announced_until.get(origin, now):
             return

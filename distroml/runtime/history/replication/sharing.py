@@ -27,7 +27,7 @@ class Sharing:
 
     Args:
         others: whether there is any other node that could have them.
-        ask: sends a question for the heads of some streams to the connected nodes that keep all history.
+        ask: sends a request for the heads of some streams to the connected nodes that keep all history.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class Sharing:
     ) -> None:
         self._store, self._others, self._ask = store, others, ask
         self._held: dict[StreamKey, int] = {}
-        """For each queried stream, the highest head that another node reported."""
+        """The highest head that another node has reported for each queried stream."""
         self._told = asyncio.Event()
 
     async def shared(self, job_id: str) -> None:
@@ -68,6 +68,6 @@ class Sharing:
                 self._told.set()
 
     def forget(self, job_id: str) -> None:
-        """A job was removed."""
+        """Discard the recorded heads of a removed job."""
         for key in [key for key in self._held if key.job_id == job_id]:
             del self._held[key]

@@ -29,7 +29,7 @@ Seq = Annotated[int, Meta(ge=0, le=2**62)]
 
 
 class Span(Struct, frozen=True, array_like=True):
-    """What a node holds of a stream: records ``first`` up to, not including, ``next``."""
+    """The range of sequence numbers, ``[first, next)``, that a node stores of a stream."""
 
     key: StreamKey
     first: Seq
@@ -37,7 +37,7 @@ class Span(Struct, frozen=True, array_like=True):
 
 
 class Want(Struct, frozen=True, array_like=True):
-    """Records of one stream are wanted from ``from_seq`` on."""
+    """A request for one stream's records starting at ``from_seq``."""
 
     key: StreamKey
     from_seq: Seq
@@ -46,7 +46,7 @@ class Want(Struct, frozen=True, array_like=True):
 
 
 class Chunk(Struct, frozen=True, array_like=True):
-    """Records of one stream, and what the sender holds of it in all."""
+    """Consecutive records of one stream, with the full span that the sender stores."""
 
     span: Span
     from_seq: Seq
@@ -56,13 +56,13 @@ class Chunk(Struct, frozen=True, array_like=True):
 
 
 class Digests(Struct, frozen=True, array_like=True, tag=1):
-    """How much the sender has of some jobs, as one hash each."""
+    """A digest of the sender's stream heads for each of several jobs."""
 
     jobs: Annotated[tuple[tuple[Id, bytes], ...], Meta(max_length=MAX_DIGESTS)]
 
 
 class AskHeads(Struct, frozen=True, array_like=True, tag=2):
-    """Send back all heads of these jobs."""
+    """A request for the heads of all streams of these jobs."""
 
     jobs: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)]
     digests: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DIGESTS)] = ()
@@ -73,7 +73,7 @@ class AskHeads(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Heads(Struct, frozen=True, array_like=True, tag=3):
-    """What the sender holds of some streams."""
+    """The spans that the sender stores of several streams."""
 
     spans: Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
     complete: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)] = ()
@@ -83,14 +83,14 @@ class Heads(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Pull(Struct, frozen=True, array_like=True, tag=4):
-    """Send records; the reply is one ``Records`` with the same number."""
+    """A request for records. The response is one ``Records`` message with the same number."""
 
     number: int
     wants: Annotated[tuple[Want, ...], Meta(max_length=MAX_WANTS)]
 
 
 class Records(Struct, frozen=True, array_like=True, tag=5):
-    """Records: the reply to a ``Pull``, or (number 0) what the sender has just written itself."""
+    """The response to a ``Pull``, or a push of newly written records if ``number`` is 0."""
 
     number: int
     chunks: Annotated[tuple[Chunk, ...], Meta(max_length=MAX_CHUNKS)]
@@ -103,25 +103,25 @@ class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
 
 
 class Announce(Struct, frozen=True, array_like=True, tag=7):
-    """What the sender holds of streams that the receiver has not confirmed; the reply is a ``Confirm``."""
+    """The sender's spans of streams that the receiver has yet to acknowledge with ``Confirm``."""
 
     spans: Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
     is_urgent: bool
 
 
 class Confirm(Struct, frozen=True, array_like=True, tag=8):
-    """The sender needs no records of these streams before these: it has written them, or its retention has dropped them."""
+    """An acknowledgement that the sender has written, or evicted, all records before these heads."""
 
     heads: Annotated[tuple[tuple[StreamKey, Seq], ...], Meta(max_length=MAX_SPANS)]
     is_partial: bool
-    """The sender had no time to open all of the jobs."""
+    """Whether the sender skipped some jobs because of its limit on opening them."""
 
 
 class AskHandedOver(Struct, frozen=True, array_like=True, tag=9):
-    """Do the voters have all that the receiver holds?"""
+    """A query whether the voters have all history that the receiver stores."""
 
     asked_s: float
-    """By the sender's clock."""
+    """The time of the request, by the sender's clock."""
 
 
 class HandedOver(Struct, frozen=True, array_like=True, tag=10):
@@ -142,28 +142,28 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The body of a frame."""
+    """Serialize a replication message as a frame body."""
     return _encoder.encode(message)
 
 
 def decode(body: bytes) -> Message:
-    """Raises Undecodable for a body that is none of the messages."""
+    """Deserialize a replication message. Raises Undecodable if it is invalid."""
     return _decoder.decode(body)
 
 
 class Offer(Struct, frozen=True):
-    """A peer has reported that it holds more of a stream than this node."""
+    """A peer's report that it has more of a stream than this node."""
 
     first: int
     next: int
     since: float
-    """When it first did, in seconds of the caller's clock."""
+    """The time of the peer's first such report, in seconds of the caller's clock."""
 
 
 def choose(
     wanted: int, offers: Mapping[str, Offer], skip_before: float
 ) -> tuple[str, int, bool] | None:
-    """Choose the peer to ask for a stream and the record to begin with, and return whether that gives up older records.
+    """Choose where to pull a stream from; return (peer, first sequence, skips records) or None.
 
     Among the peers that have the next record, the one with the most is chosen. Records are given up
     only if all peers with newer records have dropped the next one, and one has reported that since
@@ -192,12 +192,12 @@ def plan_pulls(
     skip_before: float,
     first: Collection[str] = (),
 ) -> list[tuple[str, tuple[Want, ...]]]:
-    """The pulls to send now: ``(peer, wants)``, never two at once for one stream.
+    """Return the ``(peer, wants)`` pulls to send now, with at most one in flight per stream.
 
     Args:
         mine: the next sequence number wanted of each stream that this node keeps; others are not asked for.
         slots: how many more pulls each reachable peer may have in flight.
-        first: jobs that somebody waits for.
+        first: the jobs to pull first, because a reader is waiting.
     """
     by_key: dict[StreamKey, dict[str, Offer]] = {}
     for peer in sorted(slots):
@@ -216,7 +216,11 @@ def plan_pulls(
     ]
 
 
-def differing(mine: Iterable[tuple[str, bytes]], theirs: Mapping[str, bytes]) -> tuple[str, ...]:
-    """Jobs for which a peer's digest differs from this node's."""
+def differing(
+    mine: Iterable[tuple[str, bytes]], peer_digests: Mapping[str, bytes]
+) -> tuple[str, ...]:
+    """Return the jobs for which a peer's digest differs from this node's."""
     own = dict(mine)
-    return tuple(job_id for job_id, digest in theirs.items() if own.get(job_id, b"") != digest)
+    return tuple(
+        job_id for job_id, digest in peer_digests.items() if own.get(job_id, b"") != digest
+    )

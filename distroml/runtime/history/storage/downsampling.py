@@ -28,7 +28,7 @@ from distroml.runtime.history.records import (
 from distroml.runtime.history.storage.segments import encode_frames, frames, parse_name, records_of
 
 STRETCHES: Final = 1024
-"""Limit per stream; a plot has 1,000 points by default."""
+"""The maximum number of stretches per metric. A plot has 1,000 points by default."""
 LEAST_STRETCH: Final = 32
 """Shortest stretch, in steps; shorter ones would save little. It does not apply to a metric that counts, say, epochs."""
 MAX_BYTES: Final = 512 * 1024
@@ -40,18 +40,18 @@ _NAME: Final = re.compile(rf"outline\.({_ID})\.(\d{{1,10}})\.(\d{{1,5}})\Z")
 
 
 def outline_path(directory: Path, key: StreamKey) -> Path:
-    """Its file in the directory of the job."""
+    """Return the path of a stream's outline file in its job's directory."""
     return directory / f"outline.{key.run_id}.{key.generation}.{key.rank}"
 
 
 def stream_of(job_id: str, name: str) -> StreamKey | None:
-    """The stream that an outline file belongs to; None for any other file."""
+    """Return the stream that an outline file belongs to, or None for any other file."""
     match = _NAME.match(name)
     return match and StreamKey(job_id, match[1], int(match[2]), int(match[3]), "metrics")
 
 
 def thin_out(records: Iterable[MetricRecord], longer: int = 1) -> list[MetricRecord]:
-    """The records with the lowest and the highest value of each metric in each stretch of steps, with these values alone.
+    """Downsample records to each metric's minimum and maximum per stretch of steps.
 
     The first non-finite value of each stretch and the value of the highest step are kept too. Each metric has its own stretches, since
     one may count epochs where another counts tokens.
@@ -67,13 +67,13 @@ def thin_out(records: Iterable[MetricRecord], longer: int = 1) -> list[MetricRec
             elif len(curves) < MAX_NAMES:
                 curves[name] = {record.step: record}
     highest_step = max(map(max, curves.values()), default=0)
-    kept: dict[tuple[int, int, float], dict[str, float]] = {}
+    extremes: dict[tuple[int, int, float], dict[str, float]] = {}
     for name, curve in sorted(curves.items()):
         values = {step: curve[step].values[name] for step in sorted(curve)}
         length = longer * _stretch_length(min(curve), max(curve), highest_step)
         for step in _extremes(values, length):
-            kept.setdefault((step, curve[step].epoch, curve[step].at), {})[name] = values[step]
-    return [MetricRecord(*place, kept[place]) for place in sorted(kept)]
+            extremes.setdefault((step, curve[step].epoch, curve[step].at), {})[name] = values[step]
+    return [MetricRecord(*place, extremes[place]) for place in sorted(extremes)]
 
 
 def _stretch_length(first: int, last: int, highest_step: int) -> int:
@@ -108,20 +108,20 @@ def fold(path: Path, gone: Sequence[Path], peer_outline: Sequence[bytes] = ()) -
     for segment in gone:
         with contextlib.suppress(FileNotFoundError):
             raws += _records_in(segment)
-    kept = thin_out(_decoded(raws))
-    encoded = [encode_metric(record) for record in kept]
+    outline = thin_out(_decoded(raws))
+    encoded = [encode_metric(record) for record in outline]
     longer = 1
     while sum(map(len, encoded)) > MAX_BYTES and len(encoded) > 1:
         longer *= 2
-        kept = thin_out(kept, longer)
-        encoded = [encode_metric(record) for record in kept]
+        outline = thin_out(outline, longer)
+        encoded = [encode_metric(record) for record in outline]
     new = path.with_name(f"{path.name}.new")
     new.write_bytes(b"".join(frame for _, frame in encode_frames(0, encoded)))
     replace_durably(new, path)  # the segments that it stands for are removed next
 
 
 def read_outline(path: Path) -> list[bytes]:
-    """The records of an outline, by step; empty if it does not exist."""
+    """Return an outline's records in step order, or an empty list if the file does not exist."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -130,7 +130,7 @@ def read_outline(path: Path) -> list[bytes]:
 
 
 def read_before(directory: Path, key: StreamKey, first_seq: int) -> list[bytes]:
-    """What remains of a stream's records before ``first_seq``, including segments awaiting removal.
+    """Return the records that remain before ``first_seq``: the outline and segments pending removal.
 
     The segments are read first, because they are removed once they are in the outline.
     """

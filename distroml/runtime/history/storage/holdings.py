@@ -18,16 +18,16 @@ from distroml.runtime.history.storage import limits as retention
 
 EVICTED, REMOVED = ".evicted", ".removed"
 JOBS_AT_ONCE = 128
-"""Directories that a thread looks at in one go; a node that stops waits for that."""
+"""The number of directories scanned per thread call, which bounds the delay of a shutdown."""
 
 _T = TypeVar("_T")
 
 
 class Holdings:
-    """The directory of a store, job by job.
+    """An index of the job directories in a history store, with their sizes and last write times.
 
     Args:
-        directory: made if missing.
+        directory: created if missing.
         schedule_removal: removes files or directories in the background.
         clock: Unix seconds.
     """
@@ -63,7 +63,7 @@ class Holdings:
             self.remove(job_id)  # died between the mark and the removal
 
     async def find_times(self) -> None:
-        """Find out when each job was last written, unless that was meanwhile."""
+        """Read each job's last write time from disk, unless the job has been written since startup."""
         async for job_id, written_at in self._of_each(retention.written_at):
             self.touched[job_id] = self.touched[job_id] or written_at
 
@@ -74,31 +74,31 @@ class Holdings:
                 self.resize(job_id, size_bytes)
 
     async def _of_each(self, read: Callable[[Path], _T]) -> AsyncIterator[tuple[str, _T]]:
-        """What ``read`` finds in the directory of each job that is still here afterwards."""
+        """Run ``read`` on each job's directory in a thread; yield the results of jobs that still exist."""
         job_ids = list(self.touched)
         for start in range(0, len(job_ids), JOBS_AT_ONCE):
-            some = job_ids[start : start + JOBS_AT_ONCE]
-            found = await asyncio.to_thread(list, map(read, map(self.path, some)))
-            for job_id, one in zip(some, found, strict=True):
+            batch = job_ids[start : start + JOBS_AT_ONCE]
+            results = await asyncio.to_thread(list, map(read, map(self.path, batch)))
+            for job_id, result in zip(batch, results, strict=True):
                 if job_id in self.touched:
-                    yield job_id, one
+                    yield job_id, result
 
     def path(self, job_id: str) -> Path:
-        """Directory of a job."""
+        """Return a job's history directory."""
         return self._directory / job_id
 
     def add(self, job_id: str) -> Path:
-        """Make the directory of a new job. Raises OSError."""
+        """Create and return the directory of a new job. Raises OSError."""
         self.path(job_id).mkdir(exist_ok=True)
         self.touch(job_id)
         return self.path(job_id)
 
     def touch(self, job_id: str) -> None:
-        """Take note that a job was just written."""
+        """Record that a job was just written."""
         self.touched[job_id] = self._clock()
 
     def resize(self, job_id: str, size_bytes: int) -> None:
-        """Take note of a job's new size."""
+        """Record a job's new size."""
         self.total_bytes += size_bytes - self.sizes.get(job_id, 0)
         self.sizes[job_id] = size_bytes
 

@@ -45,7 +45,7 @@ class JobHistory:
         return key.generation < self.floors.get(key.run_id, 0)
 
     def compute_digest(self) -> bytes:
-        """A hash over how far each stream is written; where streams begin does not count."""
+        """Return a hash of all stream heads. Evicting a stream's old records does not change it."""
         parts = [
             (key.run_id, key.generation, key.rank, key.kind, stream.written)
             for key, stream in sorted(self.streams.items())
@@ -54,9 +54,10 @@ class JobHistory:
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=DIGEST_BYTES).digest()
 
     def raise_floor(self, limit: int) -> list[Stream]:
-        """Remove the streams of the oldest generations until ``limit`` are left; returns them.
+        """Remove and return the oldest generations' streams until at most ``limit`` remain.
 
-        The newest generation always stays. On disk the new floor comes first, so that nothing below it returns.
+        The newest generation always stays. The new floor is written to disk first, so that removed streams cannot
+        reappear.
         """
         gone: list[Stream] = []
         generations = sorted({(key.generation, key.run_id) for key in self.streams})
@@ -73,19 +74,19 @@ class JobHistory:
 
 
 def open_job(job_id: str, directory: Path) -> JobHistory:
-    """Read what is on disk of a job; streams that cannot be read are left out and logged."""
+    """Load a job's streams from disk. Unreadable streams are logged and skipped."""
     job = JobHistory(job_id, directory)
-    found: dict[StreamKey, list[int]] = {}
+    segment_starts: dict[StreamKey, list[int]] = {}
     for entry in directory.iterdir():
         if parsed := parse_name(job_id, entry.name):
-            found.setdefault(parsed[0], []).append(parsed[1])
+            segment_starts.setdefault(parsed[0], []).append(parsed[1])
         elif entry.name.startswith(f"{FLOOR}."):
             run_id, generation = entry.name.split(".")[1:]
             job.floors[run_id] = max(job.floors.get(run_id, 0), int(generation))
         elif outlined := stream_of(job_id, entry.name):
             job.outlines[outlined] = entry.stat().st_size
     job.size_bytes = sum(job.outlines.values())
-    for key, first_seqs in found.items():
+    for key, first_seqs in segment_starts.items():
         if job.below_floor(key):
             continue
         try:

@@ -1,4 +1,4 @@
-"""Which records are evicted: rules about size and age, and measuring a directory."""
+"""The limits on stored history, and the eviction rules that enforce them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OUTLINES_PART = 4
 
 
 class HistoryLimits(Struct, frozen=True, kw_only=True):
-    """What a node's history may occupy."""
+    """The disk and memory limits of a node's history store."""
 
     segment_bytes: int = 512 * 1024
     """Size at which a stream rolls over to a new file; old records are dropped in units of this
@@ -27,9 +27,9 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
     job_bytes: int = 256 * 1024 * 1024
     total_bytes: int = 4 * 1024 * 1024 * 1024
     streams_per_job: int = 8192
-    """Beyond it, the streams of the oldest generations are dropped."""
+    """The maximum number of streams per job. Beyond it, the oldest generations are dropped."""
     pending_bytes: int = 16 * 1024 * 1024
-    """Accepted but not yet on disk, all streams together; beyond it nothing is accepted."""
+    """The limit on accepted but unwritten bytes over all streams. Beyond it, appends are rejected."""
     open_jobs: int = 64
     """Finished jobs whose streams are held in memory; others are opened when asked for."""
     subscriptions: int = 1024
@@ -41,10 +41,10 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
 def trim(
     job: JobHistory, written: Iterable[Stream], limits: HistoryLimits
 ) -> dict[Stream, list[Path]]:
-    """Bring a job within its limits; returns the streams that lost segments, with the files of these.
+    """Drop segments until a job is within its limits; return the files to delete, by stream.
 
-    First each stream that was just written loses its own oldest segments. Then the job as a whole: the oldest
-    generation first, and of that the largest stream.
+    First, each newly written stream is trimmed to its own limit. Then the job's limit is enforced, starting with the
+    largest stream of the oldest generation.
     """
     gone: dict[Stream, list[Path]] = {}
 
@@ -71,8 +71,7 @@ def trim(
 
 
 def surplus_outlines(job: JobHistory, limits: HistoryLimits) -> list[StreamKey]:
-    """The streams whose outlines must be dropped to fit the job's quota, oldest generations
-    first."""
+    """Return the streams whose outlines must be dropped to fit the job's quota, oldest first."""
     over_bytes = sum(job.outlines.values()) - limits.job_bytes // OUTLINES_PART
     chosen: list[StreamKey] = []
     for key in sorted(job.outlines, key=lambda key: (key.generation, -key.rank, key.run_id)):
@@ -89,10 +88,9 @@ def to_evict(
     active: Collection[str],
     excess_bytes: int,
 ) -> list[str]:
-    """Jobs to evict to free ``excess_bytes``: finished ones, the longest untouched first; then
-    active ones.
+    """Return the jobs to evict to free ``excess_bytes``.
 
-    The most recently written job of all is never among them.
+    Finished jobs come before active ones, least recently written first. The most recently written job is never evicted.
     """
     order = sorted(sizes, key=lambda job_id: (job_id in active, touched.get(job_id, 0.0), job_id))
     newest = max(order, key=lambda job_id: touched.get(job_id, 0.0), default=None)
@@ -107,7 +105,7 @@ def to_evict(
 
 
 def written_at(directory: Path) -> float:
-    """When a job last got a new file, in Unix seconds; 0 if that cannot be read, or it has vanished."""
+    """Return a job directory's modification time in Unix seconds, or 0 if it cannot be read."""
     try:
         return directory.stat().st_mtime
     except OSError:
@@ -115,7 +113,7 @@ def written_at(directory: Path) -> float:
 
 
 def size_of(directory: Path) -> int:
-    """Bytes of a job's files; 0 if they cannot be read, or vanish meanwhile."""
+    """Return the total size of a job's files, or 0 if they cannot be read."""
     try:
         with os.scandir(directory) as entries:
             return sum(entry.stat().st_size for entry in entries)

@@ -42,7 +42,7 @@ class Segment(Struct, frozen=True):
 
 
 class Frame(Struct, frozen=True):
-    """Where one frame lies in its segment; ``payload`` is the undecoded array of its records."""
+    """A frame's location in its segment, with its undecoded array of records as ``payload``."""
 
     first_seq: int
     count: int
@@ -52,12 +52,12 @@ class Frame(Struct, frozen=True):
 
 
 def segment_name(key: StreamKey, first_seq: int) -> str:
-    """File name of the segment of ``key`` that starts with record ``first_seq``."""
+    """Return the file name of the stream's segment that starts at record ``first_seq``."""
     return f"{key.kind}.{key.run_id}.{key.generation}.{key.rank}.{first_seq:020d}.seg"
 
 
 def parse_name(job_id: str, name: str) -> tuple[StreamKey, int] | None:
-    """Inverse of ``segment_name``; None for a file that is not a segment."""
+    """Parse a segment's file name into (stream, first sequence), or return None for other files."""
     match = _NAME.match(name)
     if match is None:
         return None
@@ -107,13 +107,13 @@ def frames(data: bytes, first_seq: int, base: int = 0) -> Iterator[Frame]:
 
 
 def frame_bytes(header: bytes) -> int:
-    """The size of the frame that begins so; 0 if that is no header."""
+    """Return a frame's total size from its header, or 0 if the header is invalid."""
     length = _HEADER.unpack_from(header)[0] if len(header) >= _HEADER.size else None
     return 0 if length is None or length > MAX_PAYLOAD_BYTES else _HEADER.size + length
 
 
 def stretches(data: bytes, least_bytes: int) -> Iterator[tuple[int, int, int]]:
-    """Divide ``data`` at frame boundaries: ``(first sequence, offset, end)``. Only ``frames`` checks what is in them."""
+    """Split ``data`` at frame boundaries into ``(first sequence, offset, end)``, without validation."""
     offset, last, unpack = 0, len(data) - _HEADER.size, _HEADER.unpack_from
     while offset <= last:
         start, enough = offset, min(offset + least_bytes, last + 1)
@@ -123,7 +123,7 @@ def stretches(data: bytes, least_bytes: int) -> Iterator[tuple[int, int, int]]:
 
 
 def records_of(frame: Frame) -> list[bytes]:
-    """The records of a frame whose checksum was good; [] if its count does not match (never written so)."""
+    """Decode a verified frame's records, or return [] if the payload or its count is invalid."""
     try:
         records = _decoder.decode(frame.payload)
     except UNDECODABLE:
@@ -132,7 +132,7 @@ def records_of(frame: Frame) -> list[bytes]:
 
 
 def scan(path: Path, first_seq: int) -> tuple[int, int]:
-    """``(next sequence, bytes of whole frames)`` of a segment file."""
+    """Return a segment file's next sequence number and the size of its intact frames."""
     next_seq, size = first_seq, 0
     for frame in frames(path.read_bytes(), first_seq):
         next_seq, size = frame.first_seq + frame.count, frame.end
@@ -140,7 +140,7 @@ def scan(path: Path, first_seq: int) -> tuple[int, int]:
 
 
 def write_at(path: Path, offset: int, data: bytes) -> None:
-    """Make ``data`` the content of ``path`` from ``offset`` on; creates the file, not its directory.
+    """Write ``data`` to ``path`` at ``offset``, creating the file but not its directory.
 
     What a failed earlier attempt left after ``offset`` is truncated, so a retry never mixes with
     it.

@@ -1,12 +1,12 @@
-"""``HistoryStore``: the metrics and logs that a node keeps, of all jobs, on disk and bounded.
+"""``HistoryStore``, a node's size-limited on-disk store of job metrics and logs.
 
-History is a set of append-only streams (see ``records.StreamKey``). Agents append what their
-workers produce, ``replication.service`` appends what other nodes produced, routes read and follow. What is
-accepted is written in the background within about ``flush_s`` (no fsync: it must survive this
-process, not this host, since the voters hold it too), and only what is written can be read.
+History is a set of append-only streams (see ``records.StreamKey``). Agents append their workers' records,
+``replication.service`` appends those of other nodes, and routes read and follow them. Accepted records are written in
+the background within about ``flush_s``, and only then become readable. There is no fsync: records must survive a
+process crash, while the voters' copies cover the loss of a host.
 
-On disk: ``<directory>/<job_id>/<segment files>``, and what stays of dropped metrics (``outline``); see ``holdings`` for what
-else is there. All methods belong to the event loop's thread.
+``<directory>/<job_id>/`` holds the segment files and the outlines of evicted metrics (``downsampling``); ``holdings``
+describes the remaining files. All methods must be called in the event loop's thread.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class HistoryStore:
     """All streams that this node holds. Use as an async context manager, or ``start`` and ``close`` it.
 
     Args:
-        directory: made if missing; owned by this store alone.
+        directory: created if missing; owned by this store alone.
         is_active: whether a job is not finished; its streams stay in memory, and are evicted last.
         clock: Unix seconds, for the order in which old jobs are evicted.
     """
@@ -65,7 +65,7 @@ class HistoryStore:
             flush_s=self.limits.flush_s,
         )
         self._measuring: asyncio.Task[None] | None = None
-        """Until it ends, nothing is evicted: it is not known which jobs are the oldest."""
+        """The initial disk scan. No job is evicted until it finishes, because their ages are unknown."""
         self._ordered = asyncio.Event()
         self._ordered.set()
         self._held = Holdings(
@@ -73,7 +73,7 @@ class HistoryStore:
         )
 
     async def start(self) -> None:
-        """Write in the background from now on (until then only ``flush`` writes), and begin to measure what is there."""
+        """Start background writes and the initial disk scan. Until then, only ``flush`` writes."""
         self._writeback.start()
         self._ordered.clear()
         self._measuring = asyncio.create_task(self._measure(), name="history-measuring")
@@ -89,14 +89,14 @@ class HistoryStore:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether ``jobs`` has its order, which takes a moment after the start."""
+        """Whether ``jobs`` is sorted by write time, which takes a moment after startup."""
         return self._ordered.is_set()
 
     async def ordered(self) -> None:
         await self._ordered.wait()
 
     async def close(self) -> None:
-        """Write what is pending and end all subscriptions."""
+        """Write pending records and close all subscriptions."""
         await cancel_all(filter(None, [self._measuring]))
         await self._writeback.close()
         self._subscriptions.close()
@@ -113,7 +113,7 @@ class HistoryStore:
     def append(
         self, key: StreamKey, first_seq: int, records: Sequence[bytes], *, local: bool = True
     ) -> int:
-        """Accept the records that come next in their stream; returns the next sequence wanted.
+        """Append records to a stream, and return the next sequence number that it expects.
 
         Records before the wanted one are duplicates and ignored. Nothing is accepted when ``first_seq`` lies
         beyond it (a gap) or when too much waits for the disk: the caller checks the returned number and
@@ -137,13 +137,13 @@ class HistoryStore:
             self._writeback.pending_bytes += stream.accept(first_seq, records)
             stream.local = local
             is_series = key.kind == "metrics" and stream.written > 0
-            # The origin of a copy has collected its records already.
+            # Replicated records were already batched at their origin.
             is_awaited = not (local and is_series) or self.is_followed(key.job_id)
             self._writeback.mark(stream, is_awaited=is_awaited)
         return stream.accepted
 
     def skip_to(self, key: StreamKey, seq: int, peer_outline: Sequence[bytes] = ()) -> int:
-        """Give up on records before ``seq``, which no reachable node holds; returns the next sequence wanted.
+        """Skip the records before ``seq``, which no reachable node has; return the next expected number.
 
         What is held is dropped, so that a stream never has a hole. Does nothing while records of the stream
         wait to be written: call again later.
@@ -163,7 +163,7 @@ class HistoryStore:
 
     @property
     def pending_bytes(self) -> int:
-        """Accepted and not yet written."""
+        """The number of bytes accepted but not yet written."""
         return self._writeback.pending_bytes
 
     def hurry(self) -> None:
@@ -171,11 +171,11 @@ class HistoryStore:
         self._writeback.hurry()
 
     def expect_readers(self) -> None:
-        """Something happened after which metrics may be read, such as the end of a job: write them within ``flush_s``."""
+        """Write metrics within ``flush_s`` for a while, because readers are likely, as when a job ends."""
         self._writeback.expect_readers()
 
     def flush(self) -> None:
-        """Write all that is pending now; for a store that was not started."""
+        """Write all pending records synchronously. Only for a store that has not been started."""
         self._writeback.flush()
 
     async def settled(self) -> None:
@@ -200,8 +200,8 @@ class HistoryStore:
         self._free_space()
         for write in writes:
             if write.records:
-                news = Written(write.stream.key, write.first_seq, write.records)
-                self._publish(news, write.stream.local)
+                written = Written(write.stream.key, write.first_seq, write.records)
+                self._publish(written, write.stream.local)
 
     def _drop(
         self, stream: Stream, files: Sequence[Path], peer_outline: Sequence[bytes] = ()
@@ -236,12 +236,12 @@ class HistoryStore:
     # --- reading -----------------------------------------------------------------------------------------------
 
     def next_seq(self, key: StreamKey) -> int:
-        """The next sequence number that ``append`` wants; 0 for an unknown stream."""
+        """Return the next sequence number that ``append`` expects, or 0 for an unknown stream."""
         stream = self._stream(key)
         return stream.accepted if stream else 0
 
     def wanted(self, key: StreamKey) -> int | None:
-        """As ``next_seq``; None for a stream that is not kept here (evicted job, old generation)."""
+        """Return a stream's next expected sequence number, or None if it is evicted or unreadable."""
         if key.job_id in self._held.evicted:
             return None
         job = self._job(key.job_id)
@@ -252,12 +252,12 @@ class HistoryStore:
         return self.next_seq(key)
 
     def gave_up(self, key: StreamKey) -> bool:
-        """Whether the limits have ended this stream here: its job was evicted, or its generation dropped."""
+        """Return whether a stream was evicted along with its job or its generation."""
         job = self._job(key.job_id)
         return self.evicted(key.job_id) or bool(job and job.below_floor(key))
 
     def span(self, key: StreamKey) -> tuple[int, int]:
-        """The oldest sequence number held, and the one after the newest readable record.
+        """Return the half-open range of a stream's readable sequence numbers.
 
         The first is not 0 where old records were dropped to stay within the limits.
         """
@@ -265,11 +265,11 @@ class HistoryStore:
         return (stream.first_seq, stream.written) if stream else (0, 0)
 
     def first_seq(self, key: StreamKey) -> int:
-        """The oldest sequence number held (``span``)."""
+        """Return the oldest sequence number stored for a stream."""
         return self.span(key)[0]
 
     def before_first(self, key: StreamKey) -> list[bytes]:
-        """What is kept of the metrics before ``first_seq``, by step: thinned out, with the extremes of each value."""
+        """Return the downsampled metric records that precede ``first_seq``, in step order."""
         stream = self._stream(key)
         if key.kind == "logs" or stream is None or not stream.first_seq:
             return []
@@ -280,45 +280,52 @@ class HistoryStore:
             return []
 
     def spans(self, job_id: str) -> dict[StreamKey, tuple[int, int]]:
-        """``span`` of each stream of a job."""
+        """Return the ``span`` of each of a job's streams."""
         job = self._job(job_id)
         if job is None:
             return {}
         return {key: (stream.first_seq, stream.written) for key, stream in job.streams.items()}
 
     def held_logs(self, job_id: str) -> list[HeldStream]:
-        """The files of a job's log lines."""
+        """Return immutable views of a job's log streams, for reading in another thread."""
         job = self._job(job_id)
         return [
-            HeldStream(key, one.directory, one.segments, one.first_seq, one.written)
-            for key, one in (job.streams.items() if job else ())
+            HeldStream(key, stream.directory, stream.segments, stream.first_seq, stream.written)
+            for key, stream in (job.streams.items() if job else ())
             if key.kind == "logs"
         ]
 
     def lost_streams(self, job_id: str) -> bool:
-        """Whether whole generations of a job were dropped, or all of it."""
+        """Return whether a job, or any whole generation of it, was evicted."""
         job = self._job(job_id)
         return self.evicted(job_id) or bool(job and job.floors)
 
     def own_heads(self, job_id: str) -> dict[StreamKey, int]:
-        """The sequence number after the newest accepted record of the newest streams of a job that originate here.
+        """Return the next sequence number, counting unwritten records, of a job's locally produced streams.
 
         Only the two newest generations count: older ones were written long ago, and may have been
         dropped elsewhere.
         """
         job = self._job(job_id)
-        own = {key: one.accepted for key, one in job.streams.items() if one.local} if job else {}
+        own = (
+            {key: stream.accepted for key, stream in job.streams.items() if stream.local}
+            if job
+            else {}
+        )
         newest = max((key.generation for key in own), default=0)
         return {key: head for key, head in own.items() if key.generation >= newest - 1}
 
     def heads(self, job_id: str | None = None) -> dict[StreamKey, int]:
-        """The sequence number after the newest readable record of each stream (None: of all jobs, slow)."""
+        """Return the sequence number after the last readable record of each of a job's streams.
+
+        Without ``job_id``, this covers all jobs and is slow.
+        """
         if job_id is None:
             return {key: head for known in self.jobs() for key, head in self.heads(known).items()}
         return {key: head for key, (_, head) in self.spans(job_id).items()}
 
     def digest(self, job_id: str) -> bytes:
-        """8 bytes that are equal on nodes with the same stream heads; b'' for an unknown job."""
+        """Return an 8-byte digest of a job's stream heads, or b'' for an unknown job."""
         if job_id not in self._digests:
             job = self._job(job_id)
             if job is None:
@@ -327,19 +334,19 @@ class HistoryStore:
         return self._digests[job_id]
 
     def digest_known(self, job_id: str) -> bool:
-        """Whether ``digest`` returns without opening files."""
+        """Return whether ``digest`` can be computed without opening files."""
         return job_id in self._digests or self.is_in_memory(job_id)
 
     def is_in_memory(self, job_id: str) -> bool:
-        """Whether the heads of a job are known without opening files."""
+        """Return whether a job's heads are known without opening files."""
         return job_id in self._jobs or job_id not in self._held.touched
 
     def path(self, job_id: str) -> Path:
-        """The directory of a job, if it has history."""
+        """Return the path of a job's history directory, which may not exist."""
         return self._held.path(job_id)
 
     def read(self, key: StreamKey, from_seq: int, max_bytes: int = READ_BYTES) -> list[bytes]:
-        """Records from ``from_seq`` on, up to ``max_bytes`` but at least one.
+        """Read records starting at ``from_seq``, up to ``max_bytes`` but at least one.
 
         Returns [] if there are none yet, or if ``from_seq`` is before ``first_seq(key)``; in that
         case resume from there.
@@ -348,24 +355,24 @@ class HistoryStore:
         if stream is None:
             return []
         try:
-            found, damaged = stream.read(from_seq, max_bytes)
+            records, damaged = stream.read(from_seq, max_bytes)
         except OSError as error:  # perhaps only for now, so nothing is dropped
             log.error("history: cannot read %s from %d: %s", key, from_seq, error)
             return []
         if damaged is not None:
-            log.error("history: %s is damaged at %d; dropped", key, from_seq + len(found))
+            log.error("history: %s is damaged at %d; dropped", key, from_seq + len(records))
             self._damaged[key] = damaged.first_seq
-            if not found:
+            if not records:
                 self._drop_damaged()
-        return found
+        return records
 
     def jobs(self) -> list[str]:
-        """Ids of all jobs with history here, the most recently written first (once it ``is_ordered``)."""
+        """Return the ids of all stored jobs, most recently written first once ``is_ordered``."""
         touched = self._held.touched
         return sorted(sorted(touched), key=touched.__getitem__, reverse=True)
 
     def evicted(self, job_id: str) -> bool:
-        """Whether this node gave up the history of a job to stay within its total limit."""
+        """Return whether a job's history was evicted to stay within the node's total limit."""
         return job_id in self._held.evicted
 
     @property
@@ -384,15 +391,15 @@ class HistoryStore:
         return self._subscriptions.open(job_id)
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """End a subscription; harmless if it has ended."""
+        """Close a subscription. Idempotent."""
         self._subscriptions.end(subscription)
 
     def is_followed(self, job_id: str) -> bool:
-        """Whether a subscription is about this job."""
+        """Return whether a job has any subscription."""
         return self._subscriptions.follow(job_id)
 
     def listen(self, listener: Callable[[Written, bool], None]) -> None:
-        """Call ``listener(written, local)`` for all that is written, of any job; it must not wait."""
+        """Register ``listener(written, local)`` to be called after every write. It must not block."""
         self._listeners.append(listener)
 
     # --- letting go --------------------------------------------------------------------------------------------
@@ -425,7 +432,7 @@ class HistoryStore:
         self.close_idle_jobs()
 
     def close_idle_jobs(self) -> None:
-        """Keep the streams of at most ``limits.open_jobs`` finished jobs in memory; for whoever reads many in a row."""
+        """Unload idle finished jobs beyond ``limits.open_jobs``. Call this when reading many jobs."""
         if len(self._jobs) <= self.limits.open_jobs:
             return
         finished = [job_id for job_id in self._jobs if not self._is_active(job_id)]
@@ -465,7 +472,7 @@ class HistoryStore:
         return job.streams.get(key) if job else None
 
     def _stream_for(self, key: StreamKey) -> Stream | None:
-        """The stream to append to, made if new; None where it is not kept any more."""
+        """Return the stream to append to, creating it if needed, or None if it is no longer stored."""
         if stream := self._stream(key):
             return stream
         check_key(key)
@@ -485,7 +492,9 @@ class HistoryStore:
                 self._writeback.schedule_removal(
                     dropped.path(segment) for segment in dropped.segments
                 )
-            for outlined in [one for one in job.outlines if job.below_floor(one)]:
+            for outlined in [
+                outline_key for outline_key in job.outlines if job.below_floor(outline_key)
+            ]:
                 self._writeback.schedule_removal([outline_path(job.directory, outlined)])
                 job.size_bytes -= job.outlines.pop(outlined)
             self._grew(job, 0)

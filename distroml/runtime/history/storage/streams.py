@@ -1,4 +1,4 @@
-"""One stream as a node holds it: what is accepted, what is written, and in which segments.
+"""The local state of one history stream: its pending records and its segments on disk.
 
 A record goes pending → in flight (in a write on the store's thread) → written. Only what is written
 is read, announced and replicated: whatever another node or a client has seen survives SIGKILL of
@@ -19,8 +19,7 @@ from distroml.runtime.history.storage.segments import Segment
 
 @dataclass(frozen=True, slots=True)
 class StreamWrite:
-    """What the store's thread has to put on disk for one stream, and the stream's state
-    afterwards."""
+    """The file writes for one stream's pending records, and the stream's resulting segments."""
 
     stream: Stream
     writes: tuple[tuple[Path, int, bytes], ...]
@@ -35,7 +34,7 @@ class StreamWrite:
 
 @dataclass(frozen=True, slots=True)
 class HeldStream:
-    """What is on disk of a stream at one moment, for a reader in another thread."""
+    """An immutable view of a stream's segments, for a reader in another thread."""
 
     key: StreamKey
     directory: Path
@@ -51,7 +50,7 @@ class Stream:
     key: StreamKey
     directory: Path
     segments: tuple[Segment, ...] = ()
-    """Oldest first, contiguous; the last one is written to."""
+    """The contiguous segments, oldest first. New records go to the last one."""
     written: int = 0
     """Next sequence number on disk."""
     accepted: int = 0
@@ -62,9 +61,9 @@ class Stream:
     pending_bytes: int = 0
     in_flight: bool = False
     dead: bool = False
-    """Its job was removed: nothing more is written."""
+    """Whether the stream was removed, so that nothing more is written."""
     unmarked: bool = False
-    """The last segment is empty and its file may not exist yet; the file's name keeps ``written``."""
+    """Whether the empty last segment, whose name records ``written``, may still have no file."""
     hint: tuple[int, int, int] = (-1, -1, -1)
     """Sequence, segment's first sequence and offset where the last read ended."""
 
@@ -85,7 +84,7 @@ class Stream:
         return self.directory / segments.segment_name(self.key, segment.first_seq)
 
     def accept(self, first_seq: int, records: Sequence[bytes]) -> int:
-        """Take those of ``records`` that come next; returns how many bytes that added."""
+        """Queue the records that continue the stream, and return the number of bytes added."""
         skip = self.accepted - first_seq
         if skip < 0 or skip >= len(records):
             return 0
@@ -102,7 +101,7 @@ class Stream:
         return added
 
     def take(self, segment_bytes: int) -> StreamWrite:
-        """Turn what is pending into writes; ``commit`` or ``abort`` must follow."""
+        """Convert the pending records to file writes. ``commit`` or ``abort`` must follow."""
         records, self.pending, self.pending_bytes = self.pending, [], 0
         held = list(self.segments) or [Segment(self.written, 0)]
         writes: list[tuple[Path, int, bytes]] = []
@@ -129,14 +128,14 @@ class Stream:
             chunk.clear()
 
     def commit(self, write: StreamWrite) -> None:
-        """All of ``write`` is on disk."""
+        """Mark ``write`` as complete, which makes its records readable."""
         self.in_flight = False
         self.unmarked = False
         self.segments = write.segments
         self.written = write.first_seq + len(write.records)
 
     def abort(self, write: StreamWrite) -> None:
-        """The disk refused; the records wait for the next attempt at the same place."""
+        """Requeue the records of a failed write, to be retried at the same offset."""
         self.in_flight = False
         self.pending = write.records + self.pending
         self.pending_bytes = sum(map(len, self.pending))
@@ -147,15 +146,15 @@ class Stream:
         When that is the last one, an empty segment remains, whose name remembers the next sequence.
         """
         dropped = [segment for segment in self.segments if segment.first_seq <= first_seq]
-        kept = self.segments[len(dropped) :]
-        if dropped and not kept:
-            kept = (Segment(self.written, 0),)
+        remaining = self.segments[len(dropped) :]
+        if dropped and not remaining:
+            remaining = (Segment(self.written, 0),)
             self.unmarked = True
-        self.segments = kept
-        return [self.path(segment) for segment in dropped if segment not in kept]
+        self.segments = remaining
+        return [self.path(segment) for segment in dropped if segment not in remaining]
 
     def restart_at(self, seq: int) -> list[Path]:
-        """Discard all that is held and continue with ``seq``; returns the files to remove."""
+        """Discard all segments and continue at ``seq``; return the files to remove."""
         gone = [self.path(segment) for segment in self.segments]
         self.segments = (Segment(seq, 0),)
         self.written = self.accepted = seq
@@ -163,44 +162,44 @@ class Stream:
         return gone
 
     def read(self, from_seq: int, max_bytes: int) -> tuple[list[bytes], Segment | None]:
-        """Records from ``from_seq`` on, at least one if it is held, and a segment found damaged.
+        """Read records starting at ``from_seq``; return them and any segment found to be damaged.
 
         Raises:
             OSError: a segment file cannot be read.
         """
-        found: list[bytes] = []
+        result: list[bytes] = []
         if not self.first_seq <= from_seq < self.written:
-            return found, None
+            return result, None
         starts = [segment.first_seq for segment in self.segments]
         index = bisect_right(starts, from_seq) - 1
         while index < len(self.segments) and max_bytes > 0:
             segment = self.segments[index]
             end = self.segments[index + 1].first_seq if index + 1 < len(starts) else self.written
-            wanted = from_seq + len(found)
+            wanted = from_seq + len(result)
             try:
                 records, whole = self._read_segment(segment, wanted, max_bytes)
             except FileNotFoundError:
-                return found, segment
-            found += records
+                return result, segment
+            result += records
             max_bytes -= sum(map(len, records))
             if not whole:
-                return found, None
-            if from_seq + len(found) < end:
-                return found, segment
+                return result, None
+            if from_seq + len(result) < end:
+                return result, segment
             index += 1
-        return found, None
+        return result, None
 
     def _read_segment(
         self, segment: Segment, from_seq: int, max_bytes: int
     ) -> tuple[list[bytes], bool]:
-        """Records of one segment from ``from_seq`` on, and whether its end was reached."""
+        """Read one segment's records from ``from_seq``; return them and whether its end was reached."""
         seq, of_segment, offset = self.hint
         if of_segment != segment.first_seq or seq > from_seq:
             seq, offset = segment.first_seq, 0
         with self.path(segment).open("rb", buffering=0) as file:
             file.seek(offset)
             data = file.read(segment.size_bytes - offset)
-        found: list[bytes] = []
+        result: list[bytes] = []
         for frame in segments.frames(data, seq, offset):
             if frame.first_seq + frame.count <= from_seq:
                 continue
@@ -208,13 +207,13 @@ class Stream:
             if not records:
                 break
             for record in records[max(0, from_seq - frame.first_seq) :]:
-                if found and max_bytes < len(record):
+                if result and max_bytes < len(record):
                     self.hint = (frame.first_seq, segment.first_seq, frame.offset)
-                    return found, False
-                found.append(record)
+                    return result, False
+                result.append(record)
                 max_bytes -= len(record)
             self.hint = (frame.first_seq + frame.count, segment.first_seq, frame.end)
-        return found, True
+        return result, True
 
 
 def open_stream(key: StreamKey, directory: Path, first_seqs: Sequence[int]) -> Stream:

@@ -18,7 +18,7 @@ from distroml.runtime.history.records import StreamKey
 MAX_QUEUED_BYTES = 1024 * 1024
 MAX_QUEUED_BATCHES = 4096
 RECORD_OVERHEAD_BYTES = 64
-"""What a queued record is charged on top of its length."""
+"""The bytes counted for each queued record in addition to its length."""
 
 
 class Written(Struct, frozen=True):
@@ -34,7 +34,7 @@ class Written(Struct, frozen=True):
 
 
 class Subscription:
-    """A bounded queue of ``Written`` of one job; ends when closed, when the job goes, or when too slow.
+    """A bounded queue of one job's new records, closed on overflow or when the job is removed.
 
     Args:
         max_bytes: content (with overhead) after which this subscriber counts as slow.
@@ -50,7 +50,7 @@ class Subscription:
         self._changed = asyncio.Event()
 
     def push(self, written: Written) -> None:
-        """Called by the store; drops everything and ends the subscription when it is over its limit."""
+        """Queue a batch. On overflow, drop the queue, set ``slow`` and close the subscription."""
         if self.closed:
             return
         self._queued_bytes += _cost(written)
@@ -62,12 +62,12 @@ class Subscription:
         self._changed.set()
 
     def close(self) -> None:
-        """End the subscription. What is queued can still be taken."""
+        """Close the subscription. Queued batches can still be taken."""
         self.closed = True
         self._changed.set()
 
     def take(self) -> Written | None:
-        """The next batch if there is one now."""
+        """Return the next batch without waiting, or None if there is none."""
         if not self._queue:
             self._changed.clear()
             if self.closed:
@@ -78,7 +78,7 @@ class Subscription:
         return written
 
     async def get(self) -> Written | None:
-        """The next batch; None when the subscription has ended (check ``slow``)."""
+        """Wait for the next batch, or return None once the subscription is closed (check ``slow``)."""
         while (written := self.take()) is None:
             if self.closed:
                 return None
@@ -108,7 +108,7 @@ class Subscriptions:
         self._closed = False
 
     def open(self, job_id: str) -> Subscription:
-        """Raises TooManyRequests at the limit."""
+        """Create a subscription to a job. Raises TooManyRequests at the limit."""
         if self._count >= self._limit:
             raise TooManyRequests(
                 f"This node already serves {self._limit} streams; use another node or try later."
@@ -122,7 +122,7 @@ class Subscriptions:
         return subscription
 
     def end(self, subscription: Subscription) -> None:
-        """End a subscription; harmless if it has ended."""
+        """Close and unregister a subscription. Idempotent."""
         subscription.close()
         of_job = self._by_job.get(subscription.job_id, set())
         if subscription in of_job:
@@ -132,11 +132,11 @@ class Subscriptions:
                 del self._by_job[subscription.job_id]
 
     def follow(self, job_id: str) -> bool:
-        """Whether any is about this job."""
+        """Return whether a job has any subscription."""
         return job_id in self._by_job
 
     def publish(self, written: Written) -> None:
-        """Push to all who follow the job; those that are too slow end."""
+        """Push a batch to its job's subscriptions, and close those that overflow."""
         for subscription in tuple(self._by_job.get(written.key.job_id, ())):
             subscription.push(written)
             if subscription.slow:
@@ -148,7 +148,7 @@ class Subscriptions:
             self.end(subscription)
 
     def close(self) -> None:
-        """End all subscriptions. Later ones end at once."""
+        """Close all subscriptions, including any opened later."""
         self._closed = True
         for job_id in tuple(self._by_job):
             self.end_job(job_id)

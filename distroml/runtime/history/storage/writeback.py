@@ -1,4 +1,4 @@
-"""Gets pending records to disk: one task, one thread, one batch at a time.
+"""Writes pending history records to disk in a background thread, one batch at a time.
 
 A batch is taken from the dirty streams in the event loop, written by the thread, and committed in
 the event loop, so streams change in one thread only and a disk that stalls never stalls the node.
@@ -29,9 +29,9 @@ log = logging.getLogger(__name__)
 RETRY_S = 1.0
 """Pause after the disk refused a write."""
 IDLE_FLUSH_FACTOR = 12
-"""Writes of records that nobody waits for are this many times ``flush_s`` apart: one costs the same for one step and for many."""
+"""The multiple of ``flush_s`` between writes of unawaited records. Larger batches cost no more."""
 EAGER_S = 1.0
-"""For how long all records count as awaited after a sign of readers."""
+"""The time for which all records are written promptly after a sign of readers."""
 
 
 class _Removal(NamedTuple):
@@ -94,7 +94,7 @@ class Writeback:
         self._wake()
 
     def forget(self, stream: Stream) -> None:
-        """Drop what is pending of a stream. What is being written is ignored when it is done."""
+        """Discard a stream's pending records, and ignore the result of any write in flight."""
         stream.dead = True
         self.pending_bytes -= stream.pending_bytes
         if self._dirty.get(stream.key) is stream:
@@ -221,14 +221,14 @@ class Writeback:
             else:
                 stream.commit(write)
                 done.append(write)
-            # What came during the write has set its own timer.
+            # Records that arrived during the write have set their own timer.
             self.mark(stream, is_awaited=error is not None)
         self._failing = set(failed)
         self._committed(done)
 
 
 def _write(batch: list[StreamWrite], removals: list[_Removal]) -> dict[StreamKey, OSError]:
-    """Runs on the thread; touches files only. Returns the streams that could not be written."""
+    """Perform file writes and removals, and return the errors by stream. Runs in the writer thread."""
     failed: dict[StreamKey, OSError] = {}
     for write in batch:
         try:

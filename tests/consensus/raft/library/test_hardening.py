@@ -1,7 +1,7 @@
 """One directed test per hazard of the log, of apply and of the leader's side (see `hardening.py`).
 
 Each fails if its override is taken away. Elections: `test_elections.py`; reads and transfer:
-`test_raft_core.py`; whole clusters: `tests/sim`.
+`test_core.py`; whole clusters: `tests/sim`.
 """
 
 from __future__ import annotations
