@@ -8,17 +8,19 @@ import threading
 
 
 def open_in_browser(url: str, *, wait_s: float = 0.0) -> None:
-    """Does nothing where there is no display: a browser for text would take over the terminal.
+    """Open ``url`` in the user's browser, if there is a display.
+
+    Without a display nothing is opened, because a text browser would take over the terminal.
 
     Args:
-        wait_s: how long a command that ends next gives the browser to start.
+        wait_s: how long to wait for the browser to start, for a command that is about to exit.
     """
     if sys.platform in ("darwin", "win32") or any(
         map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))
     ):
-        import webbrowser  # most commands have no need of it
+        import webbrowser  # imported late: most commands do not need it
 
-        # In a thread, since it may wait for the browser's end.
+        # Use a thread, because webbrowser.open may block until the browser exits.
         opening = threading.Thread(target=webbrowser.open, args=(url,), daemon=True)
         opening.start()
         opening.join(wait_s)

@@ -1,7 +1,7 @@
-"""The global options of a command line call, and how its results reach the terminal.
+"""Global command-line options and output helpers.
 
-Commands get a ``Context`` and use its ``client``; documents go out through ``print_json`` (``--json``), everything
-for people through a rich console that is imported only then.
+Each command receives a ``Context`` and reaches the cluster through ``Context.run``. With ``--json``, results are
+printed by ``print_json``. Tables use rich, which is imported only when needed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 STDIN = "<stdin>"
-"""What ``-`` on the command line becomes before options are looked for."""
+"""The placeholder that replaces a ``-`` argument before options are parsed."""
 SHORT = 24
 """Table columns up to this width are never wrapped; wider ones get at least this much."""
 COLUMN_GAP = 2
@@ -39,15 +39,15 @@ JobReference = Annotated[
 
 
 class Context(Struct, frozen=True, kw_only=True):
-    """What the global options said."""
+    """The values of the global options ``--url``, ``--json`` and ``--timeout``."""
 
     url: str | None
     json: bool
     timeout_s: float
 
     def run(self, work: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
-        """Do ``work`` with a client for the nodes that were named."""
-        # Here, since --help and --version would wait for both in vain.
+        """Run ``work`` with a client for the selected cluster, and return its result."""
+        # Imported late to keep --help and --version fast.
         import asyncio
 
         from distroml.client import AsyncClient
@@ -71,24 +71,24 @@ Ctx = Annotated[Context, Parameter(parse=False)]
 
 
 def with_subcommands(name: str) -> App:
-    """A command that has commands of its own. Its line of help is in ``main``."""
+    """Create a command group. Its one-line help is defined in ``cli.main``."""
     return App(name=name, default_parameter=Parameter(negative=()), help_epilogue="")
 
 
 def print_json(document: Any) -> None:
-    """A complete response of the API, indented."""
+    """Print a document as indented JSON."""
     text = msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
     sys.stdout.write(f"{json_text(text)}\n")
 
 
 def print_json_line(document: Any) -> None:
-    """One event of a stream on a line of its own, visible at once to whoever reads the pipe."""
+    """Print a document as one line of JSON, and flush it so that a pipe receives it at once."""
     sys.stdout.write(f"{json_text(msgspec.json.encode(document).decode())}\n")
     sys.stdout.flush()
 
 
 def console() -> Console:
-    """A console for standard output."""
+    """Create a rich console for standard output."""
     from rich.console import Console
 
     width = None if sys.stdout.isatty() else PIPE_WIDTH
@@ -102,10 +102,10 @@ def print_table(
     empty: str,
     right: Sequence[str] = (),
 ) -> None:
-    """Print a table, or ``empty`` if there are no rows. Columns in ``right`` are numbers.
+    """Print a table, or ``empty`` if there are no rows. Columns in ``right`` are right-aligned.
 
-    Ids, times and numbers stay integers, so that they can be copied. Where they leave no room for longer texts, each row is
-    one long line, as in a pipe.
+    Ids, times and numbers are never wrapped, so that they can be copied. If that leaves no room for the longer columns,
+    each row is printed as one long line, as in a pipe.
     """
     from rich.cells import cell_len
     from rich.table import Table
@@ -118,7 +118,7 @@ def print_table(
     table = Table(box=None, pad_edge=False, header_style="")
     for name, width in zip(columns, widths, strict=True):
         table.add_column(
-            Text.assemble((name, "bold")),  # and not the spaces after it
+            Text.assemble((name, "bold")),  # bold name, plain padding
             justify="right" if name in right else "left",
             no_wrap=name in right or width <= SHORT,
             overflow="fold",
@@ -135,7 +135,7 @@ def print_table(
 
 
 def local_time(at: object) -> str:
-    """A time of the API (RFC 3339) as local date and time; ``-`` for none."""
+    """Format an RFC 3339 timestamp as local date and time, or as ``-`` if it is missing."""
     if not isinstance(at, str):
         return "-"
     return datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")

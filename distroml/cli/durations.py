@@ -1,4 +1,4 @@
-"""Lengths of time as people type them."""
+"""Parsing of durations in command-line options."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ MAX_YEARS: Final = 100
 
 
 def parse_duration(text: str, option: str) -> float:
-    """Seconds of a text such as ``90d`` or ``1h30m``. Raises InvalidRequest, which names ``option``."""
+    """Parse a duration such as ``90d`` or ``1h30m`` into seconds.
+
+    Raises ``InvalidRequest``, naming ``option``, if the duration is malformed or too long.
+    """
     if not re.fullmatch(f"({_PART})+", text.strip()):
         raise InvalidRequest(
             f"{option} '{text}' is not a duration such as 30m, 12h or 7d; the units are {', '.join(_UNITS_S)}."

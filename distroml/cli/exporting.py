@@ -1,4 +1,7 @@
-"""``checkpoint export`` in a framework's own form: which outputs fit a job, and a draft that becomes the output when it is whole."""
+"""Helpers for ``checkpoint export`` in a framework's own format.
+
+They select the exporter and stage its output, so that an incomplete export never appears at the destination.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,14 @@ from distroml.errors import InvalidRequest
 from distroml.spec.frameworks.exports import EXPORTERS, FOLDER, Export
 
 MARK: Final = ".distroml-export"
-"""An empty file in each exported folder. ``--force`` replaces no other folder, which could be anybody's work."""
+"""The marker file in every exported folder. ``--force`` never replaces a folder of other files."""
 
 
 def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[Export], None]:
-    """The function that writes a model of ``framework`` to ``output``.
+    """Return the function that writes a model of ``framework`` to ``output``.
 
     Raises:
-        InvalidRequest: the output or one of the ``options`` does not fit the framework, or that is not installed here.
+        InvalidRequest: the output or one of the ``options`` is unsupported, or the framework is not installed.
     """
     exporter = EXPORTERS.get(framework)
     suffixes = exporter.suffixes if exporter else ()
@@ -47,7 +50,10 @@ def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[
 
 
 def check_replaceable(output: Path, *, force: bool) -> None:
-    """Raises InvalidRequest unless ``output`` is free, an empty folder, or an earlier export that is to be replaced."""
+    """Raise ``InvalidRequest`` unless an export may be written to ``output``.
+
+    The path must be missing or an empty folder. With ``force`` it may also be a file or an earlier export.
+    """
     if not output.exists() or (output.is_dir() and not any(output.iterdir())):
         return
     if output.is_dir() and not (output / MARK).exists():
@@ -61,7 +67,10 @@ def check_replaceable(output: Path, *, force: bool) -> None:
 
 @contextmanager
 def drafting(output: Path) -> Iterator[tuple[Path, Path]]:
-    """A path for the fetched weights and one for the draft, which replaces ``output`` if the block succeeds."""
+    """Yield temporary paths for the downloaded weights and for a draft of the output.
+
+    The draft replaces ``output`` if the block succeeds.
+    """
     output = output.resolve()
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{output.name}.", dir=output.parent) as scratch:
@@ -79,4 +88,4 @@ def drafting(output: Path) -> Iterator[tuple[Path, Path]]:
 
 
 def files_of(output: Path) -> list[Path]:
-    return [one for one in (output, *output.rglob("*")) if one.is_file()]
+    return [path for path in (output, *output.rglob("*")) if path.is_file()]

@@ -1,4 +1,4 @@
-"""Finding the job that the user typed, with the project and the notes of the command line."""
+"""Job lookup for commands, which applies the default project and prints notes to standard error."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ if TYPE_CHECKING:
 async def find_job(
     client: AsyncClient, reference: str, use: Use = Use.SHOW, *, project: str | None = None
 ) -> types.JobView:
-    """The job that ``reference`` means, as it is now."""
+    """Resolve a job's id, id prefix or name, and return the job's current state."""
     return await lookup.find_job(client, reference, use, chosen_project(project), note)
 
 
 async def find_file_owner(client: AsyncClient, reference: str) -> tuple[str, types.JobView | None]:
-    """Find the job whose files ``reference`` means. Returns its id, and the job itself unless it was removed."""
+    """Resolve ``reference`` to a job, which may be a deleted job that left files behind.
+
+    Returns the job's id, and the job itself or ``None`` if it was deleted.
+    """
     try:
         job = await find_job(client, reference)
     except NotFound:

@@ -1,4 +1,4 @@
-"""The ``distroml`` program: global options, the commands, and what each error exits with.
+"""The ``distroml`` entry point: global options, the command table and exit codes.
 
 Commands are named by import string and return their exit code; any exception from
 ``distroml.errors`` becomes one message on standard error and the exit code of its class.
@@ -23,7 +23,7 @@ from distroml.common.text.printable import printable
 from distroml.errors import DistroMLError, StoreError
 
 DEFAULT_TIMEOUT_S = 30.0
-"""The same as the client's, which is imported only by the commands that use it."""
+"""The client's default timeout, repeated here to avoid importing the client for every command."""
 EXIT_USAGE = 2
 EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
@@ -158,7 +158,7 @@ _WITH_COMMANDS = frozenset(
         "pools:pool",
     }
 )
-"""Commands with subcommands: the library lets only their own module set more than name and help."""
+"""The commands that have subcommands. Cyclopts lets only their own modules set more than name and help."""
 
 
 def _add_commands() -> None:
@@ -202,12 +202,12 @@ def _launch(
 
 
 def run(tokens: Sequence[str]) -> int:
-    """One call of the command line; returns its exit code."""
+    """Run the command line ``tokens`` and return the exit code."""
     code = 0
     try:
         code = _dispatch(tokens)
         sys.stdout.flush()
-    except BrokenPipeError:  # whoever read our output has seen enough
+    except BrokenPipeError:  # the reader closed the pipe, as head does
         _discard(sys.stdout, sys.stderr)
     except OSError as error:
         _discard(sys.stdout)
@@ -217,8 +217,10 @@ def run(tokens: Sequence[str]) -> int:
 
 
 def _dispatch(tokens: Sequence[str]) -> int:
-    """Run what was asked for, and report errors; only failing to write the output is left to the
-    caller."""
+    """Run the requested command, report any error, and return the exit code.
+
+    Only errors from writing the output propagate to the caller.
+    """
     if sys.platform == "win32" and (command := _command_of(tokens)) in _NOT_ON_WINDOWS:
         return _fail(f"'{command}' does not run on Windows; run it in WSL or on Linux.", EXIT_USAGE)
     try:
@@ -244,6 +246,7 @@ def _dispatch(tokens: Sequence[str]) -> int:
 
 
 def _wrong_usage(error: CycloptsError, tokens: Sequence[str]) -> str:
+    """Return the message for a usage error, with a hint for common mistakes."""
     if "login" in tokens and any(token.startswith("--token") for token in tokens):
         return (  # without the error, which may quote the token
             "A token is not given as an option, where other users could see it. Run 'distroml login URL' "
@@ -259,12 +262,17 @@ def _wrong_usage(error: CycloptsError, tokens: Sequence[str]) -> str:
 
 
 def _with_script(tokens: Sequence[str]) -> Sequence[str]:
-    """``submit -- COMMAND`` as ``submit --script=COMMAND``, so that a script's own --help, --json or - is not taken for ours. The same for ``exec``."""
+    """Rewrite a trailing ``-- COMMAND`` as ``--script=COMMAND``, or ``--command=COMMAND`` for ``exec``.
+
+    This keeps a script's own ``--help``, ``--json`` or ``-`` from being parsed by ``distroml``.
+    """
     at = tokens.index("--") if "--" in tokens else 0
-    ours, words = tokens[:at], list(tokens[at + 1 :])
-    if _command_of(ours) == "exec":
-        return [*ours, f"--command={shlex.join(words)}"]
-    takes_script = _command_of(ours) == "drill" or {"submit", "resubmit", "slurm"} & set(ours)
+    own_tokens, words = tokens[:at], list(tokens[at + 1 :])
+    if _command_of(own_tokens) == "exec":
+        return [*own_tokens, f"--command={shlex.join(words)}"]
+    takes_script = _command_of(own_tokens) == "drill" or {"submit", "resubmit", "slurm"} & set(
+        own_tokens
+    )
     if not takes_script or not words:
         return tokens
     from distroml.cli.specfile import is_spec_file
@@ -274,11 +282,11 @@ def _with_script(tokens: Sequence[str]) -> Sequence[str]:
         words = words_of(words[0])
     if words and is_spec_file(words[0]):
         return tokens
-    return [*ours, f"--script={shlex.join(words)}"]
+    return [*own_tokens, f"--script={shlex.join(words)}"]
 
 
 def _command_of(tokens: Sequence[str]) -> str:
-    """The first word that names a command; a job may have such a name too."""
+    """Return the first token that names a command, or an empty string. A later match may be a job name."""
     names = {target.partition(":")[2] for commands in _GROUPS.values() for target in commands}
     return next((token for token in tokens if token in names), "")
 

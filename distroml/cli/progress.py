@@ -1,7 +1,7 @@
-"""What is known of a job while it is watched: its document and the events of its stream, folded together.
+"""Tracking and display of a job's progress, for ``distroml watch`` and the demo.
 
-``JobProgress`` is the state (no I/O), ``render`` its rich view, ``line`` its plain one. ``watch``
-and the demo feed and show it.
+``JobProgress`` combines the job's document with its stream events and does no I/O. ``render`` builds the rich display,
+and ``JobProgress.line`` the plain one.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 MAX_CHANGES = 8
-"""State changes that are shown."""
+"""Number of recent state changes to show."""
 _SAVING = "CHECKPOINTING"
 _TRAINING = "TRAINING"
 LEAST_DECIMAL = 0.001
 LEAST_WHOLE_RATE = 10
 LEAST_SHOWN_WAIT_S = 1.0
-"""A shorter wait for data is over before anybody has read of it."""
+"""Minimum ongoing wait for data to display. A shorter one would be over before it could be read."""
 _COLOURS = {
     "QUEUED": "cyan",
     "STARTING": "cyan",
@@ -43,10 +43,10 @@ _COLOURS = {
 
 
 class JobProgress:
-    """A job as it was last heard of.
+    """The latest known state of a watched job.
 
     Args:
-        job: its document, as ``GET /api/jobs/{id}`` returns it.
+        job: the job's document, as ``GET /api/jobs/{id}`` returns it.
     """
 
     def __init__(self, job: types.JobView) -> None:
@@ -55,17 +55,17 @@ class JobProgress:
         self.status = ""
         self.changes: deque[tuple[str, str]] = deque(maxlen=MAX_CHANGES)
         self._reached_in = job.get("generation", 0)
-        """The generation that came to the step that is shown."""
+        """The generation that reached the displayed step."""
         self.refresh(job)
 
     def refresh(self, job: types.JobView) -> None:
-        """Take a newer document of the job."""
+        """Update the state from a newer job document."""
         self.job = job
         self.metrics.update(numbers(job.get("metrics") or {}, job.get(NOT_FINITE)))
         self._change(shown_status(job), job.get("reason", ""))
 
     def apply(self, event: types.StreamMessage) -> None:
-        """Take an event of the stream."""
+        """Update the state from a stream event."""
         match event["type"]:
             case "state":
                 self.job["generation"] = event["generation"]
@@ -82,8 +82,10 @@ class JobProgress:
                 self._go_back()
 
     def _measured(self, event: types.MetricMessage) -> None:
-        """Take the metrics of a step, unless they are a repeat from a rank that took over, or a
-        node that was unavailable."""
+        """Record the metrics of a step, unless they are stale.
+
+        Stale metrics come from a rank that took over reporting, or from a node that was unavailable.
+        """
         if event["generation"] < self._reached_in or event["step"] < self.job["step"]:
             return
         self._reached_in = event["generation"]
@@ -93,16 +95,16 @@ class JobProgress:
         self.metrics.update(numbers(values, event.get(NOT_FINITE)))
 
     def _go_back(self) -> None:
-        """If a new generation has to redo steps, show the step that it is at, and say so."""
+        """Rewind the displayed step, and note the change, if a new generation has to redo steps."""
         generation = self.job["generation"]
-        steps = [one["step"] for one in self.job["workers"] if one["phase"] == _TRAINING]
+        steps = [worker["step"] for worker in self.job["workers"] if worker["phase"] == _TRAINING]
         if generation > self._reached_in and steps and max(steps) < self.job["step"]:
             self._reached_in, self.job["step"] = generation, max(steps)
             reason = f"generation {generation} resumes from an earlier step"
             self.changes.append((self.status, reason))
 
     def facts(self) -> dict[str, str]:
-        """What stands beside the progress bar, in its order."""
+        """Return the labelled values shown with the progress bar, in display order."""
         job, metrics = self.job, self.metrics
         facts = {"step": f"{job['step']}/{job.get('total_steps') or '?'}"}
         if "loss" in metrics:
@@ -116,7 +118,7 @@ class JobProgress:
         facts["epoch"] = str(job.get("epoch", 0))
         facts["generation"] = str(job.get("generation", 0))
         newest = job.get("checkpoints", {}).get("newest_step")
-        if job.get("spec", {}).get("script"):  # its epochs and checkpoints are its own matter
+        if job.get("spec", {}).get("script"):  # a script manages its own epochs and checkpoints
             del facts["epoch"]
             facts["standby"] = standby(job)
         else:
@@ -126,14 +128,14 @@ class JobProgress:
         return facts
 
     def workers(self) -> list[str]:
-        """Each rank, such as ``0 on a (TRAINING)``."""
+        """Return a description of each rank, such as ``0 on a (TRAINING)``."""
         return [
             printable(f"{worker['rank']} on {worker['node']} ({worker['phase']})")
             for worker in self.job.get("workers") or ()
         ]
 
     def line(self) -> str:
-        """Everything that changes, on one line."""
+        """Format the job's status, progress and worker phases as one line."""
         shown = " ".join(f"{name} {value}" for name, value in self.facts().items())
         phases = Counter(worker["phase"] for worker in self.job.get("workers") or ())
         workers = ", ".join(f"{count} {phase}" for phase, count in sorted(phases.items()))
@@ -150,7 +152,7 @@ class JobProgress:
 
 
 def render(progress: JobProgress) -> RenderableType:
-    """The live picture of a job."""
+    """Build the live terminal display of a job's progress."""
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
@@ -182,40 +184,45 @@ def render(progress: JobProgress) -> RenderableType:
 
 
 def standby(job: types.JobView) -> str:
-    """How many ranks of a script have a process ready to take over, and the memory that those hold."""
+    """Describe how many of a script's standby processes are ready, and the memory that they use."""
     if not job["spec"]["standby"]:
         return "off"
-    waiting = [one for worker in job["workers"] if (one := worker.get("standby"))]
+    waiting = [process for worker in job["workers"] if (process := worker.get("standby"))]
     if not waiting:
         return "none"
-    ready = sum(one["ready"] for one in waiting)
-    memory_bytes = sum(one["memory_bytes"] for one in waiting)
+    ready = sum(process["ready"] for process in waiting)
+    memory_bytes = sum(process["memory_bytes"] for process in waiting)
     return f"{ready} of {len(job['workers'])} ready, {size(memory_bytes)}"
 
 
 def _timings(job: types.JobView) -> list[types.StepTiming]:
-    return [one for worker in job.get("workers") or () if (one := worker.get("timing"))]
+    return [timing for worker in job.get("workers") or () if (timing := worker.get("timing"))]
 
 
 def traffic(job: types.JobView) -> str:
-    """What all ranks together send in a step; empty if that is nothing, or not known."""
+    """Format the bytes that all ranks send per step, or return an empty string if zero or unknown."""
     timings = _timings(job)
-    sent = sum(one.get("bytes_sent") or 0 for one in timings)
-    uncompressed = sum(one.get("bytes_uncompressed") or 0 for one in timings)
+    sent = sum(timing.get("bytes_sent") or 0 for timing in timings)
+    uncompressed = sum(timing.get("bytes_uncompressed") or 0 for timing in timings)
     beside = "" if sent == uncompressed else f" ({size(uncompressed)} uncompressed)"
     return f"{size(sent)}/step{beside}" if sent else ""
 
 
 def data_wait(job: types.JobView, metrics: dict[str, float]) -> str:
-    """The wait for registered datasets that is in progress, else that of a step; empty where none are read."""
+    """Describe the longest ongoing wait for data, or else the mean wait per step.
+
+    Returns an empty string if the job reads no registered dataset.
+    """
     workers = job.get("workers") or ()
-    longest = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default=None)
+    longest = max(workers, key=lambda worker: worker.get("data_waiting_s") or 0, default=None)
     if longest and (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:
-        problems = [one["data_problem"] for one in (longest, *workers) if one.get("data_problem")]
+        problems = [
+            worker["data_problem"] for worker in (longest, *workers) if worker.get("data_problem")
+        ]
         why = f": {printable(problems[0])}" if problems else ""
         return f"{clock(longest['data_waiting_s'])} so far (rank {longest['rank']}{why})"
-    means = [one.get("data_wait_s") for one in _timings(job)]
-    mean_s = max((one for one in means if one is not None), default=metrics.get("data_wait"))
+    means = [timing.get("data_wait_s") for timing in _timings(job)]
+    mean_s = max((mean for mean in means if mean is not None), default=metrics.get("data_wait"))
     return "" if mean_s is None else f"{mean_s * 1000:.0f} ms/step"
 
 
@@ -225,12 +232,12 @@ def loss(value: float) -> str:
 
 
 def rate(value: float) -> str:
-    """Samples a second; a large model may take seconds for one."""
+    """Format samples per second, keeping two significant digits for the low rates of large models."""
     return f"{value:.0f}" if value >= LEAST_WHOLE_RATE else f"{value:.2g}"
 
 
 def clock(duration_s: float) -> str:
-    """A duration as ``m:ss`` or ``h:mm:ss``."""
+    """Format a duration as ``m:ss`` or ``h:mm:ss``."""
     minutes, seconds = divmod(round(duration_s), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{seconds:02}" if hours else f"{minutes}:{seconds:02}"

@@ -1,4 +1,4 @@
-"""The options by which commands choose among jobs and projects."""
+"""Command-line options that select jobs and projects."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Project = Annotated[str | None, Parameter(help="name of the project; default: DI
 
 
 def chosen_project(option: str | None) -> str | None:
-    """What ``--project`` says, else ``DISTROML_PROJECT``."""
+    """Return the value of ``--project``, falling back to ``DISTROML_PROJECT``."""
     return default_project() if option is None else option
 
 
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
 class Choice:
-    """Conditions that a job has to meet.
+    """Options that filter a list of jobs.
 
     Args:
         status: only jobs in this state, such as FAILED, or in any of a comma-separated list.
@@ -41,9 +41,9 @@ class Choice:
     tag: Repeated = None
 
     def keywords(self) -> dict[str, Any]:
-        """As the client's methods take them."""
+        """Validate the filters and return them as keyword arguments for the client."""
         status, known = self.status and self.status.upper(), (*JobStatus, STOPPED)
-        if status is not None and not all(one.strip() in known for one in status.split(",")):
+        if status is not None and not all(part.strip() in known for part in status.split(",")):
             raise InvalidRequest(
                 f"--status must be one of: {', '.join(known)}; not {self.status!r}.",
                 field="--status",

@@ -1,6 +1,6 @@
 """Reading a job specification from a JSON, YAML or TOML file, with ``--set`` overrides.
 
-Everything is checked here, before any node is asked, so that an error can name the file and the field.
+The specification is validated before any node is contacted, so that an error can name the file and the field.
 """
 
 from __future__ import annotations
@@ -42,18 +42,20 @@ def read_spec(
     nodes: int | None = None,
     base: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """The validated document of ``source``: a path, ``STDIN`` for YAML or JSON, or None where options say everything.
+    """Read a job specification, apply overrides, and return the validated document.
+
+    ``source`` is a path, ``STDIN`` for YAML or JSON on standard input, or ``None`` if there is no file.
 
     Args:
-        overrides: ``dotted.field=value``; the value is JSON, or a string where it is not.
-        fields: what other options have set, by dotted path.
-        tags: added to those of the file; their names may have dots.
-        nodes: the option of that name.
-        base: takes the place of the file where there is none.
+        overrides: ``dotted.field=value`` strings; a value that is not valid JSON is taken as a string.
+        fields: values set by other options, by dotted path.
+        tags: tags to add to the file's; their names may contain dots.
+        nodes: the value of ``--nodes``.
+        base: the document to start from if ``source`` is None.
 
     Raises:
         InvalidSpec: the file cannot be read or parsed, or a field is wrong; names the file and the field.
-        NotBuilt: a value that this version does not have.
+        NotBuilt: a value is not supported by this version.
     """
     document, types = (
         (copy.deepcopy(dict(base or {})), _types(has_program=True))
@@ -85,7 +87,7 @@ def read_spec(
 
 
 def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types]:
-    """A file's document, and the types of its fields."""
+    """Parse a specification file, and return its document and the types of its fields."""
     raw = _read(source)
     suffix = Path(source).suffix.lower()
     if source != STDIN and suffix not in _FORMS:
@@ -100,7 +102,7 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
             map(_SETS_PROGRAM.match, overrides)
         )
         types = _types(has_program=has_program)
-        if not has_program:  # now it is known what its options are
+        if not has_program:  # parse again, now that the types of the options are known
             document = documents.parse(text, form, types)
     except Unreadable as error:
         raise InvalidSpec(f"{source}: {str(error).rstrip('.')}.", field=error.field) from None
@@ -108,7 +110,7 @@ def _parse(source: str, overrides: Sequence[str]) -> tuple[dict[str, Any], Types
 
 
 def _types(*, has_program: bool) -> Types:
-    """The field types. Variables, tags and labels stay text as typed: 1.10 is not 1.1."""
+    """Return the field types by dotted path. Variables, tags and labels stay strings: 1.10 is not 1.1."""
     return value_types(JobSpec, has_program=has_program) | {
         "env.*": str,
         "tags": str,
@@ -118,7 +120,10 @@ def _types(*, has_program: bool) -> Types:
 
 
 def _form_of(text: str) -> str:
-    """Choose the format. YAML is a superset of JSON, except that it rejects tabs between fields."""
+    """Detect whether ``text`` is JSON or YAML.
+
+    JSON cannot simply be parsed as YAML, which rejects tabs between fields.
+    """
     try:
         json_text.parse(text)
     except Unreadable:
@@ -152,19 +157,21 @@ def _override(document: dict[str, Any], override: str, types: Types) -> None:
 
 
 def _put(document: dict[str, Any], path: str, value: Any, where: str) -> None:
+    """Set the field at a dotted path, creating missing parents. ``where`` prefixes error messages."""
     names = path.split(".")
-    place: Any = document
+    parent: Any = document
     for name in names[:-1]:
-        if place.get(name) is None:  # null says that there is nothing yet
-            place[name] = {}
-        place = place[name]
-        if not isinstance(place, dict):
-            kind = type(place).__name__
+        if parent.get(name) is None:  # treat null as missing
+            parent[name] = {}
+        parent = parent[name]
+        if not isinstance(parent, dict):
+            kind = type(parent).__name__
             raise InvalidSpec(f"{where}: {name!r} is of type {kind}, it has no fields.", field=path)
-    place[names[-1]] = value
+    parent[names[-1]] = value
 
 
 def _value(text: str, field: str, override: str, types: Types) -> Any:
+    """Parse the value of a ``--set`` override according to its field's type."""
     try:
         value = json_text.parse(text)
     except (ValueError, RecursionError):

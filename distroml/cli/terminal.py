@@ -1,8 +1,7 @@
-"""Terminal output: untrusted text cannot control the terminal, and unprintable characters are
-replaced.
+"""Terminal output that prevents untrusted text from controlling the terminal.
 
-``distroml.common.text.printable`` is for names, reasons and the like. Lines that workers wrote keep their colours (``log_line``), as with
-other tools that show the output of programs, and nothing else that a terminal would obey.
+Names, reasons and similar strings go through ``distroml.common.text.printable``. Workers' output goes through
+``log_line``, which keeps colours and removes all other control sequences.
 """
 
 from __future__ import annotations
@@ -18,33 +17,32 @@ _PLAIN = "\x1b[0m"
 
 
 def log_line(text: str, *, colours: bool) -> str:
-    """A worker's line, made safe for a terminal.
+    """Sanitize a line of a worker's output for display on a terminal.
 
     Args:
-        colours: keep those that it has; they end with the line.
+        colours: keep the line's colours, and reset them at its end.
     """
     shown = last_state(text)
     pieces, at, coloured = [], 0, False
-    for found in SEQUENCE.finditer(shown):
-        pieces.append(STEERS.sub("\ufffd", shown[at : found.start()]))
-        at = found.end()
-        if colours and _COLOUR.fullmatch(found[0]):
-            pieces.append(found[0])
+    for match in SEQUENCE.finditer(shown):
+        pieces.append(STEERS.sub("\ufffd", shown[at : match.start()]))
+        at = match.end()
+        if colours and _COLOUR.fullmatch(match[0]):
+            pieces.append(match[0])
             coloured = True
     pieces.append(STEERS.sub("\ufffd", shown[at:]))
     return "".join(pieces) + (_PLAIN if coloured else "")
 
 
 def last_state(text: str) -> str:
-    """What remains visible of a line that was repeatedly overwritten using carriage returns."""
+    """Return the last version of a line that was overwritten using carriage returns."""
     return next((state for state in reversed(text.split("\r")) if state), "")
 
 
 def json_text(text: str) -> str:
-    """Equivalent JSON with escapes for control characters and those that the terminal cannot
-    encode."""
+    """Escape control characters in JSON, and non-ASCII ones if standard output cannot encode them."""
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
-    shown = STEERS.sub(lambda found: found[0] if found[0] == "\n" else _escape(found[0]), text)
+    shown = STEERS.sub(lambda match: match[0] if match[0] == "\n" else _escape(match[0]), text)
     try:
         shown.encode(encoding)
     except UnicodeEncodeError:
@@ -53,7 +51,7 @@ def json_text(text: str) -> str:
 
 
 def has_colours() -> bool:
-    """Whether standard output is a terminal on which colours are wanted."""
+    """Return whether standard output is a terminal on which colours are enabled."""
     wanted = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     if sys.platform == "win32":  # the old console prints the sequences, and sets none of these
         wanted = wanted and any(map(os.environ.get, ("WT_SESSION", "TERM_PROGRAM", "TERM")))
@@ -61,7 +59,7 @@ def has_colours() -> bool:
 
 
 def say(text: object = "") -> None:
-    """One line for people on standard output, visible at once."""
+    """Print one sanitized line to standard output, and flush it."""
     sys.stdout.write(f"{printable(text)}\n")
     sys.stdout.flush()
 
@@ -75,7 +73,7 @@ def prepare() -> None:
     """Make standard output and error accept any text; call it at startup."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream is None:  # it was closed by whoever started us
+        if stream is None:  # closed by the parent process
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115
         elif hasattr(stream, "reconfigure"):
             # On Windows, files and pipes would get a code page that lacks most characters.
@@ -84,6 +82,6 @@ def prepare() -> None:
 
 
 def _escape(character: str) -> str:
-    """A character's JSON escape; a surrogate pair above U+FFFF."""
+    """Return a character's JSON escape, which is a surrogate pair above U+FFFF."""
     units = character.encode("utf-16-be", "surrogatepass").hex()
     return "".join(f"\\u{units[at : at + 4]}" for at in range(0, len(units), 4))

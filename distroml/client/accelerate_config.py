@@ -1,4 +1,4 @@
-"""What ``accelerate config`` has saved on this machine. ``accelerate launch`` would act on it, and a job does not."""
+"""Warnings about local ``accelerate config`` settings, which ``accelerate launch`` applies but jobs do not."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ _PLAIN_TYPES: Final = frozenset({"NO", "MULTI_CPU", "MULTI_GPU"})
 
 
 def default_file() -> Path:
-    """Where Accelerate looks for it."""
+    """Return the path of Accelerate's default configuration file."""
     cache = os.environ.get("XDG_CACHE_HOME", "~/.cache")
     home = os.environ.get("HF_HOME", os.path.join(cache, "huggingface"))
     return Path(os.path.expanduser(home), "accelerate", "default_config.yaml")
 
 
 def notes_on(file: Path, variables: Mapping[str, Any]) -> list[str]:
-    """For a job with these variables: that the file is not followed, and what that changes. Nothing if there is no file."""
-    told = f"{file} is not followed, unlike under accelerate launch."
+    """Return a warning that ``file`` is ignored, or an empty list if it does not exist.
+
+    The warning names the settings that the job's environment ``variables`` do not replace.
+    """
+    warning = f"{file} is not followed, unlike under accelerate launch."
     try:
         saved = documents.parse(decode(file.read_bytes()), "yaml", may_be_empty=True)
     except (FileNotFoundError, NotADirectoryError):
         return []
     except (OSError, Unreadable) as error:
-        return [f"{told} It cannot be read either: {error}"]
+        return [f"{warning} It cannot be read either: {error}"]
     missing = "; ".join(_not_applied(saved, variables))
-    return [f"{told} The job runs without {missing}." if missing else told]
+    return [f"{warning} The job runs without {missing}." if missing else warning]
 
 
 def _not_applied(saved: Mapping[str, Any], variables: Mapping[str, Any]) -> Iterator[str]:
@@ -48,5 +51,5 @@ def _not_applied(saved: Mapping[str, Any], variables: Mapping[str, Any]) -> Iter
 
 
 def _is_on(value: object) -> bool:
-    """YAML reads an unquoted ``no`` as false."""
+    """Return whether a setting is enabled. YAML parses an unquoted ``no`` as false."""
     return str(value).lower() not in ("no", "false", "none", "")

@@ -1,10 +1,11 @@
-"""The client of the HTTP API on aiohttp. Its methods are in ``calls``.
+"""The asynchronous client of the HTTP API, built on aiohttp. Its methods are defined in ``calls``.
 
-Any node serves requests for the cluster, so a call goes to one node and moves on to the next when that one
-cannot be reached, does not respond in time, or has no leader (``transport``, ``failover``). Every
-write carries an ``Idempotency-Key`` that stays the same over its retries, so it takes effect once.
+Any node can serve a request, so a call fails over to the next node when one is unreachable, times out or has no leader
+(see ``transport.failover``). Every write carries an ``Idempotency-Key`` that stays the same across retries, so it takes
+effect once.
 
-Responses are the API's JSON documents as ``dict``; refusals are the exceptions of ``distroml.errors``. No torch here.
+Responses are the API's JSON documents as dictionaries, and errors are raised as the exceptions of ``distroml.errors``.
+This module must not import torch.
 """
 
 from __future__ import annotations
@@ -69,14 +70,16 @@ class AsyncClient(
     WebhookCalls,
     WorkerGroupCalls,
 ):
-    """Talks to a cluster through whichever of ``urls`` responds.
+    """An asynchronous client for a DistroML cluster that fails over between the nodes in ``urls``.
 
     Args:
         urls: base URLs, or one comma-separated string; default: ``DISTROML_URL``, the latest login, then http://127.0.0.1:8101.
-        timeout_s: bound of each call, all retries included.
-        token: default: ``DISTROML_TOKEN``, ``DISTROML_TOKEN_FILE``, then what ``distroml login`` saved; "" sends none.
-        ca_file: the authority of the nodes' certificates; default: ``DISTROML_CA_FILE``, the saved one, the system's.
-        allow_http: send the token without TLS to other machines too.
+        timeout_s: the timeout of each call, including all retries.
+        token: the bearer token, or "" to send none; default: ``DISTROML_TOKEN``, ``DISTROML_TOKEN_FILE``, then the
+            token that ``distroml login`` saved.
+        ca_file: the CA certificate for verifying the nodes; default: ``DISTROML_CA_FILE``, the saved login's, then
+            the system's.
+        allow_http: allow sending the token to other machines without TLS.
 
     Raises (all methods):
         Unavailable: no node responded in time; names all URLs tried. OutcomeUnknown where a write may have happened.
@@ -103,12 +106,12 @@ class AsyncClient(
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """The nodes that may be asked."""
+        """The base URLs of the nodes that this client may contact."""
         return self._transport.urls
 
     @property
     def preferred_url(self) -> str:
-        """The one of ``urls`` that the next request tries first: the last that has responded."""
+        """The URL that the next request tries first, which is the last one that responded."""
         return self._transport.preferred_url
 
     async def close(self) -> None:
@@ -118,12 +121,12 @@ class AsyncClient(
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
     ) -> AsyncGenerator[StreamMessage, None]:
-        """Events of a job, through the end event; resumes at another node when one dies.
+        """Stream a job's events up to its ``end`` event, resuming on another node if one fails.
 
         Args:
-            cursor: of the last event seen, to resume after it; ``now``: the present state, then only what is new;
-                None: all that is kept.
-            types: of metric, state, log, checkpoint and resource; all by default. ``end`` always comes.
+            cursor: the cursor of the last event seen, to resume after it. ``now`` yields the current state and then
+                only new events; None yields all retained events.
+            types: any of metric, state, log, checkpoint and resource; default: all. ``end`` is always sent.
 
         Raises:
             Unavailable: no node could be reached for ``timeout_s``.
@@ -131,12 +134,15 @@ class AsyncClient(
         return self._transport.stream(job_path(job_id), cursor, types)
 
     def stream_changes(self) -> AsyncGenerator[ChangesMessage, None]:
-        """Which jobs change, without end. A message whose ``complete`` is false means any: list them again."""
+        """Stream notifications of which jobs have changed, indefinitely.
+
+        If a message's ``complete`` is false, any job may have changed, so list the jobs again.
+        """
         changes = self._transport.stream("/api/jobs", None, ())
         return cast("AsyncGenerator[ChangesMessage, None]", changes)
 
     def stream_logs(
         self, job_id: str, cursor: str | None = None
     ) -> AsyncGenerator[StreamMessage, None]:
-        """As ``stream``, with only the events ``log`` and ``end``."""
+        """Stream a job's ``log`` events and its ``end`` event. See ``stream`` for ``cursor``."""
         return self._transport.stream(job_path(job_id, "logs"), cursor, ())

@@ -1,4 +1,4 @@
-"""``Client``, the synchronous wrapper of ``AsyncClient`` (``asynchronous``)."""
+"""``Client``, the synchronous wrapper of ``AsyncClient``."""
 
 from __future__ import annotations
 
@@ -71,10 +71,10 @@ class Client(
     BlockingWebhookCalls,
     BlockingWorkerGroupCalls,
 ):
-    """The synchronous wrapper of ``AsyncClient``: the same methods, run in a loop thread of its
-    own.
+    """A synchronous client for a DistroML cluster, with the same arguments and methods as ``AsyncClient``.
 
-    Safe to use from several threads and inside a running event loop (a notebook). Close it, or use ``with``.
+    Requests run on an event loop in a background thread, so the client is thread-safe and works inside a running event
+    loop, such as a notebook's. Call ``close`` when done, or use it as a context manager.
     """
 
     def __init__(
@@ -103,16 +103,16 @@ class Client(
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """The nodes that may be asked."""
+        """The base URLs of the nodes that this client may contact."""
         return self._client.urls
 
     @property
     def preferred_url(self) -> str:
-        """The one of ``urls`` that the next request tries first: the last that has responded."""
+        """The URL that the next request tries first, which is the last one that responded."""
         return self._client.preferred_url
 
     def close(self) -> None:
-        """End what is under way and close all connections."""
+        """Cancel pending requests, close all connections and stop the background thread."""
         if self._loop.is_closed():
             return
         asyncio.run_coroutine_threadsafe(self._shut(), self._loop).result(CLOSE_TIMEOUT_S)
@@ -123,15 +123,15 @@ class Client(
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
     ) -> Iterator[StreamMessage]:
-        """See ``AsyncClient.stream``."""
+        """Iterate over a job's events up to its ``end`` event. See ``AsyncClient.stream`` for the arguments."""
         return self._each(self._client.stream(job_id, cursor, types=types))
 
     def stream_logs(self, job_id: str, cursor: str | None = None) -> Iterator[StreamMessage]:
-        """See ``AsyncClient.stream_logs``."""
+        """Iterate over a job's ``log`` events and its ``end`` event. See ``AsyncClient.stream`` for ``cursor``."""
         return self._each(self._client.stream_logs(job_id, cursor))
 
     def stream_changes(self) -> Iterator[ChangesMessage]:
-        """See ``AsyncClient.stream_changes``."""
+        """Iterate indefinitely over notifications of which jobs have changed. See ``AsyncClient.stream_changes``."""
         return self._each(self._client.stream_changes())
 
     def _each(self, events: AsyncGenerator[_T, None]) -> Iterator[_T]:
@@ -161,12 +161,12 @@ class Client(
 
 
 def start_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> Future[_T]:
-    """Begin async code with the ``AsyncClient`` behind ``client``, in the client's thread."""
+    """Start ``work`` with the underlying ``AsyncClient`` on the client's event loop, and return its future."""
     return asyncio.run_coroutine_threadsafe(work(client._client), client._loop)
 
 
 def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]]) -> _T:
-    """Run async code with the ``AsyncClient`` behind ``client``, and wait for it."""
+    """Run ``work`` with the underlying ``AsyncClient`` on the client's event loop, and return its result."""
     return client._run(work(client._client))
 
 

@@ -1,4 +1,4 @@
-"""Copies a file or directory that a script has written to this machine, as ``cp -r`` would."""
+"""Download of a job's output files or of loose files, with the semantics of ``cp -r``."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ if TYPE_CHECKING:
 _NOT_ON_WINDOWS = re.compile(
     r'[\\:*?"<>|\x00-\x1f]|[. ](/|\Z)|(\A|/)(CON|PRN|AUX|NUL|COM\d|LPT\d) *([./]|\Z)', re.IGNORECASE
 )
-"""There such a name is refused, or means another directory, a hidden stream of another file, or a device."""
+"""The pattern of names that Windows rejects, or treats as another directory, an alternate stream or a device."""
 
 
 class Downloaded(NamedTuple):
-    """What was written."""
+    """The destination, file count and total size of a completed download."""
 
     target: Path
     file_count: int
     size_bytes: int
     links_left_out: tuple[str, ...] = ()
-    """On Windows, where making one needs a privilege."""
+    """The symlinks that were skipped on Windows, where creating one requires a privilege."""
 
     def note_on_links(self) -> str:
-        """For the user, if there are ``links_left_out``."""
+        """Return a message for the user that lists ``links_left_out``."""
         return f"Links are left out on Windows: {', '.join(self.links_left_out)}. Name one to get what it points to."
 
 
 class _Source(NamedTuple):
-    """Where files come from, and how an error names that."""
+    """The callbacks that list and fetch remote files, and the wording for errors about them."""
 
     files: Callable[[str | None], Awaitable[types.JobFileList]]
     fetch: Callable[[str, Path], Awaitable[int]]
@@ -49,7 +49,7 @@ class _Source(NamedTuple):
 
 
 def folder_path(typed: str) -> str:
-    """A path in a job's folder as the API writes it; empty for the folder itself."""
+    """Normalize a path within a job's folder for the API. The folder itself is the empty string."""
     path = posixpath.normpath(typed).strip("/")
     return "" if path == "." else path
 
@@ -72,7 +72,7 @@ async def download(
 async def download_loose(
     client: AsyncClient, loose_id: str, path: str, to: str | os.PathLike[str], *, force: bool
 ) -> Downloaded:
-    """Have loose files replicated, and copy them as ``download`` does."""
+    """Replicate loose files, then download them as ``download`` does."""
     await client.copy_loose(loose_id)
     files = partial(client.loose_files, loose_id)
     fetch = partial(client.download_loose_file, loose_id)
@@ -98,7 +98,7 @@ async def _download(
 
 
 async def _listed(origin: _Source, path: str) -> list[Json]:
-    """What is at or below ``path``. If that is a link, such as ``last.ckpt``, it is followed."""
+    """List the files at or below ``path``, following it if it is a symlink such as ``last.ckpt``."""
     files = (await origin.files(path or None))["files"]
     source = path
     if files and files[0]["path"] == path and files[0]["type"] == "link":
@@ -111,7 +111,7 @@ async def _listed(origin: _Source, path: str) -> list[Json]:
 
 
 def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:
-    """The destination of the download, and of each of its files."""
+    """Validate the local destinations, and return the download's root and its files by local path."""
     target = Path(to).expanduser()
     if target.is_dir() or to.endswith(("/", os.sep)):
         _check_names([posixpath.basename(path)])
@@ -120,9 +120,9 @@ def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path
     places = {target / file["below"]: file for file in files}
     links = {place for place, file in places.items() if file["type"] == "link"}
     for place, file in places.items():
-        above = [one for one in place.parents if target in one.parents]
+        above = [parent for parent in place.parents if target in parent.parents]
         if (file["below"] and path_problem(file["below"])) or any(
-            one in links or one.is_symlink() for one in above
+            parent in links or parent.is_symlink() for parent in above
         ):
             raise InvalidRequest(
                 f"{place} may lie outside of {target}; get it into an empty directory."
@@ -135,7 +135,7 @@ def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path
 
 
 def _check_names(paths: list[str]) -> None:
-    """Refuse names that Linux has and that this system would not keep, or not keep apart."""
+    """Reject paths that are valid on Linux but would be invalid or collide on this operating system."""
     if (system := sys.platform) not in ("win32", "darwin"):
         return
     advice = "Get that file alone under another name, and the others by their directories."
@@ -148,23 +148,25 @@ def _check_names(paths: list[str]) -> None:
             raise InvalidRequest(f"{path!r} would replace {other!r} on this system. {advice}")
 
 
-async def _fetch(origin: _Source, file: Json, place: Path) -> int:
-    _make_place(file, place)
+async def _fetch(origin: _Source, file: Json, local_path: Path) -> int:
+    _make_place(file, local_path)
     if file["type"] != "file":
         return 0
-    size_bytes = await origin.fetch(file["path"], place)
+    size_bytes = await origin.fetch(file["path"], local_path)
     if file["executable"]:
-        _make_executable(place)
+        _make_executable(local_path)
     return size_bytes
 
 
-def _make_place(file: Json, place: Path) -> None:
-    (place if file["type"] == "directory" else place.parent).mkdir(parents=True, exist_ok=True)
+def _make_place(file: Json, local_path: Path) -> None:
+    (local_path if file["type"] == "directory" else local_path.parent).mkdir(
+        parents=True, exist_ok=True
+    )
     if file["type"] == "link":
-        place.unlink(missing_ok=True)
-        place.symlink_to(file["link"])
+        local_path.unlink(missing_ok=True)
+        local_path.symlink_to(file["link"])
 
 
-def _make_executable(place: Path) -> None:
-    mode = place.stat().st_mode
-    place.chmod(mode | (mode & 0o444) >> 2)  # executable for all who may read it
+def _make_executable(local_path: Path) -> None:
+    mode = local_path.stat().st_mode
+    local_path.chmod(mode | (mode & 0o444) >> 2)  # executable for all who may read it

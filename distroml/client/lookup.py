@@ -1,4 +1,4 @@
-"""Resolves what the user typed (the id of a job or its run, an id prefix or a name) to exactly the intended job."""
+"""Resolution of a job id, run id, id prefix or name to exactly one job."""
 
 from __future__ import annotations
 
@@ -16,26 +16,25 @@ if TYPE_CHECKING:
 
 PAGE = 1000
 MAX_NAME = 63
-"""Characters of a name; the API refuses to look for a longer one."""
+"""Maximum length of a job name. The API rejects a search for a longer one."""
 MAX_SHOWN = 5
 LEAST_TO_CHANGE = 8
-"""Minimum id prefix for commands that change something: a shorter one could be the name of a
-removed job."""
+"""Minimum length of an id prefix for commands that change a job. A shorter one could be a deleted job's name."""
 
 _OVER = frozenset(status.value for status in TERMINAL)
 
 
 class Use(Enum):
-    """What the job is looked up for."""
+    """The purpose of a job lookup, which determines how strictly a reference must match."""
 
     SHOW = auto()
-    """Nothing changes."""
+    """The job is only read."""
     STEER = auto()
-    """The job is to end or save, so it must be active."""
+    """The job is controlled, for example stopped or checkpointed."""
     DELETE = auto()
     """The job or some of its data is deleted."""
     CONTINUE = auto()
-    """A new job begins with its files."""
+    """A new job starts from the job's files."""
 
 
 Tell = Callable[[str], None]
@@ -44,16 +43,16 @@ Tell = Callable[[str], None]
 def choose(
     reference: str, jobs: Iterable[types.JobView], use: Use, project: str | None, tell: Tell
 ) -> types.JobView:
-    """The one job that ``reference`` means: full ids and names first, then the beginning of an id.
+    """Return the job that ``reference`` identifies, trying full ids, then names, then id prefixes.
 
     Args:
-        jobs: newest first, as the API lists them.
-        project: a name counts only in this one, since other teams use the same names.
-        tell: is notified which of several jobs was taken.
+        jobs: the candidates, newest first, as the API lists them.
+        project: match names only within this project, since other teams may use the same names.
+        tell: a callback that receives a message if one of several jobs with the same name was chosen.
 
     Raises:
-        InvalidRequest: several jobs fit, or the prefix is too short for a change.
-        NotFound: none does.
+        InvalidRequest: several jobs match, or the prefix is too short for a change.
+        NotFound: no job matches.
     """
     known = list(jobs)
     for job in known:
@@ -61,14 +60,14 @@ def choose(
             return job
     if named := [job for job in known if job.get("name") == reference]:
         return _of_name(reference, _in_project(reference, named, project), use, tell)
-    begun = [job for job in known if job["job_id"].startswith(reference)]
-    if not begun:
+    by_prefix = [job for job in known if job["job_id"].startswith(reference)]
+    if not by_prefix:
         raise NotFound(f"No job has the id, id prefix or name {reference!r}; see 'distroml jobs'.")
-    if len(begun) > 1:
-        raise _ambiguous(reference, begun)
+    if len(by_prefix) > 1:
+        raise _ambiguous(reference, by_prefix)
     if use in (Use.STEER, Use.DELETE):
-        _check_prefix(reference, begun[0], known)
-    return begun[0]
+        _check_prefix(reference, by_prefix[0], known)
+    return by_prefix[0]
 
 
 def _in_project(
@@ -83,7 +82,10 @@ def _in_project(
 
 
 def _of_name(name: str, named: Sequence[types.JobView], use: Use, tell: Tell) -> types.JobView:
-    """Among jobs with the same name, pick the active one, else the one that continues the others; none to be deleted."""
+    """Choose among jobs with the same name: the active one, or else the one that continues the others.
+
+    For a deletion, several matches are always an error.
+    """
     if len(named) == 1:
         return named[0]
     active = [job for job in named if job.get("status") not in _OVER]
@@ -101,15 +103,15 @@ def _of_name(name: str, named: Sequence[types.JobView], use: Use, tell: Tell) ->
 
 
 def _link(job: types.JobView) -> Link:
-    """Nodes of earlier versions do not say whether a job has files."""
+    """Return a job's lineage link. If an older node does not report ``has_files``, it is assumed true."""
     spec, has_files = job.get("spec", {}), job.get("has_files", True)
     return Link(job["job_id"], spec.get("continues"), bool(spec.get("script")), has_files)
 
 
-def _check_prefix(reference: str, found: types.JobView, known: Iterable[types.JobView]) -> None:
+def _check_prefix(reference: str, match: types.JobView, known: Iterable[types.JobView]) -> None:
     """Refuse to change a job by an id prefix if a name may have been meant."""
-    whole = f"To change job {found['job_id']} ({found.get('name')}), give its full id."
-    others = [job for job in known if job is not found and reference in str(job.get("name"))]
+    whole = f"To change job {match['job_id']} ({match.get('name')}), give its full id."
+    others = [job for job in known if job is not match and reference in str(job.get("name"))]
     if others:
         raise InvalidRequest(
             f"{reference!r} begins an id, and is part of another job's name: {_listed(others)}. {whole}"
@@ -120,9 +122,9 @@ def _check_prefix(reference: str, found: types.JobView, known: Iterable[types.Jo
         )
 
 
-def _ambiguous(reference: str, fitting: Sequence[types.JobView]) -> InvalidRequest:
+def _ambiguous(reference: str, matches: Sequence[types.JobView]) -> InvalidRequest:
     return InvalidRequest(
-        f"{reference!r} is ambiguous; it matches {len(fitting)} jobs: {_listed(fitting)}. Give the id."
+        f"{reference!r} is ambiguous; it matches {len(matches)} jobs: {_listed(matches)}. Give the id."
     )
 
 
@@ -137,7 +139,7 @@ def _listed(jobs: Sequence[types.JobView]) -> str:
 async def find_job(
     client: AsyncClient, reference: str, use: Use, project: str | None, tell: Tell
 ) -> types.JobView:
-    """The job that ``reference`` means, as it is now."""
+    """Resolve a job's id, id prefix or name, and return the job's current state. Evicted jobs are searched last."""
     if not reference:
         raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
     try:
@@ -147,12 +149,12 @@ async def find_job(
     named = await _jobs(client, reference) if len(reference) <= MAX_NAME else []
     listed = named or await _jobs(client)
     try:
-        found = choose(reference, listed, use, project, tell)
+        match = choose(reference, listed, use, project, tell)
     except NotFound:
         if not (evicted := await _evicted(client, reference)):
             raise
-        found = choose(reference, evicted, use, project, tell)
-    return await client.job(found["job_id"])
+        match = choose(reference, evicted, use, project, tell)
+    return await client.job(match["job_id"])
 
 
 async def _evicted(client: AsyncClient, reference: str) -> list[types.JobView]:
@@ -174,11 +176,13 @@ async def find_removed(client: AsyncClient, reference: str, project: str | None)
         listed = (await client.leftovers())["leftovers"]
     except NotFound:  # the node is of an earlier version
         return None
-    with_files = [one for one in listed if one["size_bytes"]]
-    if any(one["job_id"] == reference for one in with_files):
+    with_files = [leftover for leftover in listed if leftover["size_bytes"]]
+    if any(leftover["job_id"] == reference for leftover in with_files):
         return reference
     named = [
-        one for one in with_files if one["name"] == reference and project in (None, one["project"])
+        leftover
+        for leftover in with_files
+        if leftover["name"] == reference and project in (None, leftover["project"])
     ]
     if len(named) > 1:
         raise InvalidRequest(
@@ -190,7 +194,7 @@ async def find_removed(client: AsyncClient, reference: str, project: str | None)
 async def _jobs(
     client: AsyncClient, name: str | None = None, *, evicted: bool = False
 ) -> list[types.JobView]:
-    """All jobs, or those with a name."""
+    """Fetch all pages of the job list, optionally filtered by name."""
     page = await client.jobs(name=name, limit=PAGE, evicted=evicted)
     jobs: list[types.JobView] = page["jobs"]
     while (cursor := page.get("next_cursor")) is not None:

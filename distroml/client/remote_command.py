@@ -1,4 +1,4 @@
-"""A command that runs beside a rank: its input goes there and its output comes here, through whichever node responds."""
+"""The client side of ``distroml exec``, which relays a remote command's input and output through any node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from distroml.errors import DistroMLError, InvalidRequest
 INPUT_BYTES = 256 * 1024
 RENEWALS_PER_LEASE = 5
 END_TIMEOUT_S = 2.0
-"""How long to try to end a command; after that its lease does it."""
+"""Timeout for the request that terminates a command. If it fails, the expiring lease terminates the command."""
 
 _T = TypeVar("_T")
 
@@ -37,7 +37,7 @@ class Sink(Protocol):
 
 
 class RemoteCommand:
-    """One that has been started."""
+    """A handle to a command that was started on the node of one of a job's ranks."""
 
     def __init__(self, transport: Transport, path: str, lease_s: float) -> None:
         self._transport, self._path, self._lease_s = transport, path, lease_s
@@ -52,22 +52,25 @@ class RemoteCommand:
                 field="command",
             )
         try:
-            asked = {"command": list(command), "rank": rank, "key": secrets.token_hex(16)}
-            body = msgspec.json.encode(asked)
+            request = {"command": list(command), "rank": rank, "key": secrets.token_hex(16)}
+            body = msgspec.json.encode(request)
         except UnicodeEncodeError:
             raise InvalidRequest("The command has bytes that are not UTF-8.") from None
         started = await transport.call("POST", path, body=body)
         return cls(transport, f"{path}/{quote(started['exec_id'], safe='')}", started["lease_s"])
 
     async def attend(self, stdin: Source, stdout: Sink, stderr: Sink) -> int:
-        """Until it has ended; returns its exit code. However this ends, the command does too."""
+        """Relay the command's input and output until it exits, and return its exit code.
+
+        The command is terminated if this call fails or is cancelled.
+        """
         output = asyncio.create_task(self._take_output(stdout, stderr))
         feeding = asyncio.create_task(self._feed(stdin))
         tasks = (output, feeding, asyncio.create_task(self._renew()))
         try:
             await asyncio.wait((output, feeding), return_when=asyncio.FIRST_COMPLETED)
             if not output.done():
-                feeding.result()  # input that was cut off must not pass for the whole
+                feeding.result()  # raise if the input was cut short
             return await output
         finally:
             for task in tasks:
@@ -94,7 +97,7 @@ class RemoteCommand:
             if data is None:
                 raise InvalidRequest("The input is a non-blocking file.", field="stdin")
             end = offset + len(data)
-            while True:  # the node takes all of it, or nothing while the command is behind
+            while True:  # the node accepts the whole chunk, or nothing while the command lags
                 response = await self._post(
                     "input", {"offset": offset, "data": data, "eof": not data}
                 )
@@ -104,7 +107,7 @@ class RemoteCommand:
             offset = end
 
     async def _renew(self) -> None:
-        """A pager may keep the output waiting for any time."""
+        """Renew the command's lease periodically, since a pager may block the output requests indefinitely."""
         while True:
             await asyncio.sleep(self._lease_s / RENEWALS_PER_LEASE)
             with contextlib.suppress(DistroMLError):  # the output's next request reports it
@@ -123,7 +126,10 @@ def _write(sink: Sink, data: bytes) -> None:
 
 
 async def _in_thread(work: Callable[[], _T]) -> _T:
-    """Unlike ``asyncio.to_thread``, a read of a terminal that never returns does not keep the program from ending."""
+    """Run ``work`` in a daemon thread and return its result.
+
+    With ``asyncio.to_thread``, a terminal read that never returns would keep the program from exiting.
+    """
     result: Future[_T] = Future()
 
     def run() -> None:

@@ -1,4 +1,4 @@
-"""From an ended script job to the description of one that continues it, for the command line and Python alike."""
+"""Building the specification of a job that continues a finished script job, for the CLI and the Python API."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 _LAYOUT: Final = ("workers", "min_workers", "nodes", "one_node")
-"""A launcher that is given a number of ranks decides all of these resources, also by the options that it lacks."""
+"""The resource fields that a launcher with a rank count determines, even through options that it omits."""
 
 
 def inherited(job: types.JobView, command: str | None, *, same_code: bool) -> Json:
-    """The description of a job that continues ``job``, before any option has changed it.
+    """Return the specification of a job that continues ``job``, before any options are applied.
 
     Args:
-        command: replaces the job's; one that begins with ``-`` is arguments to add to that. None: the job's.
-        same_code: the job's code, in place of the current directory. A job without code always stays without.
+        command: a replacement command, additional arguments if it starts with ``-``, or None to keep the job's.
+        same_code: reuse the job's code instead of the current directory. A job without code never gets any.
 
     Raises:
-        InvalidSpec: the job is no script of a user's.
-        Conflict: it has not ended.
+        InvalidSpec: the job is not a user's script.
+        Conflict: the job has not finished.
     """
     _check(job)
     defaults = _plain(JobSpec())
     document = _without(job["spec"] | _labels(job), defaults)
     document["resources"] = _without(job["spec"]["resources"], defaults["resources"])
-    # The cluster passes ``after`` on where the job has never got the files of that one.
+    # The cluster carries ``after`` over itself if the old job never received its predecessor's files.
     document.pop("after", None)
     document |= {"name": job["name"], "project": job["project"], "continues": job["job_id"]}
     if document.setdefault("code", None) is not None and not same_code:
@@ -54,15 +54,15 @@ def inherited(job: types.JobView, command: str | None, *, same_code: bool) -> Js
 
 
 def adds_arguments(command: str) -> bool:
-    """Whether it is further arguments, and no whole command."""
+    """Return whether ``command`` is a list of additional arguments rather than a whole command."""
     return command.startswith("-")
 
 
 def prepare_again(described: Mapping[str, Any], how_same_code: str) -> Submission:
-    """As ``prepare``, and the first notes say what runs.
+    """Prepare a resubmission as ``prepare`` does, adding a note on which command and code will run.
 
     Args:
-        how_same_code: how its user asks for the code of the old job.
+        how_same_code: the option that keeps the old job's code, as messages should spell it.
     """
     try:
         submission = prepare(described)
@@ -103,7 +103,7 @@ def _check(job: types.JobView) -> None:
 
 
 def _labels(job: types.JobView) -> Json:
-    """As they are now: the specification has those that it was submitted with."""
+    """Return a job's current tags, notes and group. Its specification has only the submitted ones."""
     return {name: job[name] for name in ("tags", "notes", "group")}
 
 
@@ -113,32 +113,34 @@ def _plain(spec: JobSpec) -> Json:
 
 
 def _without(fields: Json, defaults: Json) -> Json:
-    """A default that is spelt out would contradict a launcher."""
+    """Drop the fields that have their default values, which would conflict with a launcher if explicit."""
     return {name: value for name, value in fields.items() if value != defaults.get(name)}
 
 
 def _with_command(document: Json, command: str) -> Json:
-    """Without the old fields that the new command sets, as ``torchrun --nproc-per-node 4`` does."""
-    said = _fields_set_by(
+    """Replace a job's command, dropping old fields that the new one sets, as ``torchrun --nproc-per-node 4`` does."""
+    fields = _fields_set_by(
         command, document["resources"].get("workers", JobSpec().resources.workers)
     )
-    replaced = _LAYOUT if "workers" in said.get("resources", ()) else ()
+    replaced = _LAYOUT if "workers" in fields.get("resources", ()) else ()
     changed = document | {"script": command}
-    for section, names in (("resources", replaced), ("env", said.get("env", ()))):
+    for section, names in (("resources", replaced), ("env", fields.get("env", ()))):
         if section in changed:
-            changed[section] = {n: one for n, one in changed[section].items() if n not in names}
-    if "max_restarts" in said:
+            changed[section] = {
+                name: value for name, value in changed[section].items() if name not in names
+            }
+    if "max_restarts" in fields:
         changed.pop("max_restarts", None)
     return changed
 
 
 def _fields_set_by(command: str, workers: int) -> Json:
-    """The fields that a command sets. What is wrong with it is left for ``prepare`` to say."""
+    """Return the job fields that a command's launcher sets. Launcher errors are left for ``prepare`` to report."""
     command_of(command)
     with contextlib.suppress(InvalidSpec):
         return without_launcher({"script": command})[0]
     with contextlib.suppress(InvalidSpec):  # it leaves the number of workers to the job
-        said = without_launcher({"script": command, "resources": {"workers": workers}})[0]
-        del said["resources"]["workers"]
-        return said
+        fields = without_launcher({"script": command, "resources": {"workers": workers}})[0]
+        del fields["resources"]["workers"]
+        return fields
     return {}

@@ -1,6 +1,6 @@
-"""From a job as a person describes it to one that a cluster takes: launcher translated, code packed, files looked for.
+"""Preparation of a job for submission: translating its launcher, packing its code and checking its files.
 
-All that can be found wrong on this machine is found in ``prepare``, before anything is sent.
+``prepare`` reports every error that can be detected locally, before anything is sent.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ _SHELLS: Final = frozenset({"bash", "sh", "zsh"})
 
 @dataclass(frozen=True)
 class Submission:
-    """A job that is ready to be sent."""
+    """A validated job specification and its code package, ready to be submitted."""
 
     document: Json
     package: Package | None
     notes: Sequence[str] = ()
-    """What its user should know."""
+    """Messages to show to the user."""
 
     def notes_on(self, job: types.JobView) -> list[str]:
-        """What its user should know of the job that it has become."""
+        """Return notes for the user on the submitted job's placement and initial files."""
         spec = job.get("spec", {})
         granted = spec.get("resources", {})
         is_asked = asks_for_one_node(self.document)
@@ -61,7 +61,7 @@ class Submission:
         return []
 
     async def notes_on_gpus(self, client: AsyncClient) -> list[str]:
-        """For a script that says nothing of GPUs, in a cluster that has some."""
+        """Return a warning if the job is a script that does not mention GPUs although the cluster has some."""
         document = self.document
         names = VISIBLE_GPUS in document.get("env", ()) or VISIBLE_GPUS in document.get(
             "secrets", ()
@@ -75,14 +75,14 @@ class Submission:
         try:
             nodes = (await client.nodes())["nodes"]
         except DistroMLError:
-            return []  # its log says it too
-        return [NO_GPUS_ASKED] if any(one.get("gpus") and one["slots"] for one in nodes) else []
+            return []  # the job's log has the same warning
+        return [NO_GPUS_ASKED] if any(node.get("gpus") and node["slots"] for node in nodes) else []
 
     async def send(self, client: AsyncClient) -> types.JobView:
         """Upload the code and submit. Returns the new job."""
         try:
             return await self._send_once(client)
-        except CodeMissing:  # the nodes that had taken it were lost in between
+        except CodeMissing:  # the nodes that held the code were lost after the upload
             return await self._send_once(client)
 
     async def _send_once(self, client: AsyncClient) -> types.JobView:
@@ -92,7 +92,7 @@ class Submission:
         except InvalidSpec as error:
             if error.field != "resources.one_node" or not self._has_nodes_1:
                 raise
-        # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` reports what it cannot promise.
+        # Clusters below level 8 reject ``one_node`` but accept ``nodes: 1``. ``notes_on`` warns that ranks may spread.
         resources = dict(self.document["resources"])
         resources.pop("one_node", None)
         return await client.submit(self.document | code | {"resources": resources})
@@ -103,7 +103,10 @@ class Submission:
 
 
 def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
-    """The document as the API takes it: people write a list for a command, one word for a list, and false for a variable."""
+    """Convert the shorthands in a specification to the forms that the API requires.
+
+    Users may write a command as a list, a one-item list as a string, and a variable as a boolean or number.
+    """
     plain: Json = with_plain_tags(dict(document))
     for field in ("script", "on_restart"):
         if isinstance(words := plain.get(field), list | tuple):
@@ -117,7 +120,7 @@ def with_shorthands_expanded(document: Mapping[str, Any]) -> Json:
 
 
 def with_nodes(resources: Mapping[str, Any], nodes: int) -> Json:
-    """The resources after the option ``nodes``. Unlike the field's default, a 1 that somebody gave means one node only."""
+    """Return ``resources`` with the ``nodes`` option applied. Unlike the default, an explicit 1 means only one node."""
     others = {name: value for name, value in resources.items() if name != "one_node"}
     return others | {"nodes": nodes} | ({"one_node": True} if nodes == 1 else {})
 
@@ -133,24 +136,25 @@ def _word(value: object, field: str) -> str:
 
 
 def validated(document: Json) -> JobSpec:
-    """As ``convert_spec``, for a document in which a script has code unless it says otherwise."""
+    """Validate a document and convert it to a ``JobSpec``, assuming that a script has code unless it says otherwise."""
     return convert_spec({"code": ".", **document} if document.get("script") else document)
 
 
 def prepare(
     described: Mapping[str, Any], beside: Path = Path(), *, package: Package | None = None
 ) -> Submission:
-    """Check a job and pack its code.
+    """Validate a job specification, translate its launcher and pack its code.
 
     Args:
-        described: a specification whose ``code`` is a directory, the name of code that was sent before, or None for no code.
-            Without that field a script takes the current directory along, or ``beside`` if it is only there.
-        beside: the directory of the file that describes the job, where a relative ``code`` begins.
-        package: the code, where it is packed already.
+        described: a specification whose ``code`` is a directory, the name of previously uploaded code, or None for no
+            code. Without that field, a script's code is the current directory, or ``beside`` if the script exists only
+            there.
+        beside: the directory of the specification file, against which a relative ``code`` is resolved.
+        package: the code, if it is already packed.
 
     Raises:
-        InvalidSpec: a field is wrong, the code is over a limit, a file that the job names is not shipped, or a path leads
-            out of the working directory.
+        InvalidSpec: a field is invalid, the code exceeds a limit, a file that the job names is not uploaded, or a path
+            leaves the working directory.
     """
     document = with_shorthands_expanded(described)
     if project := default_project():
@@ -170,7 +174,9 @@ def prepare(
         if not is_wrapped(typed):
             raise
         # A wrapper may find files where we do not. The node translates the command again, without looking for them.
-        if defaults := {name: one for name, one in os.environ.items() if name.startswith("PET_")}:
+        if defaults := {
+            name: value for name, value in os.environ.items() if name.startswith("PET_")
+        }:
             document["env"] = defaults | document.get("env", {})
         submission = _with_code(document, beside, package, [*notes, error.detail])
     more = launcher_notes.notes_on(typed, translated, submission.package, os.environ)
@@ -180,7 +186,7 @@ def prepare(
 def _with_code(
     document: Json, beside: Path, package: Package | None, notes: list[str]
 ) -> Submission:
-    """Pack the job's code, and make its paths lead there."""
+    """Pack a job's code, and rewrite its paths to point into the package."""
     spec = validated(document)
     words = command_of(spec.script or "")
     at = _script_index(words)
@@ -208,7 +214,10 @@ def _with_code(
 
 
 def _line_endings(package: Package, shell_script: str | None) -> list[str]:
-    """Refuse the job's own script if Linux cannot run it. Other scripts may never be run, so the first gets a note."""
+    """Check shell scripts for CRLF line endings, and return a warning about the first one found.
+
+    For the job's own script this is an error. Other scripts may never be run.
+    """
     if shell_script and windows.has_crlf(package.root / shell_script):
         raise InvalidSpec(f"script: {windows.crlf_advice(shell_script)}", field="script")
     scripts = (entry.path for entry in package.tree.entries if entry.path.endswith(".sh"))
@@ -227,13 +236,12 @@ def _packed(document: Json, beside: Path, script_file: str) -> Package | None:
 
 
 def words_of(text: str) -> list[str]:
-    """Split a single string into words. It is either a file, whose name may have spaces, or a whole
-    command."""
+    """Split a command into words, unless it is the name of an existing file, which may contain spaces."""
     return [text] if os.path.exists(text) else command_of(windows.with_literal_backslashes(text))
 
 
 def job_name(title: str) -> str:
-    """The valid job name closest to the name of a script or function."""
+    """Derive a valid job name from the name of a script or function."""
     name = re.sub(r"[^A-Za-z0-9._]+", "-", title)[:MAX_DERIVED_NAME_CHARACTERS]
     return name.strip("._-") or "job"
 
@@ -246,7 +254,7 @@ def _title(words: Sequence[str], script_index: int | None) -> str:
 
 
 def _script_index(words: Sequence[str]) -> int | None:
-    """Which word of a command is the file that it runs; None where only a node can tell."""
+    """Return the index of the script file in a command, or ``None`` if it cannot be determined locally."""
     if python := python_command(words):
         if not python.words:
             raise InvalidSpec(
@@ -263,8 +271,7 @@ def _script_index(words: Sequence[str]) -> int | None:
 
 
 def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bool = False) -> str:
-    """The path by which ranks find a file: relative if it is shipped, so that they run what was
-    submitted."""
+    """Return the path by which ranks find a file. It is relative if the file is uploaded, so they use that copy."""
     is_absolute = typed.startswith("/")
     if package is None:
         windows.check_not_on_a_drive(typed, field)
@@ -282,7 +289,7 @@ def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bo
     file = package.root / windows.with_slashes(typed)
     # Through a link, what is outside may be part of the code, and what is inside may have another path.
     spellings = (file, Path(os.path.realpath(file.parent), file.name))
-    paths = [Path(os.path.relpath(one, package.root)).as_posix() for one in spellings]
+    paths = [Path(os.path.relpath(spelling, package.root)).as_posix() for spelling in spellings]
     for path in paths:
         if path == "." or package.has(path):
             return f"./{path}" if is_program else path
@@ -294,7 +301,7 @@ def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bo
 def _why_missing(path: str, package: Package) -> str:
     if not os.path.exists(package.root / path):
         paths = [entry.path for entry in package.tree.entries]
-        elsewhere = [one for one in paths if os.path.basename(one) == os.path.basename(path)]
+        elsewhere = [other for other in paths if os.path.basename(other) == os.path.basename(path)]
         close = elsewhere or difflib.get_close_matches(path, paths, n=1, cutoff=0.8)
         perhaps = f" (perhaps {close[0]} was meant)" if close else ""
         return f"there is no file {path} in {package.root}{perhaps}. Correct the name, or submit from the directory that has it."

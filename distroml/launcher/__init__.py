@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run ``distroml-run``. The import is late because that module needs Linux."""
+    """Run ``distroml-run`` and exit. The implementation is imported late because it requires Linux."""
     if sys.platform != "linux":
         sys.exit(
             "distroml-run: ranks need Linux. Use torchrun here, or a Linux container (docs/guides/laptops.md)."

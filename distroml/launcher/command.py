@@ -1,4 +1,4 @@
-"""The process ``distroml-run``, from its command line to its exit code."""
+"""The main function of ``distroml-run``, from parsing the command line to the exit code."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _share_ranks_within_a_job(line: Line) -> None:
-    """Become one rank if each worker of a submitted job runs this line, as from a shell script."""
+    """Run as a single rank if every worker of a submitted job runs this command, as from a shell script."""
     if launchers := sys.modules.get("_distroml_inside.launchers"):
         ranks = count_ranks(line.nproc_per_node)
         launchers.share_ranks(line.command(sys.executable), line.nnodes, ranks)
@@ -90,7 +90,7 @@ def _cluster_for(line: Line, host: Host, after: MeetAgain | None) -> Cluster:
 
 
 def _open_standard_streams() -> None:
-    """Fill closed ones with /dev/null, or the ranks would be handed whichever files took their numbers."""
+    """Open /dev/null on any closed standard stream, so that ranks do not inherit unrelated files as 0, 1 or 2."""
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(descriptor)

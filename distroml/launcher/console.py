@@ -1,4 +1,4 @@
-"""Prints the launcher's own lines and names its exit codes. The lines go to stderr, since stdout belongs to the script."""
+"""The launcher's own messages and exit codes. Messages go to stderr, since stdout belongs to the script."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ USAGE_EXIT = 2
 
 
 def say(text: str) -> None:
-    """Print a line that begins with the launcher's name."""
+    """Print a line to standard error, prefixed with the launcher's name."""
     write(2, f"{PROGRAM}: {text}\n".encode(errors="backslashreplace"))
 
 
 def write(descriptor: int, data: bytes) -> None:
-    """Write all of ``data``, unless the stream is closed or full: that must not end a run."""
+    """Write all of ``data`` to a descriptor, ignoring errors, since a closed or full stream must not fail a run."""
     with contextlib.suppress(OSError):
         while data:
             data = data[os.write(descriptor, data) :]

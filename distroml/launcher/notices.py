@@ -1,4 +1,4 @@
-"""Chooses the few lines that a launcher prints about a running job. Pure."""
+"""Selection of the status messages that a launcher prints about a running job. It does no I/O."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView
 
 SETTLED_S: Final = 5.0
-"""A job that waits or is unprotected for less than this is only on its way."""
+"""Time that a condition, such as waiting or being unprotected, must persist before it is reported."""
 STALL_S: Final = 60.0
 STALL_FACTOR: Final = 3
-"""A pause is reported if it is this many times as long as any before, so regular evaluations are reported once at most."""
+"""The factor by which a pause must exceed the longest earlier one to be reported as a stall.
+
+Periodic evaluations are therefore reported at most once.
+"""
 _WAITING: Final = ("QUEUED", "RECOVERING", "PAUSED")
 
 
 class Notices:
-    """Remembers what was said, so that nothing is said twice."""
+    """A source of messages about a job's failures, waits and stalls, each of which is returned only once."""
 
     def __init__(self) -> None:
         self._said: set[object] = set()
@@ -27,21 +30,28 @@ class Notices:
         self._suspended_since_s: dict[int, float] = {}
 
     def needs_incidents(self, job: JobView) -> bool:
-        """Whether the last failure, or the recovery from it, has yet to be reported."""
+        """Return whether the last failure, or the recovery from it, has yet to be reported."""
         is_reported = ("recovered", job["generation"]) in self._said
         return job["status"] == "RECOVERING" or (job["incidents"] > 0 and not is_reported)
 
     def about(self, job: JobView, incidents: Sequence[IncidentView], now_s: float) -> list[str]:
-        """Return the new lines."""
-        if not self._has_seen_job:  # a host that joins late does not report what was over by then
+        """Return the messages about a job's recoveries, waits and stalls that have not been reported yet."""
+        if not self._has_seen_job:  # a host that joins late skips recoveries that are already over
             self._has_seen_job = True
-            past = [one for one in incidents if one["first_step_at"] is not None]
+            past = [incident for incident in incidents if incident["first_step_at"] is not None]
             self._said.update(key for key, _ in _recoveries(job, past))
-        found = (*_recoveries(job, incidents), *self._lasting(job, now_s), *self._stall(job, now_s))
-        return self._unsaid(found)
+        notices = (
+            *_recoveries(job, incidents),
+            *self._lasting(job, now_s),
+            *self._stall(job, now_s),
+        )
+        return self._unsaid(notices)
 
     def about_suspended(self, pids: Sequence[int], now_s: float) -> list[str]:
-        """Return the new lines about this host's ranks that a signal has stopped. A profiler does so only briefly."""
+        """Return new messages about local ranks that remain suspended by a signal.
+
+        Brief suspensions, such as a profiler's, are ignored.
+        """
         self._suspended_since_s = {pid: self._suspended_since_s.get(pid, now_s) for pid in pids}
         text = "the rank with pid {0} is suspended; 'kill -CONT {0}' resumes it, and --hang-limit restarts a run that hangs"
         return self._unsaid(
@@ -52,9 +62,9 @@ class Notices:
             ]
         )
 
-    def _unsaid(self, found: Sequence[tuple[object, str]]) -> list[str]:
-        lines = [text for key, text in found if key not in self._said]
-        self._said.update(key for key, _ in found)
+    def _unsaid(self, notices: Sequence[tuple[object, str]]) -> list[str]:
+        lines = [text for key, text in notices if key not in self._said]
+        self._said.update(key for key, _ in notices)
         return lines
 
     def _lasting(self, job: JobView, now_s: float) -> Iterator[tuple[object, str]]:
@@ -82,16 +92,17 @@ class Notices:
 
 
 def _recoveries(job: JobView, incidents: Sequence[IncidentView]) -> Iterator[tuple[object, str]]:
-    for one in incidents:
-        if one["next_generation"] is not None or job["finished_at"] is None:
-            yield ("failed", one["number"]), f"recovering from {one['reason']}"
-        if one["first_step_at"] is not None:
-            step = one["resume_step"]
+    for incident in incidents:
+        if incident["next_generation"] is not None or job["finished_at"] is None:
+            yield ("failed", incident["number"]), f"recovering from {incident['reason']}"
+        if incident["first_step_at"] is not None:
+            step = incident["resume_step"]
             where = "" if step is None else f" from step {step}" if step else " from the beginning"
-            yield ("recovered", one["next_generation"]), f"training again{where}"
+            yield ("recovered", incident["next_generation"]), f"training again{where}"
 
 
 def _condition_of(job: JobView) -> str:
+    """Describe why a job is waiting or is unprotected despite ``--in-place``, or return an empty string."""
     if job["status"] in _WAITING:
         return f"the run is {job['status'].lower()}: {job['reason']}"
     protection = job.get("protection")

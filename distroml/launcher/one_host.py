@@ -1,4 +1,4 @@
-"""Describes the cluster of a launcher that has no other hosts to meet."""
+"""The cluster configuration for a launcher that runs on a single host."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.launcher.cluster import Cluster
 from distroml.spec.frameworks.torchrun import Line
 
 _SETTINGS: Final = {"name": "local", "node_timeout_ms": 600_000}
-"""Nothing is gained by giving up the only host, however long it stalls."""
+"""Node settings for a single host. The timeout is long, since declaring the only host lost gains nothing."""
 
 
 def cluster_for(line: Line) -> Cluster:

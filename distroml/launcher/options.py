@@ -1,4 +1,4 @@
-"""Reads the command line of ``distroml-run``, refuses what it cannot honour, and says what the rest means for node and job."""
+"""Validation of the ``distroml-run`` command line, and its translation into node settings and a job."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.torchrun import Line
 
 MAX_RESTARTS: Final = 10_000
-"""The most that a job can have."""
+"""The largest ``max_restarts`` that a job specification allows."""
 MAX_NAME_CHARACTERS: Final = 63
 
 
@@ -41,7 +41,7 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
 
 
 def _limits(line: Line) -> dict[str, tuple[bool, str]]:
-    """For each option that is not always honoured: whether this line asks for too much, and the end of the error."""
+    """Map each partly supported option to whether its value is unsupported, and the error message's suffix."""
     is_alone = line.nnodes[1] == 1 and line.rdzv_backend == "static" and not line.standalone
     return {
         "numa_binding": (
@@ -87,7 +87,10 @@ def node_settings(line: Line, ranks: int) -> dict[str, Any]:
 
 
 def job_document(line: Line, ranks: int) -> dict[str, Any]:
-    """Return the job. Its ``script`` is only shown: each host has its own arguments, and they may hold secrets."""
+    """Return the job specification for a command line.
+
+    Its ``script`` is only for display, since each host has its own arguments, which may contain secrets.
+    """
     if line.extra.get("in_place") and ranks * line.nnodes[1] == 1:
         raise InvalidSpec(
             f"{line.given['in_place']} needs two ranks or more, since a new rank gets its state from a survivor. "

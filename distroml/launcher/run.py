@@ -35,24 +35,24 @@ URGENT_POLL_S, URGENT_S = 0.05, 1.0
 
 
 class Run:
-    """This host's part in one job."""
+    """The local host's part of a job: its node, ranks and logs, from submission to shutdown."""
 
     def __init__(self, line: Line, host: Host, cluster: Cluster, node: PrivateNode) -> None:
         self._line, self._host, self._cluster, self._node = line, host, cluster, node
         greeting = greeting_for(line, host, cluster, sys.executable)
         self._logs = Logs(line, host, cluster.run_id)
         self._ranks = RankServer(host.directory, greeting, self._logs, are_wrapped=line.no_python)
-        # Only now: workers of a job that another host has submitted connect as soon as the node runs.
+        # Start the node last: if another host has already submitted the job, its workers connect at once.
         settings = options.node_settings(line, host.ranks) | cluster.settings
         node.start(settings, cluster.token, line.extra.get("dashboard_port", 0))
         self._client = Client(node.url, token=cluster.token, timeout_s=CALL_TIMEOUT_S)
         self._notices = Notices()
 
     def complete(self) -> int:
-        """Run the job to its end or until a signal comes, and return the launcher's exit code.
+        """Run the job until it finishes or a signal arrives, and return the launcher's exit code.
 
         Raises:
-            DistroMLError: the node or the cluster cannot go on.
+            DistroMLError: the node or the cluster cannot continue.
         """
         job, number = None, signal.SIGTERM
         try:
@@ -61,7 +61,7 @@ class Run:
             number = received.number
             say(f"received {number.name}, and passes it on to the ranks")
         except MeetAgain:
-            number = signal.SIGKILL  # a last save could overwrite that of hosts which have gone on
+            number = signal.SIGKILL  # a final save could overwrite that of hosts that continued
             raise
         finally:
             self._shut_down(number)
@@ -82,7 +82,7 @@ class Run:
         try:
             job_id = self._cluster.submit(self._client, document)
         except Unavailable:
-            node.check()  # if the node has ended, its last words say more
+            node.check()  # if the node has exited, its log explains more
             raise
         say(f"dashboard at {node.url}, token in {node.token_file}")
         return job_id
@@ -108,7 +108,7 @@ class Run:
         return job
 
     def _poll(self, job_id: str) -> JobView | None:
-        """Fetch the job and print what is new. Return None if the node gives no answer."""
+        """Fetch and return the job, printing any new notices. Returns ``None`` if the node does not respond."""
         try:
             job = self._client.job(job_id)
             is_due = self._notices.needs_incidents(job)
@@ -124,12 +124,12 @@ class Run:
         timeout_s = SHUTDOWN_TIMEOUT_S if given_s is None else given_s
         try:
             self._ranks.shut_down(number, timeout_s)
-        except Signalled:  # torchrun answers a second signal in this way, and leaves at the third
+        except Signalled:  # like torchrun: a second signal sends SIGTERM, and a third exits
             self._ranks.shut_down(signal.SIGTERM, timeout_s)
         self._logs.close()
 
     def _report_failure(self, job: JobView) -> None:
-        """Print the root cause, and leave it in the error file that a scheduler may have named for the launcher."""
+        """Print the cause of a job's failure, and write it to ``TORCHELASTIC_ERROR_FILE`` if that is set."""
         say(f"{self._line.script} {job['status']}: {job['reason']}")
         if path := self._host.environ.get("TORCHELASTIC_ERROR_FILE"):
             with contextlib.suppress(OSError, Unavailable, IndexError):

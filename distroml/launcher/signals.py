@@ -21,7 +21,7 @@ class Signalled(BaseException):
 
 
 def raise_on(names: Iterable[str]) -> None:
-    """Have these signals raise ``Signalled``. As under torchrun, a wrong name is only a warning."""
+    """Install handlers that raise ``Signalled`` for the named signals. As in torchrun, a bad name only warns."""
     last_s = -math.inf
 
     def handle(number: int, frame: object) -> None:

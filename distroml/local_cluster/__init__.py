@@ -1,7 +1,7 @@
-"""A cluster of real ``distroml-node`` processes on this machine: for the demo, drills, tests, benchmarks and chaos.
+"""A cluster of real ``distroml-node`` processes on this machine, for the demo, drills, tests and benchmarks.
 
-Nodes run as a user would run them, each in its own process group with its own data directory; every signal sent is
-to a process that was started here. Leaving the context ends them all, whatever happened.
+Nodes run as a user would run them, each in its own process group with its own data directory. Signals are sent only to
+processes that were started here. Leaving the context stops them all, even after an error.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NODE_MODULE = "distroml.node"
 
 
 class LocalNode:
-    """One node's process, its addresses and its files; survives restarts of the process."""
+    """A handle to one node of a ``LocalCluster``, whose addresses and files persist across process restarts."""
 
     def __init__(
         self,
@@ -49,38 +49,39 @@ class LocalNode:
     ) -> None:
         self.name = name
         self.peer_address = peer_address
-        """Where other nodes reach it."""
+        """The address at which other nodes reach this node."""
         self.data_dir = directory / name
         self.store_dir = self.data_dir / "store"
-        """This node's own part of the store ``local``."""
+        """The directory with this node's part of the ``local`` store."""
         self.log_path = directory / f"{name}.log"
         self.url = f"{scheme}://{http}"
         self.arguments = arguments
-        """Its flags at the next start."""
+        """The command-line flags for the node's next start."""
         self.own_environ: dict[str, str] = {}
-        """Variables that it has at the next start, whatever the others are."""
+        """Environment variables for the node's next start, which override the cluster's."""
         self.launcher: list[str] = []
-        """What goes before its command, such as ``nsenter``; it must replace itself with the node."""
+        """A prefix for the node's command, such as ``nsenter``. It must ``exec`` the node."""
         self._module = module
         self._environ: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int | None:
-        """Process id while it runs."""
+        """The id of the node's process, or ``None`` if it is not running."""
         return self._process.pid if self.running and self._process else None
 
     @property
     def running(self) -> bool:
+        """Whether the node's process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def exit_code(self) -> int | None:
-        """Exit code of the last process, as in ``subprocess``."""
+        """The exit code of the latest process, as in ``subprocess``, or ``None`` if it has not exited."""
         return self._process.poll() if self._process else None
 
     def start(self, environ: Mapping[str, str] | None = None) -> None:
-        """Start the process. It appends to the log file of the last one."""
+        """Start the node's process, appending to its log file. ``environ`` defaults to that of the last start."""
         if self.running:
             raise RuntimeError(f"node {self.name} runs already")
         self._environ = environ or self._environ
@@ -89,41 +90,46 @@ class LocalNode:
             self._process = _launch(command, log.fileno(), {**self._environ, **self.own_environ})
 
     def drop_flag(self, flag: str) -> None:
-        """Leave a flag with its value out from the next start on."""
+        """Remove a flag and its value from the arguments for later starts."""
         while flag in self.arguments:
             at = self.arguments.index(flag)
             del self.arguments[at : at + 2]
 
     def signal(self, number: int) -> None:
-        """Send a signal to the agent alone; its workers notice by themselves."""
+        """Send a signal to the node's process only, not to its workers."""
         if self._process is not None and self.running:
             self._process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL and reap; nothing to do where it has ended."""
+        """Kill the node's process with SIGKILL and reap it. Does nothing if it is not running."""
         self.signal(signal.SIGKILL)
         if self._process is not None:
             self._process.wait()
 
     def power_off(self) -> None:
-        """SIGKILL to the agent and all its workers, as when the host dies.
+        """Kill the node and all its workers with SIGKILL, as if the host had lost power.
 
-        After ``kill`` alone the workers live on for a while, so that an agent that is started again finds them.
+        After ``kill`` alone, the workers survive for a while so that a restarted node can adopt them.
         """
         self.kill()
-        every = range(FIRST_PROTOCOL, WORKER_PROTOCOL + 1)  # it may run an earlier version
-        listens = {str(socket_path(self.data_dir, forkserver_name(one))).encode() for one in every}
+        protocols = range(
+            FIRST_PROTOCOL, WORKER_PROTOCOL + 1
+        )  # the node may run an earlier version
+        sockets = {
+            str(socket_path(self.data_dir, forkserver_name(protocol))).encode()
+            for protocol in protocols
+        }
         for entry in Path("/proc").iterdir():
             with contextlib.suppress(OSError):
                 if not entry.name.isdecimal():
                     continue
-                if listens & set((entry / "cmdline").read_bytes().split(b"\0")):
+                if sockets & set((entry / "cmdline").read_bytes().split(b"\0")):
                     os.kill(int(entry.name), signal.SIGKILL)  # the kernel ends the workers with it
 
     async def stop(self) -> int | None:
-        """SIGTERM, then SIGKILL if it does not end in ``STOP_TIMEOUT_S`` or nobody waits any more.
+        """Stop the node with SIGTERM, and return its exit code.
 
-        Returns the exit code.
+        The node is killed if it has not exited within ``STOP_TIMEOUT_S``, or if this call is cancelled.
         """
         self.signal(signal.SIGTERM)
         try:
@@ -136,7 +142,7 @@ class LocalNode:
         return self.exit_code
 
     def log_tail(self, lines: int = LOG_TAIL_LINES) -> str:
-        """The end of the node's log, to explain a failure."""
+        """Return the last ``lines`` lines of the node's log."""
         try:
             return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-lines:])
         except FileNotFoundError:
@@ -144,16 +150,23 @@ class LocalNode:
 
 
 class LocalCluster:
-    """``async with LocalCluster(directory, nodes=3, slots=2) as cluster: ...``
+    """A cluster of real node processes on this machine, used as an async context manager.
+
+    ``async with LocalCluster(directory, nodes=3, slots=2) as cluster: ...`` starts the nodes, waits until they are
+    ready, and stops them on exit.
 
     Args:
-        slots: of each node, or one number per node, learners last.
-        learners: further nodes that join the voters; named l1, l2, …
-        arguments: further flags of every node.
-        node_environ: by name, variables that a node has at every start, over those of all nodes.
-        module: what is run in place of ``distroml-node``.
-        auth: with accounts; ``token`` is then an admin's.
-        tls: with TLS on the API and between nodes; ``ca_file`` is then their authority. Needs ``distroml[tls]``.
+        directory: the directory for the nodes' data and logs.
+        nodes: the number of voters, which are named a, b, c, …
+        learners: the number of additional nodes that do not vote, named l1, l2, …
+        slots: the number of slots of every node, or one number per node with the learners last.
+        arguments: additional command-line flags for every node.
+        environ: additional environment variables for every node.
+        node_environ: environment variables by node name, which override ``environ`` at every start.
+        module: the Python module to run instead of ``distroml-node``.
+        auth: enable accounts. The attribute ``token`` is then an admin token.
+        tls: enable TLS for the API and between nodes. The attribute ``ca_file`` is then the CA certificate. Requires
+            ``distroml[tls]``.
     """
 
     def __init__(
@@ -178,16 +191,16 @@ class LocalCluster:
         self.environ = {**os.environ, "OMP_NUM_THREADS": "1", **(environ or {})}
         voters = [chr(ord("a") + number) for number in range(nodes)]
         names = voters + [f"l{number + 1}" for number in range(learners)]
-        every = [slots] * len(names) if isinstance(slots, int) else list(slots)
+        slot_counts = [slots] * len(names) if isinstance(slots, int) else list(slots)
         ports = free_ports(2 * len(names))
         addresses = [f"127.0.0.1:{port}" for port in ports[: len(names)]]
         peers = ",".join(f"{n}={at}" for n, at in zip(voters, addresses, strict=False))
         self.nodes: dict[str, LocalNode] = {}
-        for name, at, http_port, own in zip(
-            names, addresses, ports[len(names) :], every, strict=True
+        for name, at, http_port, slot_count in zip(
+            names, addresses, ports[len(names) :], slot_counts, strict=True
         ):
             http = f"127.0.0.1:{http_port}"
-            flags = ["--name", name, "--http", http, "--slots", str(own)]
+            flags = ["--name", name, "--http", http, "--slots", str(slot_count)]
             flags += ["--data-dir", str(directory / name)]
             if name not in voters:
                 flags += ["--join", peers, "--listen", at]
@@ -204,7 +217,7 @@ class LocalCluster:
             self.nodes[name].own_environ.update(own_environ)
 
     def add(self, name: str, *, slots: int = 0) -> LocalNode:
-        """A further node, which is not started and has yet to be told whom to join."""
+        """Add a node without starting it, and return it. The caller must add the flags that make it join."""
         peer_address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
         flags = ["--name", name, "--http", http, "--slots", str(slots)]
         flags += ["--data-dir", str(self.directory / name)]
@@ -213,11 +226,12 @@ class LocalCluster:
 
     @property
     def urls(self) -> list[str]:
+        """The API URLs of all nodes."""
         return [node.url for node in self.nodes.values()]
 
     @property
     def client_environ(self) -> dict[str, str]:
-        """The variables with which the command line and the Python API use this cluster."""
+        """The environment variables that point the command line and the Python API at this cluster."""
         return {
             "DISTROML_URL": ",".join(self.urls),
             "DISTROML_TOKEN": self.token,
@@ -225,7 +239,7 @@ class LocalCluster:
         }
 
     def copies(self, path: str) -> list[Path]:
-        """Where a file or directory of the store ``local`` is on the nodes' disks, in the order of nodes."""
+        """Return the existing copies of a path in the ``local`` store on the nodes' disks, in node order."""
         places = [node.store_dir / path for node in self.nodes.values()]
         return [place for place in places if place.exists()]
 
@@ -250,30 +264,33 @@ class LocalCluster:
                 node.kill()
 
     def client(self, *names: str, timeout_s: float = 15.0, token: str | None = None) -> AsyncClient:
-        """A client of the named nodes, in that order; of all without names. It is the admin unless ``token`` is given."""
+        """Create a client that tries the named nodes in order, or all nodes if none is named.
+
+        The client uses the cluster's admin token unless ``token`` is given.
+        """
         urls = [self.nodes[name].url for name in names] or self.urls
         token = self.token if token is None else token
         return AsyncClient(urls, timeout_s=timeout_s, token=token, ca_file=self.ca_file)
 
     async def wait_ready(self, *names: str, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Wait until the named nodes (default: all) serve.
+        """Wait until the named nodes (default: all) are ready to serve requests.
 
         Raises:
-            RuntimeError: one of them has ended; with the end of its log.
-            TimeoutError: as ``until``.
+            RuntimeError: a node has exited; the message includes the end of its log.
+            TimeoutError: a node was not ready within ``timeout_s``.
         """
         for name in names or self.nodes:
             node = self.nodes[name]
             async with self.client(name, timeout_s=5.0) as client:
                 await self.until(
                     lambda node=node, client=client: _ready(node, client, bool(self.token)),  # type: ignore[misc]
-                    lambda answer: bool(answer),
+                    lambda is_ready: bool(is_ready),
                     f"node {name} to be ready",
                     timeout_s=timeout_s,
                 )
 
     async def leader(self, timeout_s: float = 10.0) -> str:
-        """The name of the leader on which all running nodes agree."""
+        """Wait until all running nodes agree on a running leader, and return its name."""
 
         async def ask() -> set[str | None]:
             names: set[str | None] = set()
@@ -286,8 +303,10 @@ class LocalCluster:
         def agreed(names: set[str | None]) -> bool:
             return len(names) == 1 and all(n is not None and self.nodes[n].running for n in names)
 
-        found = await self.until(ask, agreed, "all nodes to agree on a leader", timeout_s=timeout_s)
-        return str(found.pop())
+        leaders = await self.until(
+            ask, agreed, "all nodes to agree on a leader", timeout_s=timeout_s
+        )
+        return str(leaders.pop())
 
     async def until(
         self,
@@ -297,27 +316,29 @@ class LocalCluster:
         *,
         timeout_s: float = 30.0,
     ) -> Any:
-        """Poll until ``holds`` accepts the result, and return that result.
+        """Poll the coroutine function ``ask`` until ``holds`` accepts its result, and return that result.
+
+        Polling continues after a ``DistroMLError``. ``what`` describes the wait in the timeout's message.
 
         Raises:
             TimeoutError: names what was awaited, the last result, and each node's log tail.
         """
         deadline = time.monotonic() + timeout_s
-        answer: Any = None
+        result: Any = None
         while time.monotonic() < deadline:
             try:
-                answer = await ask()
-                if holds(answer):
-                    return answer
+                result = await ask()
+                if holds(result):
+                    return result
             except DistroMLError as error:
-                answer = error
+                result = error
             await asyncio.sleep(POLL_S)
         raise TimeoutError(
-            f"waited {timeout_s:g} s for {what}; last result: {answer!r}\n{self.log_tails()}"
+            f"waited {timeout_s:g} s for {what}; last result: {result!r}\n{self.log_tails()}"
         )
 
     def log_tails(self, lines: int = LOG_TAIL_LINES) -> str:
-        """The end of each node's log."""
+        """Return each node's state and last log lines as one string, for failure messages."""
         return "\n".join(
             f"--- {node.name} ({'running' if node.running else f'exit {node.exit_code}'})\n"
             f"{node.log_tail(lines)}"
@@ -345,7 +366,7 @@ async def _ready(node: LocalNode, client: AsyncClient, auth: bool) -> bool:
 
 
 def _admin_token(path: Path) -> str:
-    """That of an earlier cluster in the same directory stays."""
+    """Return the admin token stored at ``path``, creating it unless an earlier cluster left one."""
     if not path.exists():
         certificates.write_new(path, f"{new_token()}\n".encode(), mode=0o600, force=False)
     return path.read_text().strip()
@@ -363,20 +384,20 @@ def _authority(directory: Path, arguments: list[str]) -> Path:
 
 
 def _tls_flags(ca_file: Path, name: str) -> list[str]:
-    made, _ = certificates.make_node(
+    files, _ = certificates.make_node(
         ca_file.parent, name, hosts=(), days=certificates.NODE_DAYS, force=True
     )
     return [
         "--https",
-        f"--tls-cert={made.certificate}",
-        f"--tls-key={made.private_key}",
+        f"--tls-cert={files.certificate}",
+        f"--tls-key={files.private_key}",
         f"--tls-ca={ca_file}",
     ]
 
 
 def free_ports(count: int) -> list[int]:
-    """Loopback ports that nobody listens on now."""
-    found = list(islice(unused_ports(), count))
-    if len(found) < count:
+    """Return ``count`` loopback ports that are currently unused."""
+    ports = list(islice(unused_ports(), count))
+    if len(ports) < count:
         raise RuntimeError(f"fewer than {count} free ports on loopback")
-    return found
+    return ports

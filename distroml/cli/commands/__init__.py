@@ -1,1 +1,4 @@
-"""The commands of ``distroml``, one module for each noun. ``cli.main`` imports only the one that is called."""
+"""The ``distroml`` commands, one module per noun.
+
+``cli.main`` imports only the module of the command that is run.
+"""

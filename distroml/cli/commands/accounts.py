@@ -1,4 +1,4 @@
-"""``distroml token``, ``whoami`` and ``audit``."""
+"""The ``distroml token``, ``whoami`` and ``audit`` commands."""
 
 from __future__ import annotations
 
@@ -47,18 +47,19 @@ def create(
     """
     roles = _roles(role, project, all_projects)
     expires_in_s = None if expires is None else math.ceil(parse_duration(expires, "--expires"))
-    made = ctx.run(lambda client: client.create_token(name, roles, expires_in_s=expires_in_s))
+    new_token = ctx.run(lambda client: client.create_token(name, roles, expires_in_s=expires_in_s))
     if ctx.json:
-        print_json(made)
+        print_json(new_token)
         return 0
-    note(f"Created {_described(made)}. It is not shown again:")
-    say(made["token"])
+    note(f"Created {_described(new_token)}. It is not shown again:")
+    say(new_token["token"])
     return 0
 
 
 def _roles(role: Role, projects: tuple[str, ...], all_projects: bool) -> dict[str, str]:
+    """Build a token's roles by project from ``--role``, ``--project`` and ``--all-projects``."""
     roles: dict[str, str] = {ALL_PROJECTS: role} if all_projects else {}
-    for text in (part for given in projects for part in given.split(",")):
+    for text in (part for argument in projects for part in argument.split(",")):
         name, has_own, own = (part.strip() for part in text.replace(":", "=").partition("="))
         if not name or (has_own and own not in tuple(Role)):
             raise InvalidRequest(
@@ -133,17 +134,18 @@ def revoke(
 
 
 def _id_of(reference: str, rows: list[types.TokenView]) -> str:
+    """Resolve a token's id or name to its id, preferring active tokens."""
     named = [row for row in rows if row["name"] == reference]
-    found = [row for row in named if row["status"] == "active"] or named[:1]
-    # An id comes first: anybody who may create a token can give it another's id as its name.
-    if not found or any(row["token_id"] == reference for row in rows):
+    matches = [row for row in named if row["status"] == "active"] or named[:1]
+    # Ids take precedence, since anyone who can create a token can name it after another's id.
+    if not matches or any(row["token_id"] == reference for row in rows):
         if len(reference) != tokens.ID_DIGITS and not reference.startswith(tokens.PREFIX):
             raise NotFound("No token has that id or name; 'distroml token ls' lists yours.")
         return reference
-    if len(found) > 1:
-        ids = ", ".join(row["token_id"] for row in found)
-        raise Conflict(f"{len(found)} tokens have the name '{reference}'; give one id: {ids}.")
-    return str(found[0]["token_id"])
+    if len(matches) > 1:
+        ids = ", ".join(row["token_id"] for row in matches)
+        raise Conflict(f"{len(matches)} tokens have the name '{reference}'; give one id: {ids}.")
+    return str(matches[0]["token_id"])
 
 
 @token.command(sort_key=3)
@@ -231,16 +233,16 @@ def audit(
 
 
 def _described(holder: types.TokenView | types.CallerView) -> str:
-    """A token or a caller, as a part of a sentence."""
+    """Describe the name, roles and expiry of a token or caller, for use inside a sentence."""
     token_id = f" (token {holder['token_id']})" if holder["token_id"] else ""
     until = f", until {local_time(holder['expires_at'])}" if holder["expires_at"] else ""
     return f"'{holder['name']}'{token_id}: {_roles_text(holder['roles'])}{until}"
 
 
 def _roles_text(roles: Mapping[str, str]) -> str:
-    """Roles by project, in words."""
-    each = (
+    """Format roles by project, such as "admin in all projects, read in vision"."""
+    grants = (
         f"{role} in {'all projects' if name == ALL_PROJECTS else name}"
         for name, role in roles.items()
     )
-    return ", ".join(each) or "no role"
+    return ", ".join(grants) or "no role"

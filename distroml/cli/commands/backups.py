@@ -1,4 +1,4 @@
-"""Backups of the whole cluster, and the confirmation of a restore."""
+"""The ``distroml backup`` and ``restore`` commands."""
 
 from __future__ import annotations
 
@@ -36,16 +36,18 @@ def backup(
     remarks: list[str] = []
     try:
         if verify:
-            made = verify_backup(file)
+            description = verify_backup(file)
         else:
-            made = written = ctx.run(lambda client: client.backup(file, files=files, force=force))
+            description = written = ctx.run(
+                lambda client: client.backup(file, files=files, force=force)
+            )
             file, remarks = Path(written["path"]), _remarks(file, written)
     except NotFound:
         raise Conflict(
             "The node that responded is too old to make backups; ask an upgraded one, with --url."
         ) from None
-    ctx.show(made, *_lines(file, made), *remarks)
-    if count := made["missing"]["count"]:
+    ctx.show(description, *_lines(file, description), *remarks)
+    if count := description["missing"]["count"]:
         raise StoreError(
             f"{file} can be restored, but is missing files that no node provided ({counted(count, 'case')}). "
             "Restart the nodes that are unavailable, or remove what is lost, and make another one."
@@ -66,16 +68,16 @@ def restore(what: Literal["confirm"] | None = None, /, *, yes: bool = False, ctx
     if yes and what is None:
         raise InvalidRequest("--yes belongs to 'distroml restore confirm'.")
     state = ctx.run(AsyncClient.restore_state)
-    if (held := state["unconfirmed"]) is None:
+    if (unconfirmed := state["unconfirmed"]) is None:
         ctx.show(state, "No restore awaits a confirmation.")
         return 0
-    effects = held["effects"] or [
+    effects = unconfirmed["effects"] or [
         "Nothing waits yet; pools, shared stores, webhooks and trackers will work as usual."
     ]
     lines = [
-        f"This cluster was restored on {local_time(held['at'])} from its backup of {local_time(held['backup_at'])}.",
+        f"This cluster was restored on {local_time(unconfirmed['at'])} from its backup of {local_time(unconfirmed['backup_at'])}.",
         "After 'distroml restore confirm':",
-        *(f"- {one}" for one in effects),
+        *(f"- {effect}" for effect in effects),
     ]
     if what is None:
         ctx.show(state, *lines)
@@ -92,26 +94,34 @@ def restore(what: Literal["confirm"] | None = None, /, *, yes: bool = False, ctx
 
 
 def _agrees() -> bool:
+    """Prompt the user to confirm the restore. Return ``False`` if stdin is not a terminal."""
     if not (sys.stdin and sys.stdin.isatty()):
         return False
     note("Is the original cluster gone for good? Type 'yes' to confirm.")
     return sys.stdin.readline().strip().lower() == "yes"
 
 
-def _lines(file: Path, made: BackupDescription) -> list[str]:
-    at = datetime.fromtimestamp(made["at"]).astimezone()
-    with_files = f" and {counted(made['files'], 'file')}" if made["with_files"] else ""
-    without = "" if made["with_files"] else "the files on the nodes' disks (--files), "
+def _lines(file: Path, description: BackupDescription) -> list[str]:
+    """Return the lines that summarize what a backup contains and what it omits."""
+    at = datetime.fromtimestamp(description["at"]).astimezone()
+    with_files = (
+        f" and {counted(description['files'], 'file')}" if description["with_files"] else ""
+    )
+    without = "" if description["with_files"] else "the files on the nodes' disks (--files), "
     return [
-        f"{file}: verified, {size(made['size_bytes'])}. Cluster '{made['cluster_id']}' as of {at:%Y-%m-%d %H:%M:%S} "
-        f"(log index {made['index']}), with {counted(made['jobs'], 'job')}{with_files}.",
+        f"{file}: verified, {size(description['size_bytes'])}. Cluster '{description['cluster_id']}' as of {at:%Y-%m-%d %H:%M:%S} "
+        f"(log index {description['index']}), with {counted(description['jobs'], 'job')}{with_files}.",
         f"Not in it: {without}{NEVER_IN_IT}.",
-        *(f"Missing: {reason}" for reason in made["missing"]["reasons"]),
-        *(f"Not in it, and on one node only: {one}" for one in made["missing"]["only_copies"]),
+        *(f"Missing: {reason}" for reason in description["missing"]["reasons"]),
+        *(
+            f"Not in it, and on one node only: {only_copy}"
+            for only_copy in description["missing"]["only_copies"]
+        ),
     ]
 
 
 def _remarks(file: Path, written: WrittenBackup) -> list[str]:
+    """Return notes on whether the previous backup was kept and the new one was recorded."""
     shortfall, previous = written["shortfall"], written["previous"]
     if shortfall and not previous:
         return [f"{file} is unchanged, since the new backup {shortfall}."]

@@ -1,6 +1,6 @@
-"""``distroml certs``: make and show the cluster's CA, node certificates and cluster keys.
+"""``distroml certs``: create and show the cluster's CA, node certificates and cluster keys.
 
-Works on local files only; no node is asked.
+These commands work on local files only and contact no node.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ def init(
         days: how long the CA is valid.
         force: replace an existing CA; all node certificates must then be reissued.
     """
-    made = certificates.make_authority(dir, cluster=cluster, days=days, force=force)
+    files = certificates.make_authority(dir, cluster=cluster, days=days, force=force)
     _print_created(
-        ctx.json, made, f"CA of cluster '{cluster}'", "Give ca.crt to every node as --tls-ca"
+        ctx.json, files, f"CA of cluster '{cluster}'", "Give ca.crt to every node as --tls-ca"
     )
     return 0
 
@@ -70,14 +70,14 @@ def node(
         days: how long the certificate is valid (never longer than the CA).
         force: replace an existing certificate and key of this node.
     """
-    made, said = certificates.make_node(dir, name, hosts=host or (), days=days, force=force)
-    what = f"certificate of {node_uri(said.cluster or '', name)}, valid to {said.valid_to:%Y-%m-%d}"
+    files, description = certificates.make_node(dir, name, hosts=host or (), days=days, force=force)
+    what = f"certificate of {node_uri(description.cluster or '', name)}, valid to {description.valid_to:%Y-%m-%d}"
     _print_created(
         ctx.json,
-        made,
+        files,
         what,
         "Give both to this node only, as --tls-cert and --tls-key.\n"
-        f"With --https, clients can reach it as {', '.join(said.hosts)} (see --host)",
+        f"With --https, clients can reach it as {', '.join(description.hosts)} (see --host)",
     )
     return 0
 
@@ -116,11 +116,11 @@ def key(*, out: Path, force: bool = False, ctx: Ctx) -> int:
         force: replace an existing file.
     """
     certificates.write_new(out, new_key().encode(), mode=0o600, force=force)
-    (made,) = load_cluster_keys(out, field="out").all
+    (cluster_key,) = load_cluster_keys(out, field="out").all
     if ctx.json:
-        print_json({"file": str(out), "key_id": key_id(made)})
+        print_json({"file": str(out), "key_id": key_id(cluster_key)})
     else:
-        print(f"Wrote {out}: cluster key {key_id(made)}.")
+        print(f"Wrote {out}: cluster key {key_id(cluster_key)}.")
         print("Give it to every node as --cluster-key-file, over a secure channel.")
     return 0
 
@@ -134,18 +134,18 @@ def show(file: Path, /, *, ctx: Ctx) -> int:
     """
     content = recoded(read_public(file, what="file", field="file"))
     if b"-----BEGIN CERTIFICATE" in content:
-        said = certificates.describe(content, file)
-        document, rows = msgspec.to_builtins(said), _certificate_rows(said)
+        description = certificates.describe(content, file)
+        document, rows = msgspec.to_builtins(description), _certificate_rows(description)
     elif b"-----BEGIN" in content:
         raise ConfigError(
             f"{file} is a private key, not a certificate; show its .crt.", field="file"
         )
     else:
-        ids = [key_id(one) for one in load_cluster_keys(file, field="file").all]
+        ids = [key_id(cluster_key) for cluster_key in load_cluster_keys(file, field="file").all]
         document = {"keys": ids}
         rows = [
-            (f"key {number}", one, "in use" if number == 1 else "accepted")
-            for number, one in enumerate(ids, 1)
+            (f"key {number}", identifier, "in use" if number == 1 else "accepted")
+            for number, identifier in enumerate(ids, 1)
         ]
     if ctx.json:
         print_json(document)
@@ -154,27 +154,31 @@ def show(file: Path, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def _certificate_rows(said: certificates.Description) -> list[tuple[str, str, str]]:
-    left = (said.valid_to - datetime.now(UTC)).days
+def _certificate_rows(description: certificates.Description) -> list[tuple[str, str, str]]:
+    days_left = (description.valid_to - datetime.now(UTC)).days
     return [
-        ("kind", "authority" if said.authority else "node certificate", ""),
-        ("cluster", said.cluster or "", "" if said.cluster else "not made for DistroML links"),
-        ("node", said.node or "", ""),
-        ("hosts", ", ".join(said.hosts), ""),
-        ("issuer", said.issuer, ""),
-        ("valid from", f"{said.valid_from:%Y-%m-%d %H:%M} UTC", ""),
+        ("kind", "authority" if description.authority else "node certificate", ""),
+        (
+            "cluster",
+            description.cluster or "",
+            "" if description.cluster else "not made for DistroML links",
+        ),
+        ("node", description.node or "", ""),
+        ("hosts", ", ".join(description.hosts), ""),
+        ("issuer", description.issuer, ""),
+        ("valid from", f"{description.valid_from:%Y-%m-%d %H:%M} UTC", ""),
         (
             "valid to",
-            f"{said.valid_to:%Y-%m-%d %H:%M} UTC",
-            "EXPIRED" if left < 0 else f"{left} days left",
+            f"{description.valid_to:%Y-%m-%d %H:%M} UTC",
+            "EXPIRED" if days_left < 0 else f"{days_left} days left",
         ),
-        ("sha256", said.sha256, ""),
+        ("sha256", description.sha256, ""),
     ]
 
 
-def _print_created(as_json: bool, made: certificates.Made, what: str, then: str) -> None:
+def _print_created(as_json: bool, files: certificates.Made, what: str, next_step: str) -> None:
     if as_json:
-        print_json({"certificate": str(made.certificate), "private_key": str(made.private_key)})
+        print_json({"certificate": str(files.certificate), "private_key": str(files.private_key)})
         return
-    print(f"Wrote {made.certificate} and {made.private_key}: {what}.")
-    print(f"{then}.")
+    print(f"Wrote {files.certificate} and {files.private_key}: {what}.")
+    print(f"{next_step}.")

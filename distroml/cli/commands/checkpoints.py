@@ -1,4 +1,4 @@
-"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints; free those of deleted jobs."""
+"""``distroml checkpoint``: manage checkpoints, and free the files of deleted jobs."""
 
 from __future__ import annotations
 
@@ -99,28 +99,28 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         step: the checkpoint's step; default: the newest committed one.
     """
 
-    found = ctx.run(_with_step(job_id, step, AsyncClient.checkpoint))
+    detail = ctx.run(_with_step(job_id, step, AsyncClient.checkpoint))
     if ctx.json:
-        print_json(found)
+        print_json(detail)
         return 0
     for name, value in (
-        ("job", found["job_id"]),
-        ("step", found["step"]),
-        ("status", f"{_status(found)} {found['reason']}".strip()),
-        ("store", f"{found['store']} {found['directory']}"),
-        ("manifest", f"{found['manifest']} {found['manifest_sha256']}"),
-        ("size", size(found["size_bytes"])),
-        ("metric", _metric(found)),
-        ("ranks", f"{found['world_size']} ({found['strategy']}, {found['backend']})"),
-        *cursor_lines(found),
-        ("refers to", ", ".join(found["refers_to"]) or "-"),
+        ("job", detail["job_id"]),
+        ("step", detail["step"]),
+        ("status", f"{_status(detail)} {detail['reason']}".strip()),
+        ("store", f"{detail['store']} {detail['directory']}"),
+        ("manifest", f"{detail['manifest']} {detail['manifest_sha256']}"),
+        ("size", size(detail["size_bytes"])),
+        ("metric", _metric(detail)),
+        ("ranks", f"{detail['world_size']} ({detail['strategy']}, {detail['backend']})"),
+        *cursor_lines(detail),
+        ("refers to", ", ".join(detail["refers_to"]) or "-"),
     ):
         say(f"{name:<12} {value}")
     say()
-    show_places(found)
+    show_places(detail)
     print_table(
         ("FILE", "SIZE", "SHA-256"),
-        ((row["file"], size(row["size_bytes"]), row["header_sha256"]) for row in found["files"]),
+        ((row["file"], size(row["size_bytes"]), row["header_sha256"]) for row in detail["files"]),
         empty="No files.",
         right=("SIZE",),
     )
@@ -129,12 +129,12 @@ def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         ("TENSOR", "TYPE", "SHAPE", "SIZE", "FILE"),
         (
             (row["name"], row["dtype"], str(row["shape"]), size(row["length"]), row["file"])
-            for row in found["tensors"][:MAX_SHOWN_TENSORS]
+            for row in detail["tensors"][:MAX_SHOWN_TENSORS]
         ),
         empty="No tensors.",
         right=("SIZE",),
     )
-    more = len(found["tensors"]) - MAX_SHOWN_TENSORS
+    more = len(detail["tensors"]) - MAX_SHOWN_TENSORS
     if more > 0:
         note(f"There are {more} more tensors; see --json.")
     return 0
@@ -153,7 +153,7 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         page = await client.checkpoints(owner)
         steps = [r["step"] for r in page["checkpoints"] if r["status"] == "COMMITTED"]
         wanted = steps if step is None else [step]
-        return [await client.verify_checkpoint(owner, one) for one in wanted]
+        return [await client.verify_checkpoint(owner, wanted_step) for wanted_step in wanted]
 
     results = ctx.run(work)
     if ctx.json:
@@ -163,18 +163,18 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
             ("STEP", "FILE", "SIZE", "RESULT"),
             (
                 (
-                    one["step"],
+                    result["step"],
                     row["path"],
                     size(row["size_bytes"]),
                     row["problem"] or "as committed",
                 )
-                for one in results
-                for row in one["files"]
+                for result in results
+                for row in result["files"]
             ),
             empty=_NONE,
             right=("STEP", "SIZE"),
         )
-    bad = [str(one["step"]) for one in results if not one["ok"]]
+    bad = [str(result["step"]) for result in results if not result["ok"]]
     if bad:
         raise StoreError(f"Verification failed: checkpoint of step {', '.join(bad)}.")
     return 0
@@ -197,10 +197,10 @@ def now(
     """
 
     async def work(client: AsyncClient) -> Mapping[str, Any]:
-        found = await find_job(client, job_id, Use.STEER)
+        job = await find_job(client, job_id, Use.STEER)
         if not wait:
-            return await client.request_checkpoint(found["job_id"])
-        return await client.checkpoint_now(found["job_id"], wait_s)
+            return await client.request_checkpoint(job["job_id"])
+        return await client.checkpoint_now(job["job_id"], wait_s)
 
     try:
         response = ctx.run(work)
@@ -238,11 +238,11 @@ def export(
         step: the checkpoint's step; default: the newest committed one, or the best if the job has load_best_model_at_end or
             checkpointing.export_best.
         all: include the optimizer's tensors, under names that begin with 'optimizer.'.
-        dtype: of the weights in a folder for from_pretrained; default: the one that they were trained in.
-        merge: add a LoRA to its base, and write the whole model instead of the adapter.
+        dtype: data type of the weights in a folder for from_pretrained; default: the one that they were trained in.
+        merge: merge a LoRA adapter into its base model, and write the whole model.
         force: overwrite FILE if it exists.
     """
-    options = {name: one for name, one in (("dtype", dtype), ("merge", merge)) if one}
+    options = {name: value for name, value in (("dtype", dtype), ("merge", merge)) if value}
     is_plain = output.suffix in (SAFETENSORS, TORCH)
     if is_plain and options:
         option = f"--{next(iter(options))}"
@@ -251,14 +251,14 @@ def export(
         raise InvalidRequest(f"--all is for {SAFETENSORS} and {TORCH}.", field="--all")
     try:
         if is_plain:
-            made = _export_weights(ctx, job_id, step, output, everything=all, force=force)
+            result = _export_weights(ctx, job_id, step, output, everything=all, force=force)
         else:
-            made = _export_model(ctx, job_id, step, output, options, force=force)
+            result = _export_model(ctx, job_id, step, output, options, force=force)
     except OSError as error:
         raise StoreError(f"{output} cannot be written: {error.strerror or error}.") from None
     ctx.show(
-        made,
-        f"Wrote {output}: step {made['step']} of job {made['job_id']}, {size(made['size_bytes'])}.",
+        result,
+        f"Wrote {output}: step {result['step']} of job {result['job_id']}, {size(result['size_bytes'])}.",
     )
     return 0
 
@@ -266,6 +266,7 @@ def export(
 def _export_model(
     ctx: Ctx, reference: str, step: int | None, output: Path, options: Json, *, force: bool
 ) -> Json:
+    """Export a checkpoint in its framework's own format, and return a summary of the output."""
     import msgspec
 
     from distroml.cli import exporting
@@ -286,13 +287,14 @@ def _export_model(
             lambda client: client.export_checkpoint(job, at, weights, everything=whole, values=True)
         )
         write(Export(job_spec, weights, draft, **options))
-        count = sum(one.stat().st_size for one in exporting.files_of(draft))
+        count = sum(path.stat().st_size for path in exporting.files_of(draft))
     return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
 
 
 def _export_weights(
     ctx: Ctx, reference: str, step: int | None, output: Path, *, everything: bool, force: bool
 ) -> Json:
+    """Export a checkpoint's tensors as one safetensors or ``.pt`` file, and return a summary."""
     if output.exists() and not force:
         raise InvalidRequest(f"{output} exists; replace it with --force.", field="--output")
     fetched = output
@@ -304,14 +306,14 @@ def _export_weights(
         return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
 
     try:
-        made = ctx.run(_with_step(reference, step, fetch, _step_to_export))
+        result = ctx.run(_with_step(reference, step, fetch, _step_to_export))
         if fetched is not output:
             _convert(fetched, output)
-            made["size_bytes"] = output.stat().st_size
+            result["size_bytes"] = output.stat().st_size
     finally:
         if fetched is not output:
             fetched.unlink(missing_ok=True)
-    return made
+    return result
 
 
 def _convert(source: Path, target: Path) -> None:
@@ -355,14 +357,14 @@ def import_(
         return 0
     rows = [
         (
-            one["job_id"],
-            one["run_id"],
-            len(one["steps"]),
-            max(one["steps"], default="-"),
-            response.get("projects", {}).get(one["job_id"], "-"),
-            one["problem"],
+            imported["job_id"],
+            imported["run_id"],
+            len(imported["steps"]),
+            max(imported["steps"], default="-"),
+            response.get("projects", {}).get(imported["job_id"], "-"),
+            imported["problem"],
         )
-        for one in response["jobs"]
+        for imported in response["jobs"]
     ]
     print_table(
         ("JOB", "RUN", "CHECKPOINTS", "NEWEST", "PROJECT", "PROBLEM"),
@@ -370,8 +372,8 @@ def import_(
         empty=f"{store} has no checkpoints{f' of project {from_project!r}' if from_project else ''}.",
         right=("CHECKPOINTS", "NEWEST"),
     )
-    for one in response["unusable"]:
-        note(f"left out: {one['directory']}: {one['reason']}")
+    for unusable in response["unusable"]:
+        note(f"left out: {unusable['directory']}: {unusable['reason']}")
     for job_id in response.get("assumed", ()):
         note(
             f"{job_id}: its checkpoints name no project; '{response['projects'][job_id]}' was assumed"
@@ -388,15 +390,15 @@ def leftovers(*, project: Project = None, ctx: Ctx) -> int:
         return 0
     rows = [
         (
-            one["job_id"],
-            one["name"],
-            one["project"],
-            size(one["size_bytes"]) if one["size_bytes"] else "being deleted",
-            local_time(one["forgotten_at"]),
-            one["store"],
-            "evicted" if one.get("evicted") else "removed",
+            leftover["job_id"],
+            leftover["name"],
+            leftover["project"],
+            size(leftover["size_bytes"]) if leftover["size_bytes"] else "being deleted",
+            local_time(leftover["forgotten_at"]),
+            leftover["store"],
+            "evicted" if leftover.get("evicted") else "removed",
         )
-        for one in response["leftovers"]
+        for leftover in response["leftovers"]
     ]
     print_table(
         ("JOB", "NAME", "PROJECT", "SIZE", "REMOVED", "STORE", "HOW"),
@@ -464,9 +466,9 @@ def rm(
     """
 
     async def work(client: AsyncClient) -> Json:
-        found = await find_job(client, job_id, Use.DELETE)
-        await client.remove_checkpoint(found["job_id"], step)
-        return {"job_id": found["job_id"], "step": step}
+        job = await find_job(client, job_id, Use.DELETE)
+        await client.remove_checkpoint(job["job_id"], step)
+        return {"job_id": job["job_id"], "step": step}
 
     removed = ctx.run(work)
     ctx.show(
@@ -484,7 +486,7 @@ def _newest_step(job_id: str, page: types.CheckpointList) -> int:
 
 
 def _step_to_export(job_id: str, page: types.CheckpointList) -> int:
-    """Choose between the best checkpoint and the newest as the job has asked, and tell the user which it is."""
+    """Return the step of the best or newest checkpoint, as the job specifies, and note the choice."""
     newest, best, by = _newest_step(job_id, page), page.get("best_step"), page.get("best_by")
     if page.get("export_best") and best is not None:
         other = "" if best == newest else f" For the newest, add --step {newest}."
@@ -505,7 +507,10 @@ def _with_step(
     action: Callable[[AsyncClient, str, int], Awaitable[_T]],
     default: Callable[[str, types.CheckpointList], int] = _newest_step,
 ) -> Callable[[AsyncClient], Awaitable[_T]]:
-    """Run ``action`` on the checkpoint that was named, or else on the one that ``default`` chooses."""
+    """Return a coroutine function that resolves a job and runs ``action`` on one of its checkpoints.
+
+    If ``step`` is ``None``, ``default`` chooses it from the job's checkpoints.
+    """
 
     async def work(client: AsyncClient) -> _T:
         job_id, _ = await find_file_owner(client, reference)
@@ -523,5 +528,5 @@ def _status(row: types.CheckpointView) -> str:
 def _metric(row: types.CheckpointView) -> str:
     value: float | str | None = row.get("metric")
     if value is None:
-        value = row.get("metric_not_finite")  # a text that float understands
+        value = row.get("metric_not_finite")  # a string that float() parses
     return "-" if value is None else f"{float(value):.6g}"

@@ -1,4 +1,4 @@
-"""The cluster: its nodes, and a summary of the whole."""
+"""The ``distroml cluster``, ``nodes``, ``leader``, ``drain`` and ``undrain`` commands."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def undrain(node: str, /, *, gpu: str | None = None, ctx: Ctx) -> int:
 
 
 def print_nodes(page: types.NodeList) -> None:
-    """The table of nodes."""
+    """Print the table of nodes."""
     print_table(
         (
             "NAME",
@@ -163,7 +163,10 @@ def print_nodes(page: types.NodeList) -> None:
 
 
 def _ranks_at(row: types.NodeView) -> str | None:
-    """The address of a node's ranks; older nodes do not report it."""
+    """Format the address of a node's ranks, and the nodes that it is cut off from.
+
+    Older nodes do not report the address.
+    """
     at, apart = row.get("ranks_at"), row.get("apart_from")
     if not apart:
         return at
@@ -176,15 +179,16 @@ def _labels(row: types.NodeView) -> str | None:
 
 
 def _memory(node: types.NodeView) -> str:
-    """Used and total memory; older nodes do not report the total."""
+    """Format a node's used and total memory. Older nodes do not report the total."""
     used, limit = size(node["memory_bytes"]), node.get("memory_limit_bytes")
     return f"{used} of {size(limit)}" if limit else used
 
 
 def _reason(row: types.NodeView) -> str:
+    """Return the REASON column of a node: the cause of its status, and any warnings."""
     age_s = row.get("heartbeat_age_s")
     if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
-        # Without a majority nobody can change its status.
+        # Without a quorum, the status of a disconnected node cannot be updated.
         return f"not connected, last heard {age_s:.0f} s ago"
     unfit, warning = row.get("unfit"), row.get("torch_warning")  # older nodes do not report these
     if unfit:
@@ -195,7 +199,7 @@ def _reason(row: types.NodeView) -> str:
     is_down = row["status"] in GONE
     drained = "drained, even after it comes back" if row.get("drained") and is_down else ""
     aside = set_aside["reason"] if (set_aside := row.get("set_aside")) else None
-    kinds = Counter(one["kind"] for one in row.get("marks", ()))
+    kinds = Counter(mark["kind"] for mark in row.get("marks", ()))
     marks = kinds and "marks: " + ", ".join(f"{count} {kind}" for kind, count in kinds.items())
     parts = (aside, marks or None, row["reason"], drained, left, _loose_files(row), warning)
     return "; ".join(filter(None, parts))

@@ -1,4 +1,4 @@
-"""Where in the data a checkpoint stands, as ``distroml checkpoint show`` prints it."""
+"""Formatting of a checkpoint's position in the data, for ``distroml checkpoint show``."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ SHOWN_DIGEST_CHARACTERS = 12
 
 
 def cursor_lines(checkpoint: types.CheckpointDetail) -> list[tuple[str, str]]:
-    """Names and values. Of data that is not registered, only epoch and batch are known."""
+    """Return (label, value) pairs that describe a checkpoint's position in the data.
+
+    For data that is not a registered dataset, only the epoch and batch are known.
+    """
     cursor, data = checkpoint["cursor"], checkpoint.get("data")  # older nodes do not report it
-    place = f"epoch {cursor['epoch']}, next batch {cursor['batch']}"
+    position = f"epoch {cursor['epoch']}, next batch {cursor['batch']}"
     if not data:
-        return [("data", place)]
-    place += f" of {data['batches_per_epoch']:,}; {data['samples_consumed']:,} samples consumed"
-    return [("data", place), *(("dataset", _dataset(one)) for one in data["datasets"])]
+        return [("data", position)]
+    position += f" of {data['batches_per_epoch']:,}; {data['samples_consumed']:,} samples consumed"
+    return [("data", position), *(("dataset", _dataset(dataset)) for dataset in data["datasets"])]
 
 
-def _dataset(one: types.DatasetRead) -> str:
-    consumed, samples = one["samples_consumed"], one["samples"]
+def _dataset(dataset: types.DatasetRead) -> str:
+    consumed, samples = dataset["samples_consumed"], dataset["samples"]
     return (
-        f"{one['dataset']} {one['digest'][:SHOWN_DIGEST_CHARACTERS]}: {consumed:,} consumed, "
+        f"{dataset['dataset']} {dataset['digest'][:SHOWN_DIGEST_CHARACTERS]}: {consumed:,} consumed, "
         f"{consumed / samples:.2f} times its {samples:,} samples"
     )
 
@@ -35,16 +38,23 @@ def show_places(checkpoint: types.CheckpointDetail) -> None:
     """Print what each logical shard reads next, if that is known."""
     if not (data := checkpoint.get("data")):
         return
-    places = data["places"]
+    positions = data["places"]
     print_table(
         ("SHARD", "DATASET", "EPOCH", "NEXT FILE", "SAMPLE", "ID"),
         (
-            (one["shard"], one["dataset"], one["epoch"], one["file"], one["sample"], one["id"])
-            for one in places
+            (
+                position["shard"],
+                position["dataset"],
+                position["epoch"],
+                position["file"],
+                position["sample"],
+                position["id"],
+            )
+            for position in positions
         ),
         empty="No shard has a sample of the next batch.",
         right=("SHARD", "EPOCH", "SAMPLE", "ID"),
     )
-    if (shown := len({one["shard"] for one in places})) < data["shards"]:
+    if (shown := len({position["shard"] for position in positions})) < data["shards"]:
         note(f"These are {shown} of {data['shards']} logical shards.")
     say()

@@ -62,15 +62,15 @@ def dashboard(
 
 
 def _address(ctx: Context, job: str | None) -> str:
-    """At a node that responds."""
-    from distroml.cli.lookup import find_job  # the demo does without the client
+    """Return the URL of the dashboard, or of a job's page, on a node that responds."""
+    from distroml.cli.lookup import find_job  # imported late: the demo does not need the client
 
     async def ask(client: AsyncClient) -> str:
         if job is None:
-            await client.sign_in_options()  # it needs no token, and no leader
+            await client.sign_in_options()  # needs neither a token nor a leader
             return f"{client.preferred_url}/"
-        found = await find_job(client, job)
-        return f"{client.preferred_url}/#/jobs/{found['job_id']}"
+        job_view = await find_job(client, job)
+        return f"{client.preferred_url}/#/jobs/{job_view['job_id']}"
 
     try:
         return ctx.run(ask)

@@ -1,4 +1,4 @@
-"""``distroml doctor``: what is wrong with a cluster, and what to do."""
+"""``distroml doctor``: diagnose a cluster and suggest fixes."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def _lines(report: DoctorReport) -> Iterator[str]:
     for check, findings in report["checks"].items():
         if not findings:
             yield f"{'ok':8} {check}"
-        for one in findings:
-            where = f"node {one['node']}: " if one["node"] else ""
-            yield f"{one['severity']:8} {check}: {where}{one['problem']}"
-            if one["advice"]:
-                yield f"{'':8} {one['advice']}"
+        for finding in findings:
+            where = f"node {finding['node']}: " if finding["node"] else ""
+            yield f"{finding['severity']:8} {check}: {where}{finding['problem']}"
+            if finding["advice"]:
+                yield f"{'':8} {finding['advice']}"
     seen = f", as node {report['seen_from']} sees the cluster" if report["seen_from"] else ""
     yield ""
     yield f"Errors: {report['errors']}, warnings: {report['warnings']}{seen}."

@@ -1,4 +1,4 @@
-"""``distroml drill``: shows on this machine what a failure would cost a program."""
+"""``distroml drill``: measure locally what a failure would cost a training program."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from distroml.common.missing_packages import FOR_TRAINING
 from distroml.errors import ConfigError, DistroMLError, InvalidRequest
 
 CLEANUP_S: Final = 10.0
-"""How long an interrupted drill may take to keep its logs and clean up."""
+"""Time allowed for an interrupted drill to save its logs and clean up."""
 
 
 def drill(
@@ -45,24 +45,24 @@ def drill(
     logs: Path | None = None,
     ctx: Ctx,
 ) -> int:
-    """Run a few steps of a program calm, then again with a kill, and compare. It needs no cluster.
+    """Run a few steps of a program with and without a kill, and compare. Needs no cluster.
 
     Args:
         script: the command that each worker runs, as one argument; the same as writing it after --.
         workers: number of ranks; default: that of the command's launcher, else 2.
-        steps: optimizer steps after which each run is ended.
+        steps: number of optimizer steps in each run.
         kill_step: the step that the kill interrupts; default: just past the middle.
         kill_rank: the rank to kill.
         lose_node: spread the ranks over two nodes, and kill that rank's whole node.
         in_place: recover in place if the program allows it, as with 'submit --in-place'.
         on_restart: arguments that are added once the script has saved something, such as --resume.
-        standby: keep standby processes, as submit does, so that the recovery's time has no imports in it.
+        standby: keep standby processes, as submit does, so that the recovery time excludes imports.
         gpus: give each rank a GPU; default: if this host has enough.
         seed: seed Python, NumPy and torch with this plus the rank, for a program that sets no seed.
         env: NAME=value for the workers, which also get this shell's variables; may be repeated.
         code: directory of which each run gets a copy; default: the current one.
         no_code: run in an empty directory.
-        time_limit: time after which a run is given up.
+        time_limit: timeout for each run.
         logs: directory in which to keep the logs of the runs and nodes.
     """
     if script is None:
@@ -108,7 +108,10 @@ def _log_directory(path: Path) -> str:
 
 
 def _carry_out(request: bytes, folder: Path) -> int:
-    """Run ``distroml.local_cluster.drill`` in a session of its own, where it outlives a kill of this process and cleans up."""
+    """Run ``distroml.local_cluster.drill`` as a subprocess and return its exit code.
+
+    The subprocess has its own session, so it can still clean up if this process is killed.
+    """
     # The addresses, tokens and node settings of a real cluster must not reach the drill's nodes.
     environ = {name: value for name, value in os.environ.items() if "DISTROML_" not in name}
     process = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""A command beside a rank of a running job."""
+"""``distroml exec``: run a command in the environment of a running job's rank."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def exec(
     if not words:
         raise InvalidRequest(f"A command goes after --, as in 'distroml exec {job_id} -- ls -l'.")
     lines = [_JsonLines(name) for name in ("stdout", "stderr")] if ctx.json else []
-    stdin = _Descriptor(0) if _is_open(0) else io.BytesIO()  # before a socket takes its number
+    stdin = _Descriptor(0) if _is_open(0) else io.BytesIO()  # before a socket can reuse fd 0
 
     async def work(client: AsyncClient) -> int:
         job = await find_job(client, job_id, Use.STEER)
@@ -66,13 +66,16 @@ def _is_open(descriptor: int) -> bool:
 
 
 class _Descriptor:
-    """Without Python's buffers, whose locks a waiting thread would hold at exit. Another program may have made it non-blocking."""
+    """An unbuffered stream over a file descriptor, which may be non-blocking.
+
+    Python's buffered streams are avoided because a blocked thread would hold their locks at exit.
+    """
 
     def __init__(self, number: int) -> None:
         self._number = number
 
     def read(self, size: int, /) -> bytes:
-        if sys.platform != "win32":  # there it takes only sockets
+        if sys.platform != "win32":  # on Windows, select accepts only sockets
             select.select([self._number], [], [])
         try:
             return os.read(self._number, size)
@@ -89,11 +92,11 @@ class _Descriptor:
         return os.write(self._number, data)
 
     def flush(self) -> None:
-        """Nothing is held."""
+        """Do nothing, since writes are not buffered."""
 
 
 class _JsonLines:
-    """One document for each piece of a stream; an empty piece ends it."""
+    """A writer that prints each chunk of a byte stream as a JSON line. An empty chunk ends the stream."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -105,4 +108,4 @@ class _JsonLines:
         return len(data)
 
     def flush(self) -> None:
-        """Each line is."""
+        """Do nothing, since each line is flushed when it is printed."""

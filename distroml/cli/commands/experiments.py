@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 MAX_LISTED = 1000
 COLUMNS = 3
-"""Parameters in a list of runs, and metrics, unless its filter and order name more."""
+"""Number of parameter columns, and of metric columns, unless the filter and sort order name more."""
 
 
 def experiments(
@@ -58,8 +58,8 @@ def experiments(
 
 def _show_runs(runs: Sequence[types.RunView], asked: str) -> None:
     params, metrics = _columns(runs, "params", asked), _columns(runs, "metrics", asked)
-    of_params = [printable(f"params.{name}") for name in params]
-    of_metrics = [printable(f"metrics.{name}") for name in metrics]
+    param_columns = [printable(f"params.{name}") for name in params]
+    metric_columns = [printable(f"metrics.{name}") for name in metrics]
     rows = (
         (
             run["job_id"],
@@ -72,14 +72,17 @@ def _show_runs(runs: Sequence[types.RunView], asked: str) -> None:
         )
         for run in runs
     )
-    columns = ("ID", "NAME", "STATUS", "STEP", *of_params, *of_metrics, "TAGS")
-    print_table(columns, rows, empty="No runs.", right=("STEP", *of_metrics))
+    columns = ("ID", "NAME", "STATUS", "STEP", *param_columns, *metric_columns, "TAGS")
+    print_table(columns, rows, empty="No runs.", right=("STEP", *metric_columns))
 
 
 def _columns(
     runs: Sequence[types.RunView], kind: Literal["params", "metrics"], asked: str
 ) -> list[str]:
-    """The ``params`` or ``metrics`` worth a column: those that were asked about, then those that most runs have."""
+    """Choose the parameters or metrics to show as columns.
+
+    Names that appear in ``asked`` (the filter and sort order) come first, then those that most runs have.
+    """
     counts = Counter(name for run in runs for name in run[kind])
     names = sorted(counts, key=lambda name: (-counts[name], "loss" not in name, name))
     named = [
@@ -102,7 +105,10 @@ def experiment(job_id: JobReference, /, *, ctx: Ctx) -> int:
         return 0
     say(f"Run {run['run_id']} of job {run['job_id']} ({run['name']}): {shown_status(run)}")
     show_labels(run)
-    artifacts = [(one["name"], one["type"], size(one["size_bytes"])) for one in run["artifacts"]]
+    artifacts = [
+        (artifact["name"], artifact["type"], size(artifact["size_bytes"]))
+        for artifact in run["artifacts"]
+    ]
     for columns, rows in (
         (("PARAMETER", "VALUE"), run["params"].items()),
         (("METRIC", "VALUE"), figures(run, ".6g").items()),
@@ -127,44 +133,47 @@ def compare(*job_ids: JobReference, metric: Repeated = None, ctx: Ctx) -> int:
         raise InvalidRequest("Name at least two jobs, as in 'distroml compare baseline wider'.")
 
     async def work(client: AsyncClient) -> types.Comparison:
-        found = [(await find_job(client, reference))["job_id"] for reference in job_ids]
-        return await client.compare(found, metrics=metric, max_points=None if ctx.json else 0)
+        resolved_ids = [(await find_job(client, reference))["job_id"] for reference in job_ids]
+        return await client.compare(
+            resolved_ids, metrics=metric, max_points=None if ctx.json else 0
+        )
 
-    compared = ctx.run(work)
+    comparison = ctx.run(work)
     if ctx.json:
-        print_json(compared)
+        print_json(comparison)
         return 0
-    print_table(("", *(run["name"] for run in compared["runs"])), _rows(compared), empty="")
-    same = "other" if compared["differing_params"] else "all"
+    print_table(("", *(run["name"] for run in comparison["runs"])), _rows(comparison), empty="")
+    same = "other" if comparison["differing_params"] else "all"
     say()
     say(f"* marks the best run; {same} parameters are the same.")
-    if not metric and len(compared["metric_names"]) > len(compared["metrics"]):
-        note(f"There are {len(compared['metric_names'])} metrics; see --metric.")
+    if not metric and len(comparison["metric_names"]) > len(comparison["metrics"]):
+        note(f"There are {len(comparison['metric_names'])} metrics; see --metric.")
     return 0
 
 
-def _rows(compared: types.Comparison) -> Iterator[Sequence[object]]:
-    runs = compared["runs"]
+def _rows(comparison: types.Comparison) -> Iterator[Sequence[object]]:
+    runs = comparison["runs"]
     yield "job", *(run["job_id"] for run in runs)
     yield "status", *map(shown_status, runs)
     yield "step", *(run["step"] for run in runs)
     if any(run["tags"] for run in runs):
         yield "tags", *map(shown_tags, runs)
-    for name, values in compared["differing_params"].items():
+    for name, values in comparison["differing_params"].items():
         yield f"params.{name}", *values
-    for metric in compared["metrics"]:
+    for metric in comparison["metrics"]:
         yield (
             f"metrics.{metric['name']}",
-            *(one and figure(one, "final", ".6g") for one in metric["runs"]),
+            *(run and figure(run, "final", ".6g") for run in metric["runs"]),
         )
         yield f"  {metric['best_is']}", *_bests(metric)
 
 
 def _bests(metric: types.ComparedMetric) -> Iterator[str | None]:
-    values = [one["best"] if one else None for one in metric["runs"]]
-    for one, value in zip(metric["runs"], values, strict=True):
-        if one is None or value is None:
+    """Yield a table cell with each run's best value of a metric, starring a sole winner."""
+    values = [run["best"] if run else None for run in metric["runs"]]
+    for run, value in zip(metric["runs"], values, strict=True):
+        if run is None or value is None:
             yield None
         else:
-            wins = one["run_id"] == metric["best_run"] and values.count(value) == 1
-            yield f"{value:.6g} at {one['best_step']}{' *' if wins else ''}"
+            wins = run["run_id"] == metric["best_run"] and values.count(value) == 1
+            yield f"{value:.6g} at {run['best_step']}{' *' if wins else ''}"

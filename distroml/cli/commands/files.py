@@ -1,4 +1,4 @@
-"""``distroml files``: what a script has written."""
+"""``distroml files``: list and download a script's output files."""
 
 from __future__ import annotations
 
@@ -54,22 +54,24 @@ def files(
             raise NotFound(
                 f"Job {owner} ({job['name']}) runs no script and so has no files; see 'distroml checkpoint list'."
             )
-        for one in job.get("unstored", ()) if job else ():
-            note(f"Job {owner} has written more than this: {one['message']}.")
+        for unstored in job.get("unstored", ()) if job else ():
+            note(f"Job {owner} has written more than this: {unstored['message']}.")
         if action == "list":
             page = await client.files(owner, wanted or None)
             print_json(page) if ctx.json else _show(page)
         elif output in (STDIN, "-"):
             await _print_file(client, owner, wanted)
         else:
-            got = await download(client, owner, wanted, output or ".", force=force)
-            if got.links_left_out:
-                note(got.note_on_links())
+            result = await download(client, owner, wanted, output or ".", force=force)
+            if result.links_left_out:
+                note(result.note_on_links())
             if ctx.json:
-                counts = {"file_count": got.file_count, "size_bytes": got.size_bytes}
-                print_json({"job_id": owner, "target": str(got.target), **counts})
+                counts = {"file_count": result.file_count, "size_bytes": result.size_bytes}
+                print_json({"job_id": owner, "target": str(result.target), **counts})
             else:
-                say(f"Wrote {got.target}: {files_and_size(got.file_count, got.size_bytes)}.")
+                say(
+                    f"Wrote {result.target}: {files_and_size(result.file_count, result.size_bytes)}."
+                )
 
     ctx.run(work)
     return 0
@@ -92,7 +94,10 @@ def _row(file: types.JobFile) -> tuple[str, str, str]:
 
 
 async def _print_file(client: AsyncClient, job_id: str, path: str) -> None:
-    """Print via a temporary file, since a download may have to restart on another node."""
+    """Write a job's file to standard output.
+
+    The file is staged on disk, since the download may have to restart on another node.
+    """
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory, "file")
         await client.download_file(job_id, path, copy)

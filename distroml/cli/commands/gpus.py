@@ -22,7 +22,7 @@ def gpus(*, ctx: Ctx) -> int:
 
 
 def show_gpus(page: types.GpuList, ctx: Ctx) -> None:
-    """The table of GPUs, and below it what is wrong with their drivers."""
+    """Print the table of GPUs, followed by any driver problems."""
     if ctx.json:
         print_json(page)
         return
@@ -63,5 +63,7 @@ def _state(gpu: types.GpuView, node_status: str) -> str:
 
 
 def _memory(gpu: types.GpuView) -> str | None:
-    known = (one for one in (gpu["memory_used_bytes"], gpu["memory_bytes"]) if one is not None)
+    known = (
+        amount for amount in (gpu["memory_used_bytes"], gpu["memory_bytes"]) if amount is not None
+    )
     return " of ".join(map(size, known)) or None

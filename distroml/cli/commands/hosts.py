@@ -1,4 +1,4 @@
-"""``distroml up`` and ``down``: a secured cluster on hosts that ssh reaches."""
+"""``distroml up`` and ``down``: start and stop a secured cluster over ssh."""
 
 from __future__ import annotations
 
@@ -88,15 +88,15 @@ def up(
     }
     with locked(saved.directory):
         before = with_options(saved.read(), options)
-        made, started = start_nodes(saved, before, hosts, voters=voters, note=note)
-        login = asyncio.run(saved.log_in(made))
-    wait_until_ready(made, names, wait)
+        deployment, started = start_nodes(saved, before, hosts, voters=voters, note=note)
+        login = asyncio.run(saved.log_in(deployment))
+    wait_until_ready(deployment, names, wait)
     page = asyncio.run(_registered(saved, login, names, wait, ctx))
     if ctx.json:
         print_json(page | {"started": started, "urls": login.urls, "keys": str(saved.pki)})
     else:
         print_nodes(page)
-        print(f"\nYou are logged in. Dashboard: {made.url(made.hosts[names[0]])}")
+        print(f"\nYou are logged in. Dashboard: {deployment.url(deployment.hosts[names[0]])}")
         print(f"ca.crt and admin-token are in {saved.pki}.")
     warn_of_variables(login)
     return 0
@@ -141,7 +141,9 @@ def down(
 
 async def _warn_of_only_copies(saved: SavedCluster, nodes: Sequence[str]) -> None:
     cluster = saved.read()
-    if urls := [cluster.url(one) for one in cluster.hosts.values() if one.name in cluster.voters]:
+    if urls := [
+        cluster.url(host) for host in cluster.hosts.values() if host.name in cluster.voters
+    ]:
         token = saved.admin_token()
         async with AsyncClient(urls, token=token, ca_file=saved.pki / "ca.crt") as client:
             await asyncio.gather(*(warn_of_only_copies(client, node) for node in nodes))
@@ -163,9 +165,12 @@ def _settings(path: Path) -> dict[str, Any]:
 async def _registered(
     saved: SavedCluster, login: Login, names: Sequence[str], wait_s: float, ctx: Context
 ) -> types.NodeList:
-    """The table of nodes, once it has all of them: a node is ready a moment before it registers."""
+    """Wait until all named nodes have registered, and return the node list.
+
+    A node reports that it is ready shortly before it registers.
+    """
     deadline = time.monotonic() + wait_s
-    token = None if login.renewal else login.token  # the client renews a saved one
+    token = None if login.renewal else login.token  # the client renews a saved token itself
     async with AsyncClient(
         login.urls, timeout_s=ctx.timeout_s, token=token, ca_file=saved.pki / "ca.crt"
     ) as client:

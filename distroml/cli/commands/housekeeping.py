@@ -1,4 +1,4 @@
-"""``distroml label`` and ``distroml purge``: keeping the list of jobs in order."""
+"""``distroml label`` and ``purge``: annotate jobs, and delete finished jobs in bulk."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def label(
         )
 
     async def work(client: AsyncClient) -> types.JobView:
-        found = await find_job(client, job_id, Use.STEER)
-        return await client.label(found["job_id"], tags=tags, notes=notes, group=group)
+        target = await find_job(client, job_id, Use.STEER)
+        return await client.label(target["job_id"], tags=tags, notes=notes, group=group)
 
     job = ctx.run(work)
     if ctx.json:
@@ -75,15 +75,15 @@ def purge(
         everything: all finished jobs; required if no filter is given.
         dry_run: only show what would be deleted.
     """
-    # DISTROML_PROJECT narrows a purge, and is no reason for one.
+    # DISTROML_PROJECT narrows a purge, but does not count as the required filter.
     if choice == EVERY_JOB and older_than is None and not everything:
         raise InvalidRequest(
             "Specify which finished jobs to delete: --status, --older-than, --name, --project, --group, --tag, or --all."
         )
     age_s = None if older_than is None else parse_duration(older_than, "--older-than")
-    chosen = choice.keywords()
+    filters = choice.keywords()
     response = ctx.run(
-        lambda client: client.purge(**chosen, older_than_s=age_s, all=everything, dry_run=dry_run)
+        lambda client: client.purge(**filters, older_than_s=age_s, all=everything, dry_run=dry_run)
     )
     if ctx.json:
         print_json(response)

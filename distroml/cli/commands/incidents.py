@@ -54,7 +54,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
 
 
 def print_incidents(rows: Iterable[types.IncidentView], job: types.JobView | None = None) -> None:
-    """The table of a job's incidents; a recovery that is not over shows ``-``."""
+    """Print the table of a job's incidents. An unfinished recovery shows ``-``."""
     trouble = _not_finite_text(job) if job else ""
     print_table(
         COLUMNS,
@@ -83,7 +83,7 @@ def _generations_text(row: types.IncidentView) -> str:
 
 
 def _not_finite_text(job: types.JobView) -> str:
-    """What is wrong with a job's numbers; empty if nothing is known to be."""
+    """Describe a job's non-finite loss or checkpoint, or return an empty string if none is known."""
     if step := job.get("not_finite_step"):
         return f"The loss was first not finite at step {step}."
     if job.get("checkpoints", {}).get("newest_finite") is False:
@@ -92,9 +92,9 @@ def _not_finite_text(job: types.JobView) -> str:
     return f"The newest loss is {loss}." if loss else ""
 
 
-def _print_hang(number: int, taken: types.Stacks) -> None:
+def _print_hang(number: int, stacks: types.Stacks) -> None:
     say(f"Incident {number}, the stacks before the ranks were ended (most recent call last):")
-    print_stacks(taken)
+    print_stacks(stacks)
 
 
 def _print_first_error(rows: Sequence[types.IncidentView]) -> None:

@@ -1,4 +1,4 @@
-"""Jobs: list, show, cancel, stop, remove."""
+"""Commands that list, show, cancel, stop and delete jobs."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, evicted: Switch = False
         evicted: list the finished jobs that were evicted at the cluster's limit instead.
     """
     check_limit(limit, MAX_LISTED)
-    chosen = choice.keywords()
-    page = ctx.run(lambda client: client.jobs(**chosen, limit=limit, evicted=evicted))
+    filters = choice.keywords()
+    page = ctx.run(lambda client: client.jobs(**filters, limit=limit, evicted=evicted))
     if ctx.json:
         print_json(page)
         return 0
@@ -53,7 +53,7 @@ def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, evicted: Switch = False
 
 
 def show_jobs(listed: Sequence[types.JobView]) -> None:
-    """Project, group and tags have a column only where some job has one."""
+    """Print a table of jobs. The project, group and tags columns appear only if some job uses them."""
     used = [
         name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
     ]
@@ -77,35 +77,35 @@ def show_jobs(listed: Sequence[types.JobView]) -> None:
 
 
 def show_labels(job: types.JobView | types.RunView) -> None:
-    """Print whose a job is and what people have noted about it."""
+    """Print a job's project, submitter, group, tags and notes."""
     for name, value in _labels(job).items():
         for number, line in enumerate(value.splitlines()):
             say(f"{'' if number else name:<12} {line}")
 
 
 def _labels(job: types.JobView | types.RunView) -> dict[str, str]:
-    found = {
+    labels = {
         "project": None if job.get("project") == DEFAULT_PROJECT else job.get("project"),
         "submitted_by": job.get("submitted_by"),
         "group": job.get("group"),
         "tags": shown_tags(job),
         "notes": job.get("notes"),
     }
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in labels.items() if value}
 
 
 def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Show a job, its workers and its result."""
-    found = ctx.run(lambda client: find_job(client, job_id))
+    job_view = ctx.run(lambda client: find_job(client, job_id))
     if ctx.json:
-        print_json(found)
+        print_json(job_view)
     else:
-        show_job(found)
+        show_job(job_view)
     return 0
 
 
 def show_job(found: types.JobView) -> None:
-    """Print a job for people."""
+    """Print a job's details in human-readable form."""
     shown = {**found, "status": shown_status(found)}
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
         say(f"{name:<12} {shown.get(name, '-')}")
@@ -129,20 +129,20 @@ def show_job(found: types.JobView) -> None:
 
 
 def _protection(job: types.JobView) -> Iterator[tuple[str, object]]:
-    """What a failure would cost now, by name."""
+    """Yield (label, value) pairs that describe what a failure would cost the job now."""
     from distroml.common.text.losses import cost_text
 
-    if found := job.get("protection"):
-        is_inexact = found.get("may_change_result", False)
-        cost = cost_text(found["loses"], found["save_step"], may_change_result=is_inexact)
+    if protection := job.get("protection"):
+        is_inexact = protection.get("may_change_result", False)
+        cost = cost_text(protection["loses"], protection["save_step"], may_change_result=is_inexact)
         yield "protection", f"a failure now would cost {cost}"
-        yield "  because", found["reason"]
-        if found["advice"]:
-            yield "  advice", found["advice"]
+        yield "  because", protection["reason"]
+        if protection["advice"]:
+            yield "  advice", protection["advice"]
 
 
 def _health(job: types.JobView) -> Iterator[tuple[str, object]]:
-    """What its checks have found, by name."""
+    """Yield (label, value) pairs for the findings of a job's health checks."""
     if counts := job.get("anomalies"):
         kinds = ", ".join(f"{count} {kind}" for kind, count in counts.items())
         yield "anomalies", f"{kinds}; see 'distroml incidents {job['job_id']}'"
@@ -155,7 +155,7 @@ def _health(job: types.JobView) -> Iterator[tuple[str, object]]:
 
 
 def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
-    """What differs between a script and other jobs, by name."""
+    """Yield (label, value) pairs that describe a job's program, code and environment."""
     spec = job.get("spec", {})
     if spec.get("script"):
         yield "script", spec["script"]
@@ -198,7 +198,7 @@ def _show_workers(workers: list[types.WorkerView], holders: list[list[int]]) -> 
 
 
 def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
-    """What a finished job left behind, by name."""
+    """Yield (label, value) pairs for the result of a finished job."""
     if not (result := job.get("result")):
         return
     is_script = job.get("spec", {}).get("script")
@@ -209,14 +209,14 @@ def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
             shown = figures(result, ".6g").items()
             yield name, ", ".join(f"{metric}={number}" for metric, number in shown)
         elif name == "platforms":
-            yield from (("platform", _platform(one)) for one in result["platforms"])
+            yield from (("platform", _platform(view)) for view in result["platforms"])
         elif name != NOT_FINITE:
             yield name, value
 
 
-def _platform(one: types.PlatformView) -> str:
-    platform = msgspec.convert(one, Platform)
-    return f"{platform}, steps {one['first_step']} to {one['last_step']}"
+def _platform(view: types.PlatformView) -> str:
+    platform = msgspec.convert(view, Platform)
+    return f"{platform}, steps {view['first_step']} to {view['last_step']}"
 
 
 def cancel(job_id: JobReference, /, *, ctx: Ctx) -> int:
@@ -249,17 +249,17 @@ def _write(
     """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
 
     async def work(client: AsyncClient) -> tuple[types.JobView, Mapping[str, object]]:
-        found = await find_job(client, reference, use)
+        job_view = await find_job(client, reference, use)
         if use is Use.DELETE:
-            await wait_for_trackers(client, found)
-        return found, await action(client, found["job_id"])
+            await wait_for_trackers(client, job_view)
+        return job_view, await action(client, job_view["job_id"])
 
-    found, response = ctx.run(work)
-    if without_checkpoints and not found["spec"]["checkpointing"]["enabled"]:
+    job_view, response = ctx.run(work)
+    if without_checkpoints and not job_view["spec"]["checkpointing"]["enabled"]:
         done = without_checkpoints
-    if action is AsyncClient.stop and found["spec"].get("script"):
+    if action is AsyncClient.stop and job_view["spec"].get("script"):
         done = "stops once its script has had time to save"
     if response.get("outcome") == STOPPED:
         done = "is stopped"  # it did not run, or was stopped before
-    ctx.show(response, f"Job {found['job_id']} ({found['name']}) {done}.")
+    ctx.show(response, f"Job {job_view['job_id']} ({job_view['name']}) {done}.")
     return 0

@@ -1,4 +1,4 @@
-"""``distroml login`` and ``logout``: which clusters this user has credentials for."""
+"""``distroml login`` and ``logout``: manage the user's saved cluster credentials."""
 
 from __future__ import annotations
 
@@ -64,33 +64,37 @@ def login(
     oidc = oidc or browser
     target = find_target(_named(urls, ctx), token="", ca_file=ca_file, allow_http=allow_http)
     options: types.SignInView = asyncio.run(_get(target, "/api/sign-in", ctx))
-    made = Login(urls=target.urls, authorities=target.authorities, allow_http=target.allow_http)
+    new_login = Login(
+        urls=target.urls, authorities=target.authorities, allow_http=target.allow_http
+    )
     if options["accounts"]:
         target.check_confidential()
     provider = _provider(options) if oidc else None
     if provider:
-        made = asyncio.run(identity.sign_in(made, provider, _show, browser=browser, port=port))
+        new_login = asyncio.run(
+            identity.sign_in(new_login, provider, _show, browser=browser, port=port)
+        )
         origin = "the identity provider"
     elif options["accounts"]:
         origin = "your input"
-        made = replace(made, token=token_in(_read_token(options), origin))
-    if made.token:
-        target = replace(target, token=GivenToken(made.token, origin))
+        new_login = replace(new_login, token=token_in(_read_token(options), origin))
+    if new_login.token:
+        target = replace(target, token=GivenToken(new_login.token, origin))
     caller: types.CallerView = asyncio.run(_get(target, "/api/whoami", ctx))
     file = CredentialsFile.of_user()
-    asyncio.run(_save(file, made))
+    asyncio.run(_save(file, new_login))
     if ctx.json:
         print_json(caller)
     else:
-        print(printable(_welcome(caller, made)))
+        print(printable(_welcome(caller, new_login)))
         print(f"Saved in {file.path}.")
     if (
         provider
         and not caller["roles"]
-        and (why := identity.missing_roles_hint(made.token or "", provider))
+        and (why := identity.missing_roles_hint(new_login.token or "", provider))
     ):
         note(why)
-    warn_of_variables(made)
+    warn_of_variables(new_login)
     return 0
 
 
@@ -104,18 +108,19 @@ def logout(urls: Urls = None, /, *, all: bool = False, ctx: Ctx) -> int:
     if all and named:
         raise ConfigError("Name a cluster or give --all, not both.")
     nodes = None if all else find_target(named, token="").urls
-    gone = asyncio.run(_forget(CredentialsFile.of_user(), nodes))
+    removed = asyncio.run(_forget(CredentialsFile.of_user(), nodes))
     if ctx.json:
-        print_json({"logged_out": [one.urls for one in gone]})
-    elif gone:
-        print("\n".join(f"Logged out of {','.join(one.urls)}." for one in gone))
+        print_json({"logged_out": [saved.urls for saved in removed]})
+    elif removed:
+        print("\n".join(f"Logged out of {','.join(saved.urls)}." for saved in removed))
     else:
         print(f"No login is saved for {','.join(nodes or ['any cluster'])}.")
     return 0
 
 
 def _named(urls: str | None, ctx: Context) -> str | None:
-    if urls and urls.startswith((PREFIX, "eyJ")):  # or it would be looked up as a host, and quoted
+    """Return the URLs from the positional argument or ``--url``, rejecting a pasted token."""
+    if urls and urls.startswith((PREFIX, "eyJ")):  # keep tokens out of DNS and error messages
         raise ConfigError(
             "That is a token, not a URL. Run 'distroml login URL' and paste it when you are asked."
         )
@@ -167,27 +172,28 @@ def _read_token(options: types.SignInView) -> bytes:
         return b""
 
 
-async def _save(file: CredentialsFile, made: Login) -> None:
+async def _save(file: CredentialsFile, new_login: Login) -> None:
     async with file.editing() as logins:
-        logins[:] = [made, *(one for one in logins if not one.overlaps(made.urls))]
+        logins[:] = [new_login, *(saved for saved in logins if not saved.overlaps(new_login.urls))]
 
 
 async def _forget(file: CredentialsFile, urls: tuple[str, ...] | None) -> list[Login]:
+    """Delete and return the logins for ``urls`` (all if ``None``), revoking their refresh tokens."""
     if not file.read():
         return []
     async with file.editing() as logins:
-        gone = [one for one in logins if urls is None or one.overlaps(urls)]
-        logins[:] = [one for one in logins if one not in gone]
-    for renewal in (one.renewal for one in gone if one.renewal):
+        removed = [saved for saved in logins if urls is None or saved.overlaps(urls)]
+        logins[:] = [saved for saved in logins if saved not in removed]
+    for renewal in (saved.renewal for saved in removed if saved.renewal):
         try:
             await identity.revoke(renewal)
         except DistroMLError as error:
             note(f"The refresh token is deleted here, but was not revoked. {error.detail}")
-    return gone
+    return removed
 
 
-def _welcome(caller: types.CallerView, made: Login) -> str:
-    where = ",".join(made.urls)
+def _welcome(caller: types.CallerView, new_login: Login) -> str:
+    where = ",".join(new_login.urls)
     if not caller["accounts"]:
         return f"{where} has no accounts and needs no token."
     roles = ", ".join(f"{project}:{role}" for project, role in caller["roles"].items())
@@ -195,7 +201,7 @@ def _welcome(caller: types.CallerView, made: Login) -> str:
 
 
 def warn_of_variables(made: Login) -> None:
-    """Say so if variables keep later commands from using this login."""
+    """Warn if environment variables would prevent later commands from using this login."""
     try:
         used = find_target()
     except ConfigError as error:
@@ -208,5 +214,5 @@ def warn_of_variables(made: Login) -> None:
 
 
 def note(text: str) -> None:
-    """Show the user something that is not the command's result."""
+    """Print a message to standard error, with control characters replaced."""
     print(printable(text), file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""``distroml logs``: what the workers of a job wrote."""
+"""``distroml logs``: print, search and follow the output of a job's workers."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ LINES_PER_PAGE = 5000
 
 
 class _Wanted(TypedDict):
+    """The filters of a log query, as keyword arguments for the client."""
+
     rank: int | None
     text: str | None
     match_case: bool
@@ -56,9 +58,9 @@ def logs(
         rank: only this rank's output.
         tail: start with this many of the most recent lines.
         grep: only lines that contain this text, from the whole log.
-        match_case: with --grep, tell upper from lower case.
+        match_case: make --grep case-sensitive.
         since: how far back, such as 30m or 7d.
-        output: save all such lines to this file, with their times.
+        output: save all matching lines to this file, with timestamps.
     """
     if follow and (grep or since or output):
         raise InvalidRequest(
@@ -67,7 +69,7 @@ def logs(
     if match_case and not grep:
         note("--match-case has no effect without --grep.")
     back = None if since is None else timedelta(seconds=parse_duration(since, "--since"))
-    wanted = _Wanted(
+    filters = _Wanted(
         rank=rank,
         text=grep,
         match_case=match_case,
@@ -82,11 +84,11 @@ def logs(
         if follow:
             return await follow_logs(client, job["job_id"], rank, tail, as_json=ctx.json)
         if output is not None:
-            size = await client.download_logs(job["job_id"], output, **wanted)
+            size = await client.download_logs(job["job_id"], output, **filters)
             ctx.show({"path": str(output), "size_bytes": size}, f"Saved the log as {output}.")
             return 0
         if grep or since:
-            await _print_matches(client, job["job_id"], wanted, tail, as_json=ctx.json)
+            await _print_matches(client, job["job_id"], filters, tail, as_json=ctx.json)
             return 0
         page = await client.logs(job["job_id"], rank=rank, tail=tail)
         if ctx.json:
@@ -102,20 +104,20 @@ def logs(
 
 
 async def _print_matches(
-    client: AsyncClient, job_id: str, wanted: _Wanted, tail: int, *, as_json: bool
+    client: AsyncClient, job_id: str, filters: _Wanted, tail: int, *, as_json: bool
 ) -> None:
     lines: list[types.LogPageLine] = []
     cursor, more, complete = None, True, True
     while more and len(lines) < tail:
         limit = min(tail - len(lines), LINES_PER_PAGE)
-        page = await client.log_page(job_id, cursor=cursor, limit=limit, **wanted)
+        page = await client.log_page(job_id, cursor=cursor, limit=limit, **filters)
         lines[:0] = page["lines"]
         cursor, more, complete = page["before"], page["more"], page["complete"]
     if as_json:
         print_json({"job_id": job_id, "lines": lines, "more": more, "complete": complete})
         return
     for line in lines:
-        _print_line(line, wanted["rank"])
+        _print_line(line, filters["rank"])
     if more:
         note(f"Stopped at the newest {len(lines)}; raise --tail for older ones.")
     elif not complete:
@@ -125,7 +127,7 @@ async def _print_matches(
 
 
 def unknown_rank(job: types.JobView, rank: int | None) -> str:
-    """Why there is no output of ``rank`` and never will be; empty if there may be some."""
+    """Return a message if the job has no such rank, or an empty string otherwise."""
     workers = job["spec"]["resources"]["workers"]
     if rank is None or rank < workers:
         return ""
@@ -136,14 +138,16 @@ def unknown_rank(job: types.JobView, rank: int | None) -> str:
 async def follow_logs(
     client: AsyncClient, job_id: str, rank: int | None, tail: int, *, as_json: bool
 ) -> int:
-    """Print the last lines, then new ones. The stream is opened first, with the state, so no line
-    falls in between."""
+    """Print the last ``tail`` log lines, follow the log to its end, and return the exit code.
+
+    The tail is fetched after the stream's first event has arrived, so no line is missed in between.
+    """
     shown: set[tuple[object, ...]] = set()
-    greeted = False
+    tail_printed = False
     async with aclosing(client.stream(job_id, NOW, types=("log",))) as events:
         async for event in events:
-            if not greeted:
-                greeted = True
+            if not tail_printed:
+                tail_printed = True
                 for line in (await client.logs(job_id, rank=rank, tail=tail))["lines"]:
                     shown.add(_identity(line))
                     if as_json:
@@ -151,7 +155,7 @@ async def follow_logs(
                     else:
                         _print_line(line, rank)
             if event["type"] == "state":
-                continue  # says where the stream begins
+                continue  # only marks the start of the stream
             wanted = event["type"] != "log" or rank in (None, event["rank"])
             if wanted and _identity(event) not in shown:
                 _show(event, rank, as_json)
@@ -159,7 +163,10 @@ async def follow_logs(
 
 
 async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
-    """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
+    """Print a job's output from its first line until it finishes, and return the exit code.
+
+    Status changes are printed to standard error.
+    """
     job_id, shown = job["job_id"], ""
     status: str = job["status"]
     try:
@@ -182,8 +189,10 @@ async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: boo
 
 
 def _news(event: types.StreamMessage, status: str) -> str | None:
-    """Why a job has changed or what it waits for. Its submission and its end have lines of their
-    own."""
+    """Return an event's reason for a status change or a wait, if it should be printed.
+
+    Submission and completion are reported separately.
+    """
     if event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL):
         return event["reason"]
     return event.get("reason") if event["type"] == "resource" and status in WAITING else None

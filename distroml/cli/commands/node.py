@@ -27,10 +27,10 @@ def show(name: str, /, *, ctx: Ctx) -> int:
     for disk in detail["disks"]:
         room = f"{size(disk.get('free_bytes'))} of {size(disk.get('size_bytes'))} free"
         say(f"{disk['use']} disk: {disk.get('trouble') or room}")
-    for one in detail["certificates"] or ():
-        say(f"{one['title']}: valid to {local_time(one['expires_at'])}")
-    for found in detail["findings"] or ():
-        say(f"{found['severity']}: {found['problem']}. {found.get('advice', '')}".rstrip())
+    for certificate in detail["certificates"] or ():
+        say(f"{certificate['title']}: valid to {local_time(certificate['expires_at'])}")
+    for finding in detail["findings"] or ():
+        say(f"{finding['severity']}: {finding['problem']}. {finding.get('advice', '')}".rstrip())
     for mark in detail["node"].get("marks", ()):
         gpu = f" on {mark['gpu']}" if mark["gpu"] else ""
         until = local_time(mark["expires_at"])
@@ -40,8 +40,13 @@ def show(name: str, /, *, ctx: Ctx) -> int:
     print_table(
         ("TIME", "JOB", "NAME", "REASON"),
         (
-            (local_time(i["observed_at"]), i["job_id"], i["job_name"], i["reason"])
-            for i in incidents
+            (
+                local_time(incident["observed_at"]),
+                incident["job_id"],
+                incident["job_name"],
+                incident["reason"],
+            )
+            for incident in incidents
         ),
         empty="No failure of a job began there.",
     )
@@ -59,7 +64,7 @@ def remove(name: str, /, *, ctx: Ctx) -> int:
     """
     ctx.run(lambda client: warn_of_only_copies(client, name))
     listed = ctx.run(lambda client: client.remove_node(name))
-    is_listed = any(one["name"] == name for one in listed["nodes"])
+    is_listed = any(row["name"] == name for row in listed["nodes"])
     given_up = f"The pool terminates {name}. It stays listed until its jobs run elsewhere."
     ctx.show(listed, given_up if is_listed else f"Removed node {name}.")
     return 0

@@ -45,11 +45,11 @@ def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Resume a paused job; it keeps its place in the queue."""
 
     async def work(client: AsyncClient) -> tuple[types.JobView, types.JobView]:
-        found = await find_job(client, job_id, Use.STEER)
-        return found, await client.resume(found["job_id"])
+        before = await find_job(client, job_id, Use.STEER)
+        return before, await client.resume(before["job_id"])
 
-    found, job = ctx.run(work)
-    if not found["pause_requested"]:
+    before, job = ctx.run(work)
+    if not before["pause_requested"]:
         return _report(ctx, job, f"was not paused; it is {job['status']}")
     return _report(ctx, job, "resumes as soon as it has slots")
 

@@ -36,23 +36,23 @@ _NOTES = {
 
 def forecast(*, ctx: Ctx) -> int:
     """Show which kinds of slots are missing or idle, and what pools will add."""
-    found = ctx.run(lambda client: client.forecast())
+    response = ctx.run(lambda client: client.forecast())
     if ctx.json:
-        print_json(found)
+        print_json(response)
         return 0
     print_table(
         ("MISSING", "JOBS", "SELECTOR", "GPU", "OUTLOOK"),
         (
             (
-                one["slots"],
-                one["jobs"],
-                one["selector"],
-                one["gpu_model"] or "any" if one["gpus"] else "",
-                f"{one['outlook']}: {one['job_id']}: {one['reason']}"
-                if one.get("reason")
-                else one["outlook"],
+                shortage["slots"],
+                shortage["jobs"],
+                shortage["selector"],
+                shortage["gpu_model"] or "any" if shortage["gpus"] else "",
+                f"{shortage['outlook']}: {shortage['job_id']}: {shortage['reason']}"
+                if shortage.get("reason")
+                else shortage["outlook"],
             )
-            for one in found["missing"]
+            for shortage in response["missing"]
         ),
         empty="No slot is missing.",
         right=("MISSING", "JOBS"),
@@ -61,19 +61,19 @@ def forecast(*, ctx: Ctx) -> int:
     print_table(
         ("IDLE", "GPUS", "WHOLE HOSTS", "POOL", "GPU"),
         (
-            (one["slots"], one["gpus"], one["hosts"], one["pool"], one["gpu_model"])
-            for one in found["idle"]
+            (idle["slots"], idle["gpus"], idle["hosts"], idle["pool"], idle["gpu_model"])
+            for idle in response["idle"]
         ),
         empty="No slot is idle.",
         right=("IDLE", "GPUS", "WHOLE HOSTS"),
     )
-    for held in found["held"]:
+    for held in response["held"]:
         jobs = f"{counted(held['jobs'], 'job')} with {counted(held['slots'], 'slot')}"
         say(f"No host is added for {jobs}, held by {_HOLDS.get(held['cause'], held['cause'])}.")
-    for one in found["pools"]:
-        if one["add"]:
-            say(f"Pool {one['name']} is to add {counted(one['add'], 'host')}.")
-    if hosts := sorted(found.get("replace", ())):
+    for plan in response["pools"]:
+        if plan["add"]:
+            say(f"Pool {plan['name']} is to add {counted(plan['add'], 'host')}.")
+    if hosts := sorted(response.get("replace", ())):
         say(f"Jobs wait for the replacement of {', '.join(hosts)}.")
     return 0
 
@@ -120,16 +120,16 @@ def set_pool(
 
     Args:
         name: name of the pool, as the provider's own configuration knows it.
-        min_hosts: the fewest hosts; at first 0.
-        max_hosts: the most hosts; a new pool needs it.
-        slots: of each host; a new pool needs it.
-        gpus: of each host; at first 0.
-        gpu_model: their model, as 'distroml gpus' would list it.
+        min_hosts: minimum number of hosts; initially 0.
+        max_hosts: maximum number of hosts; required for a new pool.
+        slots: slots per host; required for a new pool.
+        gpus: GPUs per host; initially 0.
+        gpu_model: the GPUs' model, as 'distroml gpus' would list it.
         labels: NAME=VALUE,... of each host, besides pool=NAME.
-        priority: among pools that suit a job, the higher one grows first; at first 0.
-        grow_after: how long slots must be missing; at first 10s.
-        idle_after: how long a host must be idle; at first 5m.
-        join_timeout: how long a new or lost host is waited for; at first 15m.
+        priority: among pools that suit a job, the higher one grows first; initially 0.
+        grow_after: how long slots must be missing before the pool grows; initially 10s.
+        idle_after: how long a host must be idle before it is terminated; initially 5m.
+        join_timeout: how long to wait for a new or lost host; initially 15m.
     """
     waits = {"grow-after": grow_after, "idle-after": idle_after, "join-timeout": join_timeout}
     settings = {
@@ -146,8 +146,10 @@ def set_pool(
             if text is not None
         },
     }
-    given: dict[str, Any] = {field: one for field, one in settings.items() if one is not None}
-    return _show(ctx.run(lambda client: client.set_pool(name, **given)), ctx)
+    changes: dict[str, Any] = {
+        field: value for field, value in settings.items() if value is not None
+    }
+    return _show(ctx.run(lambda client: client.set_pool(name, **changes)), ctx)
 
 
 @pool.command(name=["rm", "remove"], sort_key=3)
@@ -156,15 +158,17 @@ def remove(name: str, /, *, force: bool = False, ctx: Ctx) -> int:
 
     Args:
         name: name of the pool.
-        force: remove it at once and terminate nothing; you then end its hosts yourself.
+        force: remove it at once and terminate nothing; you then terminate its hosts yourself.
     """
     listed = ctx.run(lambda client: client.remove_pool(name, force=force))
-    left = next((one for one in listed["pools"] if one["name"] == name), None)
-    if left is None:
+    remaining = next((view for view in listed["pools"] if view["name"] == name), None)
+    if remaining is None:
         ctx.show(listed, f"Removed pool {name}.")
         return 0
     hosts = (
-        counted(len(left["hosts"]), "host") if left["hosts"] else "any hosts from after the backup"
+        counted(len(remaining["hosts"]), "host")
+        if remaining["hosts"]
+        else "any hosts from after the backup"
     )
     waits = f"Pool {name} is removed once it has terminated {hosts}."
     ctx.show(listed, f"{waits} 'distroml pool show {name}' says what it waits for.")
@@ -191,16 +195,26 @@ def _show(view: types.PoolView, ctx: Ctx) -> int:
     print_table(
         ("HOST", "STATUS", "SINCE", "PROVIDER'S ID", "REASON"),
         (
-            (h["name"], h["status"], local_time(h["changed_at"]), h["provider_id"], h["reason"])
-            for h in view["hosts"]
+            (
+                host["name"],
+                host["status"],
+                local_time(host["changed_at"]),
+                host["provider_id"],
+                host["reason"],
+            )
+            for host in view["hosts"]
         ),
         empty="It has no host.",
     )
     # Nodes of earlier releases send only the strays.
     problems = view.get("problems", [])
-    for one in problems:
-        where = f"{one['host']}: " if one["host"] else ""
-        say(printable(f"{one['severity']}: {where}{one['problem']}. {one['advice']}".rstrip()))
+    for problem in problems:
+        where = f"{problem['host']}: " if problem["host"] else ""
+        say(
+            printable(
+                f"{problem['severity']}: {where}{problem['problem']}. {problem['advice']}".rstrip()
+            )
+        )
     if view["strays"] and not problems:
         strays = printable(", ".join(view["strays"]))
         say(f"The provider also lists {strays}. The pool does not know them and leaves them alone.")
@@ -219,11 +233,13 @@ def _print_pools(pools: list[types.PoolView]) -> None:
 def _row(view: types.PoolView) -> tuple[object, ...]:
     settings = view["settings"]
     statuses = Counter(host["status"].lower() for host in view["hosts"])
-    each = counted(settings["slots"], "slot")
+    per_host = counted(settings["slots"], "slot")
     if settings["gpus"]:
-        each += f", {counted(settings['gpus'], 'GPU')} {settings['gpu_model']}".rstrip()
+        per_host += f", {counted(settings['gpus'], 'GPU')} {settings['gpu_model']}".rstrip()
     failure = f"backing off: {view['failure']}" if view["backing_off"] else view["failure"]
-    kinds = {one["kind"] for one in view.get("problems", []) if one["severity"] != "note"}
+    kinds = {
+        problem["kind"] for problem in view.get("problems", []) if problem["severity"] != "note"
+    }
     notes = ["being removed" * view["removing"], view["trouble"], failure]
     notes += (note for kind, note in _NOTES.items() if kind in kinds)
     return (
@@ -231,8 +247,10 @@ def _row(view: types.PoolView) -> tuple[object, ...]:
         ", ".join(f"{count} {status}" for status, count in statuses.items()) or "0",
         settings["min_hosts"],
         settings["max_hosts"],
-        each,
-        ",".join(f"{name}={one}" if one else name for name, one in settings["labels"].items()),
+        per_host,
+        ",".join(
+            f"{name}={value}" if value else name for name, value in settings["labels"].items()
+        ),
         settings["priority"],
         "; ".join(filter(None, notes)),
     )

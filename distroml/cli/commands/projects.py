@@ -26,7 +26,7 @@ _LIMITS: Final = {
     "running_jobs": "running",
     "stored_bytes": "stored",
 }
-"""How each limit of a quota is labelled."""
+"""The display label of each quota limit."""
 _EXAMPLES: Final[dict[Callable[[str], float], str]] = {
     int: "an integer from 0 up",
     float: "a number such as 2 or 0.5",
@@ -70,7 +70,7 @@ class Settings:
     worker_cpus: str | None = None
 
     def document(self) -> Json:
-        """What was given, as the API takes it."""
+        """Return the options that were set, as a request body for the projects API."""
         quota = {
             **_limit("slots", "--slots", self.slots, int),
             **_limit("gpus", "--gpus", self.gpus, int),
@@ -95,6 +95,10 @@ def _given(**fields: object) -> Json:
 
 
 def _limit(field: str, option: str, text: str | None, read: Callable[[str], float]) -> Json:
+    """Parse a limit option into ``{field: value}``.
+
+    The value is ``None`` for "none" or "unlimited". The result is empty if the option was not set.
+    """
     if text is None:
         return {}
     if text.strip().lower() in _NONE:
@@ -120,14 +124,14 @@ def list_(*, ctx: Ctx) -> int:
     numbers = ("WEIGHT", *map(str.upper, _LIMITS.values()), "QUEUED", "PAUSED")
     rows = (
         (
-            one["name"],
-            one["weight"],
-            *(_used(one, limit) for limit in _LIMITS),
-            one["usage"]["queued_jobs"],
-            one["usage"]["paused_jobs"],
-            one["description"],
+            view["name"],
+            view["weight"],
+            *(_used(view, limit) for limit in _LIMITS),
+            view["usage"]["queued_jobs"],
+            view["usage"]["paused_jobs"],
+            view["description"],
         )
-        for one in page["projects"]
+        for view in page["projects"]
     )
     print_table(("NAME", *numbers, "DESCRIPTION"), rows, empty="No projects.", right=numbers)
     return 0
@@ -165,33 +169,37 @@ def rm(name: str, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def _used(found: Mapping[str, Any], limit: str) -> str:
-    """Such as ``3 of 8``, or ``3`` where there is no limit."""
-    amounts = (one for one in (found["usage"][limit], found["quota"][limit]) if one is not None)
-    return " of ".join(size(one) if limit == "stored_bytes" else str(one) for one in amounts)
+def _used(view: Mapping[str, Any], limit: str) -> str:
+    """Format a project's usage against a limit, such as ``3 of 8``, or ``3`` if it is unlimited."""
+    amounts = (
+        amount for amount in (view["usage"][limit], view["quota"][limit]) if amount is not None
+    )
+    return " of ".join(
+        size(amount) if limit == "stored_bytes" else str(amount) for amount in amounts
+    )
 
 
-def _show(ctx: Ctx, found: types.ProjectView) -> int:
+def _show(ctx: Ctx, view: types.ProjectView) -> int:
     if ctx.json:
-        print_json(found)
+        print_json(view)
         return 0
-    for label, value in _lines(found):
+    for label, value in _lines(view):
         if value:
             say(f"{label:<14} {value}")
     return 0
 
 
-def _lines(found: types.ProjectView) -> Iterator[tuple[str, object]]:
-    yield from ((name, found[name]) for name in ("name", "description", "weight"))
-    yield from ((label, _used(found, limit)) for limit, label in _LIMITS.items())
+def _lines(view: types.ProjectView) -> Iterator[tuple[str, object]]:
+    yield from ((name, view[name]) for name in ("name", "description", "weight"))
+    yield from ((label, _used(view, limit)) for limit, label in _LIMITS.items())
     yield (
         "jobs",
-        "{jobs} in all, {queued_jobs} queued, {paused_jobs} paused".format(**found["usage"]),
+        "{jobs} in all, {queued_jobs} queued, {paused_jobs} paused".format(**view["usage"]),
     )
-    yield "preempted", _policy(found["preemption"])
-    yield from (("store", url) for url in found["stores"])
-    yield "worker memory", found["worker_memory_bytes"] and size(found["worker_memory_bytes"])
-    yield "worker cpus", found["worker_cpus"]
+    yield "preempted", _policy(view["preemption"])
+    yield from (("store", url) for url in view["stores"])
+    yield "worker memory", view["worker_memory_bytes"] and size(view["worker_memory_bytes"])
+    yield "worker cpus", view["worker_cpus"]
 
 
 def _policy(policy: types.PreemptionPolicy) -> str:

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 def queue(*, project: Project = None, limit: int = 50, ctx: Ctx) -> int:
-    """List the jobs that wait, in the order in which they get their turn now.
+    """List the waiting jobs in their current scheduling order.
 
     Args:
-        limit: at most this many.
+        limit: maximum number of results.
     """
     page = ctx.run(lambda client: client.queue(project=chosen_project(project), limit=limit))
     if ctx.json:

@@ -1,4 +1,4 @@
-"""``distroml replay``: a past step of a job, computed on this machine."""
+"""``distroml replay``: recompute a past step of a job on this machine."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def replay(
     differs, has nothing to compare with, or ends with an error of that code.
 
     Args:
-        step: counted from 1, as in metrics.
+        step: the step to compute, counted from 1 as in metrics.
         from_step: begin at this checkpoint, or with 0 at the job's beginning; default: the newest one before the step.
         pdb: then open a debugger at the first value that is not finite, at the error, or else before train_step.
         code: take the job's code from this directory.
@@ -82,10 +82,13 @@ def replay(
 
 @contextmanager
 def _scratch() -> Iterator[Path]:
-    """SIGTERM is taken as Ctrl-C, so that neither checkpoints nor a process stay behind."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    """Yield a temporary directory, and treat SIGTERM as Ctrl-C while it exists.
+
+    This way, terminating the command leaves neither checkpoints nor a subprocess behind.
+    """
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with tempfile.TemporaryDirectory(prefix="distroml-replay-") as directory:
             yield Path(directory)
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)

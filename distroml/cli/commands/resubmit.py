@@ -1,4 +1,4 @@
-"""``distroml resubmit``: a script again, with the files that it had."""
+"""``distroml resubmit``: run a finished script again, starting from its files."""
 
 from __future__ import annotations
 

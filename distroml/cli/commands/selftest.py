@@ -1,4 +1,4 @@
-"""``distroml selftest``: whether a cluster's hardware keeps the promises."""
+"""``distroml selftest``: check that DistroML's guarantees hold on a cluster's hardware."""
 
 from __future__ import annotations
 
@@ -39,11 +39,13 @@ def selftest(
     """
     if report is not None:
         _check_writable(report)
-    tell, project = note if ctx.json else say, project or default_project()
+    print_progress, project = note if ctx.json else say, project or default_project()
 
     async def work(client: AsyncClient) -> Report:
         _cancel_on_sigterm()
-        return await running.run(client, tell, quick=quick, only=only or (), project=project)
+        return await running.run(
+            client, print_progress, quick=quick, only=only or (), project=project
+        )
 
     try:
         result = ctx.run(work)
@@ -56,14 +58,17 @@ def selftest(
 
 
 def _cancel_on_sigterm() -> None:
-    """As Ctrl-C does, so that the jobs are removed when a CI system or ``timeout`` ends the command."""
+    """Cancel the current task on SIGTERM, as Ctrl-C does.
+
+    The test jobs are then removed even if a CI system or ``timeout`` terminates the command.
+    """
     task = asyncio.current_task()
     if task and sys.platform != "win32":
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
 
 
 def _check_writable(file: Path) -> None:
-    """Before ten minutes are spent."""
+    """Raise ``InvalidRequest`` if the report cannot be written, before the long test starts."""
     is_possible = file.parent.is_dir() and not file.is_dir()
     if not is_possible or not os.access(file if file.exists() else file.parent, os.W_OK):
         raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""``distroml slurm``: what ``deploy/slurm/distroml.sbatch`` runs."""
+"""The ``distroml slurm`` command, which ``deploy/slurm/distroml.sbatch`` runs."""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ def _fields() -> Iterator[tuple[str, ...]]:
 
 
 def _struct(info: inspect.StructType, prefix: str) -> Iterator[tuple[str, ...]]:
+    """Yield a table row for each field of a struct, recursing into nested structs."""
     for field in info.fields:
         path = prefix + field.encode_name
         if isinstance(field.type, inspect.StructType):
@@ -40,7 +41,7 @@ def _struct(info: inspect.StructType, prefix: str) -> Iterator[tuple[str, ...]]:
             default = field.default_factory()
         type_name, limits, meaning = _describe(field.type)
         yield path, type_name, _shown(default), limits, meaning
-        for part in _structs_of(field.type):  # whose fields count once it is not null
+        for part in _structs_of(field.type):  # the fields of an optional section
             yield from _struct(part, path + ".")
 
 
@@ -50,7 +51,7 @@ def _structs_of(kind: inspect.Type) -> list[inspect.StructType]:
 
 
 def _describe(kind: inspect.Type) -> tuple[str, str, str]:
-    """Name, range and meaning of a type."""
+    """Return the name, allowed range and description of a type."""
     if isinstance(kind, inspect.Metadata):
         name, limits, _ = _describe(kind.type)
         return name, limits, str((kind.extra_json_schema or {}).get("description", ""))
@@ -79,8 +80,8 @@ def _limits(kind: inspect.Type) -> str:
         (shortest, "{:,}"),
         (longest, "to {:,} characters"),
     )
-    given = [word.format(limit) for limit, word in words if limit is not None]
-    return f"at least {given[0]}" if len(given) == 1 and low is not None else " ".join(given)
+    bounds = [word.format(limit) for limit, word in words if limit is not None]
+    return f"at least {bounds[0]}" if len(bounds) == 1 and low is not None else " ".join(bounds)
 
 
 def _options() -> Iterator[tuple[str, ...]]:

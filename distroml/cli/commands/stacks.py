@@ -1,4 +1,4 @@
-"""Where the ranks of a job are in their code."""
+"""``distroml stacks``: show the Python stack traces of a job's ranks."""
 
 from __future__ import annotations
 
@@ -23,24 +23,29 @@ def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
     async def work(client: AsyncClient) -> types.StacksView:
         return await client.stacks((await find_job(client, job_id))["job_id"])
 
-    taken = ctx.run(work)
+    response = ctx.run(work)
     if ctx.json:
-        print_json(taken)
+        print_json(response)
     else:
-        say(f"Job {taken['job_id']}, generation {taken['generation']} (most recent call last):")
-        print_stacks(taken, taken["nodes"])
+        say(
+            f"Job {response['job_id']}, generation {response['generation']} (most recent call last):"
+        )
+        print_stacks(response, response["nodes"])
     return 0
 
 
 def print_stacks(taken: types.Stacks | types.StacksView, nodes: Sequence[str] = ()) -> None:
-    """Each group after an empty line. ``nodes`` has the node of each rank, if that is known."""
+    """Print stack traces, grouped by the ranks that share them.
+
+    ``nodes`` holds the node of each rank, or is empty if they are unknown.
+    """
     for silent in taken["unanswered"]:
         say()
         say(f"{_ranks(silent['ranks'], nodes)}: no stack, {silent['reason']}")
-    for one in taken["stacks"]:
+    for stack in taken["stacks"]:
         say()
-        say(f"{_ranks(one['ranks'], nodes)}: {_thread(one)}")
-        for frame in one["frames"] or ["(no Python code)"]:
+        say(f"{_ranks(stack['ranks'], nodes)}: {_thread(stack)}")
+        for frame in stack["frames"] or ["(no Python code)"]:
             say(f"  {frame}")
     if taken["left_out"]:
         say()
@@ -59,7 +64,7 @@ def _thread(stack: types.Stack) -> str:
 
 
 def _ranks(ranks: Sequence[int], nodes: Sequence[str]) -> str:
-    """Such as ``Ranks 0-2, 5 on a, b``."""
+    """Format ranks as ranges with their nodes, such as ``Ranks 0-2, 5 on a, b``."""
     runs = [[r for _, r in run] for _, run in groupby(enumerate(ranks), lambda at: at[1] - at[0])]
     listed = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
     names = list(dict.fromkeys(nodes[rank] for rank in ranks if rank < len(nodes)))

@@ -1,4 +1,4 @@
-"""``distroml storage``: list all that is stored, and fetch, copy or give up loose files."""
+"""``distroml storage``: list stored data, and download, replicate or delete loose files."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def list_storage(
     limit: int = 100,
     ctx: Ctx,
 ) -> int:
-    """List what is stored, with its owners: only copies first, then by size.
+    """List stored data and its owners: unreplicated files first, then by size.
 
     Args:
         project: only this project.
         node: only the loose files of this node.
         loose: only loose files, which no checkpoint or commit covers.
-        limit: the most rows.
+        limit: maximum number of rows.
     """
     page = ctx.run(
         lambda client: client.storage(project=project, node=node, loose=loose, limit=limit)
@@ -55,8 +55,8 @@ def list_storage(
     empty = "No loose files." if loose or node else "Nothing is stored."
     print_table(columns, map(_row, page["items"]), empty=empty, right=("SIZE",))
     for item in page["items"]:
-        if (one := item["loose"]) and one["problem"]:
-            say(f"{one['loose_id']} cannot be copied: {one['problem']}.")
+        if (record := item["loose"]) and record["problem"]:
+            say(f"{record['loose_id']} cannot be copied: {record['problem']}.")
     if page["total_items"] > limit:
         say(f"These are {limit:,} of {page['total_items']:,}; --limit shows more.")
     if page["items"]:
@@ -68,8 +68,8 @@ def list_storage(
 
 def _row(item: types.StoredItem) -> tuple[object, ...]:
     first = (item["owner"], item["project"], item["kind"], size(item["size_bytes"]))
-    if one := item["loose"]:
-        return (*first, one["loose_id"], one["status"], f"{one['node']}:{one['path']}")
+    if record := item["loose"]:
+        return (*first, record["loose_id"], record["status"], f"{record['node']}:{record['path']}")
     return (*first, None, None, item["store"])
 
 
@@ -86,17 +86,17 @@ def get(
     """Download loose files. They are replicated first.
 
     Args:
-        path: only this file or directory of them.
+        path: download only this file or directory.
         output: destination.
         force: overwrite existing files.
     """
-    got = ctx.run(lambda client: download_loose(client, loose_id, path, output, force=force))
-    if got.links_left_out:
-        note(got.note_on_links())
-    counts = {"file_count": got.file_count, "size_bytes": got.size_bytes}
+    result = ctx.run(lambda client: download_loose(client, loose_id, path, output, force=force))
+    if result.links_left_out:
+        note(result.note_on_links())
+    counts = {"file_count": result.file_count, "size_bytes": result.size_bytes}
     ctx.show(
-        {"loose_id": loose_id, "target": str(got.target), **counts},
-        f"Wrote {got.target}: {files_and_size(got.file_count, got.size_bytes)}.",
+        {"loose_id": loose_id, "target": str(result.target), **counts},
+        f"Wrote {result.target}: {files_and_size(result.file_count, result.size_bytes)}.",
     )
     return 0
 
@@ -106,12 +106,12 @@ def copy(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
     """Replicate loose files, so that they outlive their node and backups hold them.
 
     Args:
-        node: instead of ids: all that only this node has.
+        node: instead of ids, select all loose files that exist only on this node.
     """
 
     async def work(client: AsyncClient) -> list[str]:
         chosen = await _chosen(client, loose_ids, node)
-        for wait in (False, True):  # so that one that fails holds up no other
+        for wait in (False, True):  # request all copies first, so one failure blocks no other
             for loose_id in chosen:
                 await client.copy_loose(loose_id, wait=wait)
         return chosen
@@ -126,7 +126,7 @@ def discard(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
     """Permanently delete loose files.
 
     Args:
-        node: instead of ids: all that only this node has.
+        node: instead of ids, select all loose files that exist only on this node.
     """
 
     async def work(client: AsyncClient) -> list[str]:
@@ -135,28 +135,32 @@ def discard(*loose_ids: LooseId, node: str | None = None, ctx: Ctx) -> int:
             await client.discard_loose(loose_id)
         return chosen
 
-    gone = ctx.run(work)
-    ctx.show({"discarded": gone}, f"Discarded {first_of(gone, MAX_NAMED) or 'nothing'}.")
+    discarded = ctx.run(work)
+    ctx.show({"discarded": discarded}, f"Discarded {first_of(discarded, MAX_NAMED) or 'nothing'}.")
     return 0
 
 
 async def _chosen(client: AsyncClient, loose_ids: tuple[str, ...], node: str | None) -> list[str]:
+    """Return the given ids of loose files, or the ids of those that exist only on ``node``."""
     if bool(loose_ids) == (node is not None):
         raise InvalidRequest("Give either ids or --node; 'distroml storage ls --loose' lists both.")
     if node is None:
         return list(dict.fromkeys(loose_ids))
-    return [one["loose_id"] for one in await _only_copies(client, node)]
+    return [record["loose_id"] for record in await _only_copies(client, node)]
 
 
 async def _only_copies(client: AsyncClient, node: str) -> list[types.LooseView]:
     page = await client.storage(node=node, limit=MAX_RECORDS)
     records = filter(None, (item["loose"] for item in page["items"]))
-    return [one for one in records if one["status"] not in ("replicated", "deleting")]
+    return [record for record in records if record["status"] not in ("replicated", "deleting")]
 
 
 async def warn_of_only_copies(client: AsyncClient, node: str) -> None:
-    """Name what only this node has, before a command takes it away. A cluster that cannot tell does not stop the command."""
+    """Warn about files that exist only on ``node``, before a command removes that node.
+
+    This is best effort: an error or a timeout does not stop the command.
+    """
     with contextlib.suppress(DistroMLError, TimeoutError):
         records = await asyncio.wait_for(_only_copies(client, node), WARNING_TIMEOUT_S)
-        if paths := [one["path"] for one in records]:
+        if paths := [record["path"] for record in records]:
             note(f"Warning: no other node has the files in {first_of(paths, MAX_NAMED)} on {node}.")

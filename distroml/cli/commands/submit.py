@@ -1,4 +1,4 @@
-"""``distroml submit``: a command or a file becomes a job."""
+"""``distroml submit``: submit a command or a specification file as a job."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What ``submit`` and ``resubmit`` take.
+    """The options shared by ``submit`` and ``resubmit``.
 
     Args:
         script: the command that each worker runs, as one argument; the same as writing it after --.
@@ -118,7 +118,10 @@ class Options:
     dry_run: Switch = False
 
     def applied_to(self, spec: str | None, base: Json) -> Json:
-        """The validated document of a file, or else of ``base``, as these options change it."""
+        """Apply these options to a job specification, and return the validated document.
+
+        The specification is read from the file ``spec``, or is ``base`` if there is no file.
+        """
         if self.follow and self.detach:
             raise InvalidRequest("Give either --follow or --detach.")
         options = {
@@ -186,7 +189,7 @@ def submit(
 
 
 def send(submission: Submission, options: Options, ctx: Context, *, is_command: bool) -> int:
-    """Submit and follow a job, as far as the options say; returns the exit code."""
+    """Submit a job, follow it if the options call for that, and return the exit code."""
     for line in submission.notes:
         note(line)
     if options.dry_run:
@@ -205,7 +208,7 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
     for line in (*submission.notes_on(job), *await submission.notes_on_gpus(client)):
         note(line)
     if not stays:
-        await _warn_if_unschedulable(client, job)  # one that is followed shows its reason
+        await _warn_if_unschedulable(client, job)  # a followed job prints why it waits
         return 0
     show = follow_script if submission.document.get("script") else watch_job
     return await show(client, job, as_json=as_json)
@@ -213,22 +216,23 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
 
 async def _warn_if_unschedulable(client: AsyncClient, job: types.JobView) -> None:
     spec = job.get("spec", {})
-    asks = (
+    has_constraints = (
         spec.get("node_selector")
         or spec.get("secrets")
         or spec.get("image")
         or spec.get("topology", {}).get("required")
     )
-    if job["status"] == "QUEUED" and asks:
-        from distroml.cli.unschedulable import warning_for  # most jobs have no need of it
+    if job["status"] == "QUEUED" and has_constraints:
+        from distroml.cli.unschedulable import warning_for  # imported late: rarely needed
 
         if warning := await warning_for(client, job):
             note(warning)
 
 
-def _variables(given: Sequence[str]) -> Json:
+def _variables(arguments: Sequence[str]) -> Json:
+    """Convert ``--env`` arguments to specification fields, keyed by dotted path."""
     fields = {}
-    for text in given:
+    for text in arguments:
         name, equals, value = text.partition("=")
         if not (name.isascii() and name.isidentifier()):
             raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""``distroml summary``: how far jobs are."""
+"""``distroml summary``: show the progress of jobs."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def summary(
     async def work(client: AsyncClient) -> types.JobSummaryList:
         if job_id is None:
             return await client.summaries(**choice.keywords(), limit=limit)
-        one = await client.summary((await find_job(client, job_id))["job_id"])
-        return {"summaries": [one], "next_cursor": None}
+        job_summary = await client.summary((await find_job(client, job_id))["job_id"])
+        return {"summaries": [job_summary], "next_cursor": None}
 
     page = ctx.run(work)
     if ctx.json:

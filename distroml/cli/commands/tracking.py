@@ -1,4 +1,4 @@
-"""Experiment trackers on the command line: ``submit --track``, their lines in ``job``, and the wait of ``rm``."""
+"""Support for experiment trackers in the ``submit``, ``job`` and ``rm`` commands."""
 
 from __future__ import annotations
 
@@ -23,47 +23,52 @@ POLL_S = 0.25
 
 
 def tracking_fields(given: Sequence[str]) -> Json:
-    """The fields of a specification that ``--track`` sets, by dotted path."""
+    """Convert ``--track`` arguments to specification fields, keyed by dotted path."""
     fields: Json = {}
     for text in given:
-        tracker, _, place = (part.strip() for part in text.partition("="))
-        own = {f"tracking.{tracker}.{name}": one for name, one in _fields(tracker, place).items()}
+        tracker, _, destination = (part.strip() for part in text.partition("="))
+        own = {
+            f"tracking.{tracker}.{name}": value
+            for name, value in _fields(tracker, destination).items()
+        }
         if own.keys() & fields.keys():
             raise InvalidRequest(f"--track names {tracker} twice; a job has one of each tracker.")
         fields |= own
     return fields
 
 
-def _fields(tracker: str, place: str) -> Json:
+def _fields(tracker: str, destination: str) -> Json:
     match tracker:
-        case "mlflow" if place:
-            return {"url": place}
-        case "wandb" if place:
-            entity, _, project = place.rpartition("/")
+        case "mlflow" if destination:
+            return {"url": destination}
+        case "wandb" if destination:
+            entity, _, project = destination.rpartition("/")
             return {"project": project, "entity": entity} if entity else {"project": project}
-        case "tensorboard" if place and "://" not in place:
-            return {"directory": os.path.abspath(os.path.expanduser(place))}
+        case "tensorboard" if destination and "://" not in destination:
+            return {"directory": os.path.abspath(os.path.expanduser(destination))}
     raise InvalidRequest(
         "--track takes mlflow=URL, wandb=[ENTITY/]PROJECT or tensorboard=DIRECTORY."
     )
 
 
 def show_trackers(job: types.JobView) -> None:
-    """Print where each tracker has the run, how far it is, and what last went wrong."""
-    for name, one in job.get("trackers", {}).items():
+    """Print each tracker's status, latest step, link and last error for a job."""
+    for name, tracker in job.get("trackers", {}).items():
         facts = (
-            one["status"],
-            "" if one["step"] is None else f"step {one['step']}",
-            "without metrics that the cluster no longer had" if one["incomplete"] else "",
-            one["link"],
+            tracker["status"],
+            "" if tracker["step"] is None else f"step {tracker['step']}",
+            "without metrics that the cluster no longer had" if tracker["incomplete"] else "",
+            tracker["link"],
         )
         say(f"{name:<12} {', '.join(filter(None, facts))}")
-        if one["last_error"]:
-            say(f"{'':<12} last error, {local_time(one['last_error_at'])}: {one['last_error']}")
+        if tracker["last_error"]:
+            say(
+                f"{'':<12} last error, {local_time(tracker['last_error_at'])}: {tracker['last_error']}"
+            )
 
 
 async def wait_for_trackers(client: AsyncClient, job: types.JobView) -> None:
-    """Give the trackers of an ended job time to get its last steps, and name those that did not."""
+    """Wait briefly for a finished job's trackers to catch up, and warn about those that do not."""
     if not unfinished_trackers(job) or job["status"] not in TERMINAL:
         return
     note(f"Waiting up to {FINISH_WAIT_S:g} s for {', '.join(unfinished_trackers(job))} to finish.")

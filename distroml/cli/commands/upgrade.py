@@ -1,4 +1,4 @@
-"""The upgrade of a cluster, node by node: how far it is, and its end."""
+"""``distroml upgrade``: show the status of a rolling upgrade, or finish it."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
         print_json(response)
         return 0
     say(_summary(response))
-    for one in response["differing"]:
+    for divergence in response["differing"]:
         say(
-            f"The state of node {one['node']} differs (seen at entry {one['index']}): see the log of the nodes."
+            f"The state of node {divergence['node']} differs (seen at entry {divergence['index']}): see the log of the nodes."
         )
     say()
     _print_versions(response["nodes"])

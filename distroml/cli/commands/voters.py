@@ -47,7 +47,7 @@ def _show(response: types.VoterList, ctx: Ctx) -> int:
         print_json(response)
         return 0
     voters = response["voters"]
-    rows = [(one["name"], "leader" if one["leads"] else "voter", one["trouble"]) for one in voters]
+    rows = [(row["name"], "leader" if row["leads"] else "voter", row["trouble"]) for row in voters]
     print_table(("NAME", "ROLE", "DOES NOT COUNT"), rows, empty="No voter is known.")
     say(
         f"The cluster needs {response['majority']} of {len(voters)}; {response['may_fail']} more may fail."

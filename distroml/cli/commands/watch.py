@@ -1,6 +1,6 @@
-"""``distroml watch``: a job's progress until it is finished.
+"""``distroml watch``: show a job's progress until it finishes.
 
-On a terminal a live picture is drawn; elsewhere a line is printed for each state and now and then for a step.
+A terminal gets a live display. Other outputs get a line for each state change and periodic progress lines.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NOW = "now"
 TYPES = ("metric", "state", "checkpoint", "resource")
 PICTURES_PER_S = 8
 PLAIN_LINE_S = 2.0
-"""Least time between two plain lines about steps."""
+"""Minimum interval between progress lines when the output is not a terminal."""
 
 Show = Callable[[JobProgress, "types.StreamMessage"], None]
 
@@ -42,7 +42,7 @@ def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 
 async def watch_job(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
-    """Show ``job`` until it is finished; returns the exit code."""
+    """Show the progress of ``job`` until it finishes, and return the exit code."""
     progress = JobProgress(job)
     try:
         if as_json:
@@ -69,17 +69,17 @@ async def follow(client: AsyncClient, progress: JobProgress, show: Show) -> None
 
 
 def time_of_day(at: str | None) -> str:
-    """A time of the API as the local time of day, with the date unless that is today; None: now."""
+    """Format an API timestamp as local time, with the date unless it is today. ``None`` means now."""
     now = datetime.now().astimezone()
     then = now if at is None else datetime.fromisoformat(at).astimezone()
     return then.strftime("%H:%M:%S" if then.date() == now.date() else "%Y-%m-%d %H:%M:%S")
 
 
 class PlainLines:
-    """Shows progress where there is no terminal: each change of state, and a step now and then.
+    """A line-based progress display that prints each state change and, periodically, the current step.
 
     Args:
-        stamp: makes each line's prefix from the event's API timestamp, where None means now.
+        stamp: builds each line's prefix from the event's API timestamp, where None means now.
     """
 
     def __init__(self, stamp: Callable[[str | None], str] = time_of_day) -> None:
@@ -88,7 +88,7 @@ class PlainLines:
         self._next_line_at = 0.0
 
     def show(self, progress: JobProgress, event: types.StreamMessage) -> None:
-        """Print what is new."""
+        """Print the latest state change if it is new, or else a progress line if one is due."""
         newest = progress.changes[-1] if progress.changes else None
         now = time.monotonic()
         if newest is not None and newest != self._seen:
@@ -103,7 +103,7 @@ class PlainLines:
             self.say(progress.line(), progress.job.get("finished_at"))
 
     def say(self, text: str, at: str | None = None) -> None:
-        """Print one line."""
+        """Print one line, prefixed with its timestamp."""
         say(f"{self._stamp(at)} {text}")
 
 
@@ -119,7 +119,10 @@ async def _draw(client: AsyncClient, progress: JobProgress) -> None:
 
 
 def ending(job: types.JobView) -> str:
-    """One line on how a job ended; the reason was among the changes of state."""
+    """Format a finished job's status and final metrics as one line.
+
+    The reason is omitted because it was already shown with the state changes.
+    """
     metrics = figures(job.get("result") or {}, ".4g")
     shown = ", ".join(f"{name} {value}" for name, value in metrics.items())
     status = shown_status(job)
@@ -127,5 +130,5 @@ def ending(job: types.JobView) -> str:
 
 
 def exit_code(job: types.JobView) -> int:
-    """The exit code of a command that followed ``job`` to its end."""
+    """Return the exit code for a finished job: 0 if it completed, otherwise 1."""
     return 0 if job["status"] == JobStatus.COMPLETED else 1

@@ -44,14 +44,14 @@ def add(
     """
 
     async def work(client: AsyncClient) -> types.WebhookView:
-        events = [f"job.{one}" for one in dict.fromkeys(on)]
+        events = [f"job.{event}" for event in dict.fromkeys(on)]
         return await client.add_webhook(
             receiver, events=events, **await _scope(client, project, job)
         )
 
-    made = ctx.run(work)
-    name = made["webhook_id"]
-    ctx.show(made, f"{name} is added; try it with 'distroml webhook test {name}'.")
+    new_webhook = ctx.run(work)
+    name = new_webhook["webhook_id"]
+    ctx.show(new_webhook, f"{name} is added; try it with 'distroml webhook test {name}'.")
 
 
 @webhook.command(alias="list", sort_key=1)
@@ -136,10 +136,10 @@ def secret(*, project: Project = None, rotate: bool = False, ctx: Ctx) -> None:
     Args:
         rotate: generate a new secret; notifications are signed with both for a day.
     """
-    found = ctx.run(
+    response = ctx.run(
         lambda client: client.webhook_secret(project=chosen_project(project), rotate=rotate)
     )
-    ctx.show(found, found["secret"])
+    ctx.show(response, response["secret"])
 
 
 @webhook.command(sort_key=6)
@@ -158,8 +158,11 @@ def allow(*destinations: str, undo: bool = False, ctx: Ctx) -> None:
 
 
 async def _scope(client: AsyncClient, project: str | None, job: str | None) -> Json:
-    """``--project`` and ``--job`` as the client's methods take them. A job brings its own project."""
+    """Resolve ``--project`` and ``--job`` to keyword arguments for the client.
+
+    A job determines its own project, so the default project is not sent with one.
+    """
     if job is None:
         return {"project": chosen_project(project)}
-    found = await find_job(client, job, project=project)
-    return {"project": project, "job_id": found["job_id"]}
+    job_view = await find_job(client, job, project=project)
+    return {"project": project, "job_id": job_view["job_id"]}

@@ -1,4 +1,4 @@
-"""``distroml workers``: groups of workers that others start, and taking part in one from a shell script."""
+"""``distroml workers``: manage groups of externally started workers, and join one from a shell."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 SHELL_HEARTBEAT_TIMEOUT_S = 3600.0
-"""A shell script has nothing that sends heartbeats by itself."""
+"""Default heartbeat timeout. It is long because a shell script sends no background heartbeats."""
 
 workers = with_subcommands("workers")
 
@@ -53,13 +53,13 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
         ("GROUP", "ALIVE", "GENERATION", "CHECKPOINT", "CHANGED"),
         (
             (
-                one["name"],
-                f"{one['alive']}/{one['world_size']}",
-                one["generation"],
-                one["checkpoint_step"],
-                local_time(one["changed_at"]),
+                group["name"],
+                f"{group['alive']}/{group['world_size']}",
+                group["generation"],
+                group["checkpoint_step"],
+                local_time(group["changed_at"]),
             )
-            for one in response["groups"]
+            for group in response["groups"]
         ),
         empty="No worker has registered.",
         right=("ALIVE", "GENERATION", "CHECKPOINT"),
@@ -82,8 +82,14 @@ def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
     print_table(
         ("RANK", "WORKER", "STATUS", "IP", "PORT"),
         (
-            (one["rank"], one["worker_id"], one["status"], one["ip"], one["port"] or None)
-            for one in response["workers"]
+            (
+                worker["rank"],
+                worker["worker_id"],
+                worker["status"],
+                worker["ip"],
+                worker["port"] or None,
+            )
+            for worker in response["workers"]
         ),
         empty="No worker has registered.",
         right=("RANK", "PORT"),
@@ -115,7 +121,7 @@ def register(
     """Register as a rank, and print the value for DISTROML_WORKER.
 
     Args:
-        group: default: from the launcher's variables.
+        group: name of the group; default: from the launcher's variables.
         worker_id: this worker's name in error messages; default: host name and rank.
         ip: address at which other workers reach it.
         port: port at which other workers reach it.
@@ -239,7 +245,7 @@ def shards(
             dataset=dataset,
         )
     )
-    ctx.show(response, *("{index} {start} {end}".format_map(one) for one in response["shards"]))
+    ctx.show(response, *("{index} {start} {end}".format_map(shard) for shard in response["shards"]))
 
 
 @workers.command(sort_key=9)
@@ -249,6 +255,7 @@ def leave(*, worker: Worker, ctx: Ctx) -> None:
 
 
 def _parsed(worker: str) -> Json:
+    """Parse the ``project/group/rank/session`` string that ``register`` prints."""
     match worker.strip().split("/"):
         case [project, group, rank, session] if rank.isdecimal():
             return {"project": project, "group": group, "rank": int(rank), "session": session}
@@ -258,6 +265,7 @@ def _parsed(worker: str) -> Json:
 
 
 def _done(response: types.WaitView, wait_s: float) -> types.WaitView:
+    """Return ``response``, or raise ``Conflict`` if the wait timed out with ranks missing."""
     if not response["done"]:
         raise Conflict(
             f"Waited {wait_s:g} s for {name_ranks(response['missing'])}. Repeat the command to keep waiting."
@@ -273,7 +281,7 @@ def _json_or_text(text: str) -> Any:
 
 
 def _made_durable(path: Path) -> tuple[str, int]:
-    """Sync a file and its name to disk. Returns its hash and size."""
+    """Sync a file and its directory entry to disk, and return the file's SHA-256 and size."""
     try:
         sync_file(path)
         sync_directory(path.parent)

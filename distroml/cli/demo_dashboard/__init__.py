@@ -1,4 +1,5 @@
-"""The dashboard with a recording in place of a cluster: its files, writing them, and serving them.
+"""The demo dashboard, which plays back a recording instead of connecting to a cluster.
 
-``python -m tests.dashboard.recorder`` makes the recording, and ``dashboard/src/demo`` answers the pages from it.
+``python -m tests.dashboard.recorder`` creates the recording, and ``dashboard/src/demo`` serves the pages' requests from
+it.
 """

@@ -1,4 +1,4 @@
-"""Writing files into a folder that may hold an earlier export, and files of others."""
+"""Export of the demo to a folder, replacing an earlier export but never unrelated files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.common.files import write_durably
 from distroml.errors import UNDECODABLE, InvalidRequest, StoreError
 
 MANIFEST = "distroml-demo.json"
-"""The hashes of what was written. A file is replaced or removed only while it has one of them."""
+"""The file that lists the exported files' hashes. Only files that match one are replaced or removed."""
 
 
 class _Manifest(msgspec.Struct, frozen=True):
@@ -41,20 +41,21 @@ def _export(files: Mapping[Path, bytes], folder: Path) -> None:
         if (path.exists() or path.is_symlink()) and not _has_one_of(path, known):
             raise _in_the_way(path)
     folders = {path.parent for path in files}
-    for one in folders:
-        one.mkdir(parents=True, exist_ok=True)
-    # With the earlier hashes too, so that an export that is interrupted can be repeated.
+    for directory in folders:
+        directory.mkdir(parents=True, exist_ok=True)
+    # Include the earlier hashes, so that an interrupted export can be repeated.
     _write_manifest(folder, known)
     for path, body in files.items():
         write_durably(path, body, mode=0o644, overwrite=True)
-    # Only names below the top change between versions; a file beside the page is somebody's copy.
-    for path in [path for one in folders - {folder} for path in one.iterdir()]:
+    # File names change between versions only in subfolders. An extra top-level file is a user's copy.
+    for path in [path for directory in folders - {folder} for path in directory.iterdir()]:
         if path not in files and _has_one_of(path, known):
             path.unlink()
     _write_manifest(folder, current)
 
 
 def _earlier(manifest: Path) -> set[str]:
+    """Return the hashes recorded by an earlier export, or an empty set if there was none."""
     try:
         return set(msgspec.json.decode(manifest.read_bytes(), type=_Manifest).written_sha256)
     except FileNotFoundError:

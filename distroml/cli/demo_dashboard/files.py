@@ -12,7 +12,10 @@ _CHARSET = b'<meta charset="utf-8" />'
 
 
 def demo_files() -> dict[str, bytes]:
-    """By their paths, the page last: it must not appear before what it loads."""
+    """Return the contents of the demo's files by path.
+
+    The HTML page comes last, so that it is never written before the files that it loads.
+    """
     files = built_files()
     page = _for_the_demo(files.pop(PAGE))
     return files | {
@@ -23,9 +26,14 @@ def demo_files() -> dict[str, bytes]:
 
 
 def _for_the_demo(page: bytes) -> bytes:
-    """It names the recording, and brings its own policy, since any server may send it."""
-    # Browsers take this rule from a header only, and log an error for it elsewhere.
-    policy = "; ".join(one for one in POLICY.split("; ") if not one.startswith("frame-ancestors"))
+    """Add meta tags for the recording and the security policy to the dashboard's HTML page.
+
+    The policy is embedded because an arbitrary web server will not send it as a header.
+    """
+    # Browsers accept frame-ancestors only in a header, and log an error for it in a meta tag.
+    policy = "; ".join(
+        rule for rule in POLICY.split("; ") if not rule.startswith("frame-ancestors")
+    )
     added = (
         f'\n    <meta http-equiv="Content-Security-Policy" content="{policy}" />'
         '\n    <meta name="referrer" content="no-referrer" />'

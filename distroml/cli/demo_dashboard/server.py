@@ -1,4 +1,4 @@
-"""Serving the demo's files from memory, to this machine only."""
+"""A loopback HTTP server that serves the demo's files from memory."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _TYPES = CONTENT_TYPES | {".json": "application/json", ".md": "text/plain"}
 
 
 class DemoServer(socketserver.ThreadingTCPServer):
-    """Listens once it is made; with port 0 on any that is free."""
+    """An HTTP server for the demo's files. It listens as soon as it is created; port 0 picks a free port."""
 
     daemon_threads = True
     request_queue_size = 64
-    allow_reuse_address = sys.platform != "win32"  # there it would take a port that is in use
+    allow_reuse_address = sys.platform != "win32"  # Windows would bind a port that is in use
 
     def __init__(self, files: Mapping[str, bytes], port: int) -> None:
         self.files = files
@@ -58,4 +58,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """The terminal keeps showing the address."""
+        """Suppress request logging, so that the URL stays visible in the terminal."""

@@ -1,1 +1,1 @@
-"""The methods of the clients, one module for each noun of the API. How a request travels is in ``transport.session``."""
+"""The client's methods, as one mixin module per API resource. ``transport.session`` sends the requests."""

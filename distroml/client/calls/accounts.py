@@ -1,4 +1,4 @@
-"""Tokens and the audit trail."""
+"""Client methods for tokens and the audit trail."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ if TYPE_CHECKING:
     from distroml.client import types
 
     class NewToken(types.TokenView):
-        """A ``CreatedToken`` that always has its secret, since the client made it."""
+        """A ``CreatedToken`` that always includes its secret, because the client generated it."""
 
         token: str
 
 
 class AccountCalls(Calls):
-    """The methods of ``AsyncClient`` for accounts."""
+    """The ``AsyncClient`` methods for tokens and the audit trail."""
 
     async def whoami(self) -> types.CallerView:
-        """The name and roles that this client's token has."""
+        """Return the name and roles associated with this client's token."""
         return await self._call("GET", "/api/whoami")
 
     async def create_token(
         self, name: str, roles: Mapping[str, str], *, expires_in_s: int | None = None
     ) -> NewToken:
-        """Create a token; the result's ``token`` is the only copy.
+        """Create a token. The result's ``token`` is the only copy of its secret.
 
-        The secret is made here and only its hash is sent, so a retry after a lost response ends with
-        the same token.
+        The secret is generated locally and only its hash is sent, so a retry after a lost response yields the same
+        token.
 
         Args:
-            roles: "read", "submit" or "admin" by project; "*" is all projects.
+            roles: the role ("read", "submit" or "admin") for each project; the key "*" means all projects.
         """
         token = new_token()
         body = {
@@ -53,17 +53,17 @@ class AccountCalls(Calls):
         return {**created, "token": token}
 
     async def tokens(self, *, project: str | None = None, ended: bool = False) -> types.TokenList:
-        """The tokens that you manage; with ``ended`` also revoked and expired ones."""
+        """List the tokens that you manage. With ``ended``, include revoked and expired tokens."""
         params = {"project": project, "all": "true" if ended else None}
         return await self._call("GET", "/api/tokens", params=params)
 
     async def revoke_token(self, token_id: str, *, force: bool = False) -> types.RevokedToken:
-        """End a token at all nodes.
+        """Revoke a token on all nodes.
 
         Raises:
             Conflict: it is the cluster's last admin token, and ``force`` is not set.
         """
-        if len(token_id) != ID_DIGITS:  # above all a full token, which must not get into a URL
+        if len(token_id) != ID_DIGITS:  # in particular, keep a full token out of the URL
             raise InvalidRequest(
                 f"Give the token's id: the {ID_DIGITS} characters between its underscores."
             )
@@ -82,7 +82,7 @@ class AccountCalls(Calls):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> types.AuditPage:
-        """A page of the audit trail, newest first: ``{"records": [...], "next_cursor": ...}``."""
+        """Return one page of the audit trail, newest first: ``{"records": [...], "next_cursor": ...}``."""
         params = {
             "project": project,
             "who": who,
@@ -97,7 +97,7 @@ class AccountCalls(Calls):
 
 
 class BlockingAccountCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``AccountCalls`` methods, for ``Client``."""
 
     whoami = blocking(AccountCalls.whoami)
     create_token = blocking(AccountCalls.create_token)

@@ -1,4 +1,4 @@
-"""The clients' methods for runs in the database. Each takes the id of a run or of its job."""
+"""Client methods for runs archived in the database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RUNS = "/api/archive/runs"
 
 
 class ArchiveCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for archived runs. A ``run_id`` may also be the id of the run's job."""
 
     async def archived_runs(
         self,
@@ -26,13 +26,13 @@ class ArchiveCalls(Calls):
         limit: int | None = None,
         cursor: int | None = None,
     ) -> types.ArchivedRunList:
-        """A page of runs, newest first, including those whose jobs were deleted from the cluster."""
+        """Return one page of archived runs, newest first, including runs whose jobs were deleted."""
         params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
         params["forgotten"] = None if forgotten is None else str(forgotten).lower()
         return await self._call("GET", _RUNS, params=params)
 
     async def archived_run(self, run_id: str) -> types.ArchivedRunView:
-        """The document of ``job`` as the cluster last had it, with ``forgotten_at``."""
+        """Return the last known state of an archived run, in the format of ``job`` plus ``forgotten_at``."""
         return await self._call("GET", _path(run_id))
 
     async def archived_metrics(
@@ -44,17 +44,17 @@ class ArchiveCalls(Calls):
         to_step: int | None = None,
         max_points: int | None = None,
     ) -> types.MetricsView:
-        """As ``metrics``."""
+        """Return the metric series of an archived run, downsampled to ``max_points``."""
         steps = {"from_step": from_step, "to_step": to_step, "max_points": max_points}
         path = f"{_path(run_id)}/metrics"
         return await self._call("GET", path, params={"name": name, **steps})
 
     async def archived_incidents(self, run_id: str) -> types.IncidentList:
-        """As ``incidents``."""
+        """List the failures and recoveries of an archived run."""
         return await self._call("GET", f"{_path(run_id)}/incidents")
 
     async def archived_checkpoints(self, run_id: str) -> types.CheckpointList:
-        """As ``checkpoints``. Their files may be gone."""
+        """List the last known checkpoints of an archived run. Their files may no longer exist."""
         return await self._call("GET", f"{_path(run_id)}/checkpoints")
 
     async def erase_run(self, run_id: str) -> None:
@@ -67,7 +67,7 @@ class ArchiveCalls(Calls):
 
 
 class BlockingArchiveCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``ArchiveCalls`` methods, for ``Client``."""
 
     archived_runs = blocking(ArchiveCalls.archived_runs)
     archived_run = blocking(ArchiveCalls.archived_run)

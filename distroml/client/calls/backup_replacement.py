@@ -1,4 +1,7 @@
-"""Puts a downloaded backup in its place, and never loses a better one for it. Blocking."""
+"""Moving a downloaded backup to its destination without overwriting a more complete one.
+
+The functions here do blocking file I/O.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +16,19 @@ from distroml.model.backup_file import Missing, Outline, outline, read
 
 
 class Loss(NamedTuple):
-    """What would be lost if a backup replaced another."""
+    """The reason why replacing an old backup with a new one would lose data."""
 
     reason: str
-    """A clause about the new backup."""
+    """A clause that completes the sentence "The new backup ..."."""
     is_failure: bool
-    """Nobody can have meant it. Otherwise the new backup is what was asked for, and the old one is still worth keeping."""
+    """Whether the loss cannot be intentional, so that the new backup should be rejected.
+
+    If false, the new backup is the requested one, but the old one is still worth keeping.
+    """
 
 
 class Placement(NamedTuple):
-    """Where a new backup is, where the former one went, and why both are kept."""
+    """The final paths of the new and previous backups, and the reason if both were kept."""
 
     path: Path
     previous: Path | None
@@ -30,7 +36,10 @@ class Placement(NamedTuple):
 
 
 def publish(fetched: Path, target: Path) -> Placement:
-    """Give a verified backup its name, without destroying one that has something which it lacks."""
+    """Move a verified backup to ``target``, preserving an existing backup that contains more.
+
+    If both are kept, either the new one gets the suffix ``.rejected`` or the old one gets ``.previous``.
+    """
     fetched.chmod(0o600)
     path, previous, loss = target, None, _loss(fetched, target)
     if loss and loss.is_failure and _is_intact(target):
@@ -60,15 +69,21 @@ def _is_intact(path: Path) -> bool:
 
 
 def _vacated(name: Path, successor: Path) -> Path:
-    """Return ``name``, after moving a backup there to a numbered name if ``successor`` lacks something of it."""
+    """Make ``name`` safe to overwrite with ``successor``, and return it.
+
+    A backup at ``name`` is moved to a numbered name if it contains something that ``successor`` does not.
+    """
     if _loss(successor, name):
         numbered = (Path(f"{name}.{number}") for number in itertools.count(1))
-        name.rename(next(one for one in numbered if not one.exists()))
+        name.rename(next(path for path in numbered if not path.exists()))
     return name
 
 
 def _keep(backup: Path, name: Path, *, draft: Path) -> None:
-    """Give a backup a second name, so that its first one is never without a file."""
+    """Hard-link ``backup`` as ``name``, so that a file exists at its original path at all times.
+
+    Without hard links, the backup is renamed instead.
+    """
     try:
         draft.hardlink_to(backup)
     except OSError:  # not every file system has hard links
@@ -78,7 +93,10 @@ def _keep(backup: Path, name: Path, *, draft: Path) -> None:
 
 
 def _loss_by(new: Outline, old: Outline) -> Loss | None:
-    """Say what ``old`` has that ``new`` lacks, beyond what the cluster has replaced or deleted in its normal course."""
+    """Return what would be lost by replacing ``old`` with ``new``, or ``None``.
+
+    Data that the cluster replaced or deleted in normal operation does not count.
+    """
     now, then = new.header, old.header
     if _is_of_another_cluster(new, old):
         return Loss("is of another cluster, or of one that has lost its state", True)

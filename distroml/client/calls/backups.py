@@ -1,4 +1,4 @@
-"""Backups of the whole cluster."""
+"""Client methods for cluster backups and restores."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from distroml.model.backup_file import Backup
 
 BACKUP_TIMEOUT_S = 7 * 24 * 3600.0
-"""All files of a cluster may take days; a silent node is abandoned much earlier."""
+"""Timeout for downloading a backup, which may take days. An unresponsive node is abandoned much earlier."""
 _PATH = "/api/cluster/backup"
 _RESTORE_PATH = "/api/cluster/restore"
 
 
 class MissingFiles(TypedDict):
-    """Files that the state names and that no node provided."""
+    """Files that the cluster state refers to, but that no node provided for the backup."""
 
     count: int
     reasons: list[str]
@@ -33,7 +33,7 @@ class MissingFiles(TypedDict):
 
 
 class BackupDescription(TypedDict):
-    """The header of a backup, and what reading all of it has found."""
+    """A backup's header, with the file count, size and missing files found by verifying it."""
 
     format: int
     level: int
@@ -52,93 +52,100 @@ class BackupDescription(TypedDict):
 
 
 class WrittenBackup(BackupDescription):
-    """A new backup; ``noted`` is whether the cluster has recorded it."""
+    """The description of a newly written backup. ``noted`` is whether the cluster has recorded it."""
 
     path: str
-    """The name that was asked for, or that with ``.rejected`` if a better backup has kept it."""
+    """The requested path, or that path plus ``.rejected`` if a better backup was already there."""
     previous: str | None
-    """Where the backup that had the name is kept."""
+    """The new path of the backup that was replaced, if it was kept."""
     shortfall: str | None
-    """Why both are kept, as a clause about the new one."""
+    """The reason both backups were kept, as a clause that completes "The new backup ..."."""
     noted: bool
 
 
 def verify_backup(path: str | os.PathLike[str]) -> BackupDescription:
-    """Read all of a backup, and describe it. Raises ``StoreError`` for one that is incomplete."""
-    from distroml.model import backup_file  # with tarfile, which no other command needs
+    """Read and verify a whole backup, and return its description. Raises ``StoreError`` if it is incomplete."""
+    from distroml.model import backup_file  # imported late: loads tarfile
 
     return _described(backup_file.read(Path(path).expanduser()))
 
 
 class BackupCalls(Calls):
-    """For admins of the cluster."""
+    """The ``AsyncClient`` methods for backups and restores, for cluster admins."""
 
     async def backup(
         self, path: str | os.PathLike[str], *, files: bool = False, force: bool = False
     ) -> WrittenBackup:
-        """Write a backup that only its owner can read. It gets its name once it is verified and durable.
+        """Write a backup of the cluster to ``path``, readable only by its owner.
+
+        The file appears at ``path`` only once it is verified and durable.
 
         Args:
-            files: with the files on the nodes' disks; ``missing`` of the response names those that no node gave.
-            force: replace a file of that name. A backup there is never lost for a worse one: see ``path`` and
-                ``previous`` of the response.
+            files: include the files on the nodes' disks. The result's ``missing`` lists any that no node provided.
+            force: replace an existing file. An existing backup that contains more than the new one is kept; see
+                ``path`` and ``previous`` in the result.
 
         Raises:
-            StoreError: it cannot be written, or the name belongs to a backup of another cluster or of a later state.
+            StoreError: the file cannot be written, or ``path`` holds a backup of another cluster or of a later state.
         """
-        from distroml.client.calls.backup_replacement import publish  # with tarfile too
+        from distroml.client.calls.backup_replacement import publish  # imported late: loads tarfile
 
         target = _target_of(path, force)
         try:
-            with tempfile.TemporaryDirectory(".part", f".{target.name[:48]}.", target.parent) as at:
-                fetched = Path(at, target.name)
+            with tempfile.TemporaryDirectory(
+                ".part", f".{target.name[:48]}.", target.parent
+            ) as tmp:
+                fetched = Path(tmp, target.name)
                 params = {"files": str(files).lower()}
                 await self._transport.download(
                     _PATH, fetched, params=params, timeout_s=BACKUP_TIMEOUT_S
                 )
-                made = await asyncio.to_thread(verify_backup, fetched)
-                placed = await asyncio.to_thread(publish, fetched, target)
+                description = await asyncio.to_thread(verify_backup, fetched)
+                placement = await asyncio.to_thread(publish, fetched, target)
         except OSError as error:
             raise StoreError(f"{target} cannot be written: {error.strerror or error}.") from None
         written: WrittenBackup = {
-            **made,
-            "path": str(placed.path),
-            "previous": str(placed.previous) if placed.previous else None,
-            "shortfall": placed.loss.reason if placed.loss else None,
+            **description,
+            "path": str(placement.path),
+            "previous": str(placement.previous) if placement.previous else None,
+            "shortfall": placement.loss.reason if placement.loss else None,
             "noted": False,
         }
-        if placed.path != target:
-            if made["missing"]["count"]:
+        if placement.path != target:
+            if description["missing"]["count"]:
                 return written
             raise StoreError(
-                f"{target} is unchanged, since the new backup {written['shortfall']}. That one is in {placed.path}. "
+                f"{target} is unchanged, since the new backup {written['shortfall']}. That one is in {placement.path}. "
                 f"If this is the right cluster, move {target} away or name another file."
             )
-        complete = files and not made["missing"]["count"]
+        complete = files and not description["missing"]["count"]
         note = msgspec.json.encode(
-            {"at": made["at"], "index": made["index"], "with_files": complete}
+            {"at": description["at"], "index": description["index"], "with_files": complete}
         )
-        with contextlib.suppress(NotBuilt, Unavailable):  # the file is good all the same
+        with contextlib.suppress(NotBuilt, Unavailable):  # the backup is valid even if unrecorded
             await self._transport.call("PUT", _PATH, body=note)
             written["noted"] = True
         return written
 
     async def backup_state(self) -> types.BackupState:
-        """When the last backup was made, and whether that is too long ago."""
+        """Return when the last backup was created, and whether a new one is overdue."""
         return await self._call("GET", f"{_PATH}/state")
 
     async def restore_state(self) -> types.RestoreState:
-        """Whether the cluster was restored and awaits ``confirm_restore``, and what that would set off."""
-        # A node that is still joining would say that nothing waits.
+        """Return whether a restore is waiting for ``confirm_restore``, and the effects of confirming it."""
+        # Linearizable, because a node that is still joining would report no pending restore.
         return await self._call("GET", _RESTORE_PATH, params={"consistency": "linearizable"})
 
     async def confirm_restore(self) -> None:
-        """Declare that the original cluster is gone, so that this one takes over its hosts and stores. Never in a drill."""
+        """Confirm that the original cluster is gone, so that this restored one takes over its hosts and stores.
+
+        Never call this when only rehearsing a restore.
+        """
         await self._transport.call("POST", f"{_RESTORE_PATH}/confirm")
 
 
 class BlockingBackupCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``BackupCalls`` methods, for ``Client``."""
 
     backup = blocking(BackupCalls.backup)
     backup_state = blocking(BackupCalls.backup_state)

@@ -1,4 +1,4 @@
-"""What the methods of all nouns share, and how a blocking method is made of an asynchronous one."""
+"""The base class and helpers shared by the client's mixins."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class NoContent(TypedDict):
 
 
 class Calls:
-    """A part of ``AsyncClient``."""
+    """Base class of the mixins that make up ``AsyncClient``."""
 
     _transport: Transport
 
@@ -37,7 +37,10 @@ class Calls:
         key: str | None = None,
         timeout_s: float | None = None,
     ) -> _Response:
-        """``Transport.call`` with the type that the caller declares. It is not validated: nodes may be older or newer."""
+        """Send a request, and cast the response to the type that the caller declares.
+
+        The response is not validated, because nodes may be older or newer than the client.
+        """
         response = await self._transport.call(
             method, path, params=params, body=body, key=key, timeout_s=timeout_s
         )
@@ -47,7 +50,7 @@ class Calls:
 def blocking(
     method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[Any, _P], _T]:
-    """The method of ``Client`` that waits for ``method`` of its ``AsyncClient``."""
+    """Wrap an ``AsyncClient`` method as a synchronous method of ``Client``."""
 
     @functools.wraps(method)
     def wait(client: Any, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -58,10 +61,10 @@ def blocking(
 
 
 def job_path(job_id: str, *parts: str) -> str:
-    """The path of a job, or of something of it."""
+    """Return the URL path of a job, or of its subresource ``parts``."""
     return "/".join(("/api/jobs", quote(job_id, safe=""), *parts))
 
 
 def new_key() -> str:
-    """A fresh ``Idempotency-Key``."""
+    """Generate a random ``Idempotency-Key``."""
     return secrets.token_hex(16)

@@ -1,4 +1,4 @@
-"""The clients' methods for checkpoints."""
+"""Client methods for checkpoints."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 SAVE_TIMEOUT_S = 300.0
-"""How long a checkpoint that was asked for is waited for."""
+"""Default time to wait for a requested checkpoint to be committed."""
 
 
 class CheckpointCalls(JobCalls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for checkpoints."""
 
     async def checkpoints(self, job_id: str) -> types.CheckpointList:
-        """The checkpoints of a job that are in the log and kept."""
+        """List a job's retained, committed checkpoints."""
         return await self._call("GET", job_path(job_id, "checkpoints"))
 
     async def checkpoint(self, job_id: str, step: int) -> types.CheckpointDetail:
-        """One checkpoint with its files and tensors."""
+        """Return the details of a job's checkpoint at ``step``, including its files and tensors."""
         return await self._call("GET", job_path(job_id, "checkpoints", str(step)))
 
     async def request_checkpoint(
         self, job_id: str, *, key: str | None = None
     ) -> types.SaveRequestView:
-        """Have a running job save a checkpoint at the next step boundary; does not wait for it.
+        """Request a checkpoint at a running job's next step boundary, without waiting for it.
 
         Raises:
-            Conflict: the job does not run, or saves no checkpoints.
+            Conflict: the job is not running, or has checkpoints disabled.
         """
         return await self._call("POST", job_path(job_id, "checkpoint"), key=key or new_key())
 
     async def checkpoint_now(
         self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S
     ) -> types.CheckpointView:
-        """Have a running job save a checkpoint, and wait for its commit. Returns the checkpoint.
+        """Request a checkpoint from a running job, wait until it is committed, and return it.
 
-        If the job ends meanwhile, its final checkpoint is returned.
+        If the job finishes in the meantime, its final checkpoint is returned.
 
         Raises:
-            Conflict: the job does not run, saves no checkpoints, or ended without one.
-            TimeoutError: none was committed within ``timeout_s``; it may be later.
+            Conflict: the job is not running, has checkpoints disabled, or finished without one.
+            TimeoutError: no checkpoint was committed within ``timeout_s``. The request stays pending.
         """
         deadline = time.monotonic() + timeout_s
         request = (await self.request_checkpoint(job_id))["save_request"]
@@ -62,8 +62,8 @@ class CheckpointCalls(JobCalls):
                 trouble = f"; last error: {error.detail}"
             else:
                 ended = job["status"] in TERMINAL_NAMES
-                if (found := _satisfying(page, job, request, ended=ended)) is not None:
-                    return found
+                if (saved := _satisfying(page, job, request, ended=ended)) is not None:
+                    return saved
                 if ended:
                     raise Conflict(
                         f"Job {job_id} is {job['status']} and saved no checkpoint meanwhile: {job['reason']}",
@@ -86,7 +86,10 @@ class CheckpointCalls(JobCalls):
     async def verify_checkpoint(
         self, job_id: str, step: int, timeout_s: float = LONG_TIMEOUT_S
     ) -> types.VerificationView:
-        """Have a node compare every byte with what was committed: ``{"ok": …, "files": […]}``."""
+        """Verify every byte of a checkpoint against its committed hashes: ``{"ok": ..., "files": [...]}``.
+
+        A node reads the files; they are not downloaded.
+        """
         path = job_path(job_id, "checkpoints", str(step), "verify")
         return await self._call("POST", path, timeout_s=timeout_s)
 
@@ -100,11 +103,11 @@ class CheckpointCalls(JobCalls):
         values: bool = False,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> int:
-        """Fetch one plain, verified safetensors file. Returns its size in bytes.
+        """Download a checkpoint as a single verified safetensors file, and return its size in bytes.
 
         Args:
-            everything: the optimizer's tensors too, under the prefix ``optimizer.``.
-            values: the tensors of ``state.values`` and of the adapter's attributes too, under ``values/``.
+            everything: include the optimizer's tensors, under the prefix ``optimizer.``.
+            values: include the tensors of ``state.values`` and of the adapter's attributes, under ``values/``.
 
         Raises:
             OSError: ``target`` cannot be written.
@@ -125,40 +128,40 @@ class CheckpointCalls(JobCalls):
         from_project: str | None = None,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> types.ImportView:
-        """Register the checkpoints that a store has, as those of jobs which have ended; may be repeated.
+        """Import the checkpoints in a store as those of finished jobs. The call is safe to repeat.
 
         Args:
-            store: as in a spec's ``checkpointing.store``.
-            job: only this one's.
-            verify: read every byte first, and leave out what does not match.
-            project: only this project's jobs; it also gets those of which the store names none.
-            from_project: give the jobs of this project, and no others, to ``project``.
+            store: the store's location, as in a specification's ``checkpointing.store``.
+            job: import only the checkpoints of the job with this id.
+            verify: read every byte first, and skip checkpoints that fail verification.
+            project: import only this project's jobs. Jobs with no recorded project are assigned to it.
+            from_project: import only the jobs of this project, and assign them to ``project``.
         """
-        given = {"project": project, "from_project": from_project}  # older nodes know neither
-        named = {name: value for name, value in given.items() if value is not None}
+        optional = {"project": project, "from_project": from_project}  # unknown to older nodes
+        named = {name: value for name, value in optional.items() if value is not None}
         body = msgspec.json.encode({"store": store, "job": job, "verify": verify, **named})
         return await self._call("POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s)
 
     async def leftovers(self, *, project: str | None = None) -> types.LeftoverList:
-        """The files that deleted jobs have left in stores; they count against their project's quota."""
+        """List the files that deleted jobs left in stores. They count against their project's quota."""
         query = {"project": project}
         return await self._call("GET", "/api/checkpoints/leftovers", params=query)
 
     async def free_leftovers(
         self, *job_ids: str, all: bool = False, project: str | None = None
     ) -> types.FreedView:
-        """Delete the files of these deleted jobs permanently, or of ``all``.
+        """Permanently delete the files left by the given deleted jobs, or by every deleted job if ``all``.
 
         Raises:
-            NotFound: no files of such a job are known.
-            Conflict: a job begins with one of its checkpoints.
+            NotFound: no leftover files are known for one of the jobs.
+            Conflict: another job starts from one of the checkpoints.
         """
         body = msgspec.json.encode({"jobs": job_ids, "all": all, "project": project})
         return await self._call("POST", "/api/checkpoints/free", body=body)
 
 
 class BlockingCheckpointCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``CheckpointCalls`` methods, for ``Client``."""
 
     checkpoints = blocking(CheckpointCalls.checkpoints)
     checkpoint = blocking(CheckpointCalls.checkpoint)
@@ -175,7 +178,7 @@ class BlockingCheckpointCalls:
 def _satisfying(
     page: types.CheckpointList, job: types.JobView, request: int, *, ended: bool
 ) -> types.CheckpointView | None:
-    """The first checkpoint that satisfies a checkpoint request; for an ended job, its final one."""
+    """Return the first checkpoint that satisfies a save request, else a finished job's final one, else ``None``."""
     rows = [row for row in page["checkpoints"] if row["status"] == "COMMITTED"]
     if page["saved_request"] >= request:
         return next((row for row in rows if row["save_request"] >= request), rows[-1])

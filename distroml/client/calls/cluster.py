@@ -1,4 +1,4 @@
-"""The clients' methods for the cluster and its nodes."""
+"""Client methods for the cluster and its nodes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 class ClusterCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for the cluster, its nodes and their GPUs."""
 
     async def nodes(self) -> types.NodeList:
-        """All nodes that the cluster knows."""
+        """List all nodes of the cluster."""
         return await self._call("GET", "/api/cluster/nodes")
 
     async def node(self, name: str) -> types.NodeDetail:
-        """One node with its disks, GPUs, certificates, workers, and the incidents that began there.
+        """Return a node's details: its disks, GPUs, certificates, workers and the incidents that started there.
 
         Raises:
             NotFound: there is no such node.
@@ -31,7 +31,9 @@ class ClusterCalls(Calls):
     async def node_history(
         self, name: str, span: Literal["hour", "day"] = "hour"
     ) -> types.NodeHistory:
-        """A node's use of CPU, memory, disk and slots, since the responding node was started.
+        """Return a node's CPU, memory, disk and slot usage over the last hour or day.
+
+        The history reaches back at most to the start of the responding node.
 
         Raises:
             NotFound: there is no such node.
@@ -40,29 +42,29 @@ class ClusterCalls(Calls):
         return await self._call("GET", path, params={"span": span})
 
     async def remove_node(self, name: str) -> types.NodeList:
-        """Remove a learner that has left or is lost. Returns the remaining nodes.
+        """Remove a learner that has left or is lost, and return the remaining nodes.
 
         Raises:
             NotFound: there is no such node.
-            Conflict: it runs or votes, or an active job last ran there.
+            Conflict: the node is running or is a voter, or an active job last ran there.
         """
         return await self._call("DELETE", f"/api/cluster/nodes/{quote(name, safe='')}")
 
     async def attention(self, failed_within_s: int | None = None) -> types.AttentionList:
-        """What needs attention: failed and stalled jobs, and for admins of the cluster what ``doctor`` finds.
+        """List what needs attention: failed and stalled jobs and, for cluster admins, ``doctor`` findings.
 
         Args:
-            failed_within_s: jobs that failed earlier are left out; by default a day.
+            failed_within_s: omit jobs that failed longer ago than this; default: one day.
         """
         params = {"failed_within_s": failed_within_s}
         return await self._call("GET", "/api/attention", params=params)
 
     async def workers(self) -> types.WorkerList:
-        """All worker processes."""
+        """List all worker processes in the cluster."""
         return await self._call("GET", "/api/cluster/workers")
 
     async def resources(self) -> types.ResourcesView:
-        """Slots, memory and CPU use of each node."""
+        """Return the slot, memory and CPU usage of each node."""
         return await self._call("GET", "/api/cluster/resources")
 
     async def demand(
@@ -71,24 +73,26 @@ class ClusterCalls(Calls):
         node_slots: int | None = None,
         node_prefix: str | None = None,
     ) -> types.DemandView:
-        """The slots that jobs would use if the cluster could grow to ``max_slots``, by nodes of ``node_slots``.
+        """Return how many slots jobs would use if the cluster could grow.
 
         Args:
-            node_prefix: new nodes have the labels, secrets and packages of those whose names begin so.
+            max_slots: the number of slots that the cluster could grow to.
+            node_slots: the number of slots of each new node.
+            node_prefix: assume that new nodes have the labels, secrets and packages of the nodes with this name prefix.
         """
         params = {"max_slots": max_slots, "node_slots": node_slots, "node_prefix": node_prefix}
         return await self._call("GET", "/api/cluster/demand", params=params)
 
     async def leader(self) -> types.LeaderView:
-        """Who leads: ``{"leader": name or None, "term": ...}``."""
+        """Return the current leader and term: ``{"leader": name or None, "term": ...}``."""
         return await self._call("GET", "/api/cluster/leader")
 
     async def transfer_leadership(self, node: str | None = None) -> types.LeaderView:
-        """Hand leadership to ``node``, by default to any other voter; responds like ``leader``.
+        """Transfer leadership to ``node``, or by default to any other voter, and return the new leader.
 
         Raises:
             NotFound: there is no such node.
-            Conflict: it does not vote, or did not take over in time.
+            Conflict: the node is not a voter, or did not take over in time.
         """
         body = msgspec.json.encode({"node": node})
         return await self._call("POST", "/api/cluster/leader", body=body)
@@ -96,11 +100,11 @@ class ClusterCalls(Calls):
     async def drain(
         self, node: str, *, undo: bool = False, deadline_s: float | None = None
     ) -> types.NodeList:
-        """Move the ranks of ``node`` elsewhere at a step boundary, or undo the drain. Returns all
-        nodes.
+        """Move the ranks of ``node`` elsewhere at a step boundary, and return the list of nodes.
 
         Args:
-            deadline_s: seconds after which it has no ranks; they may use them to save.
+            undo: schedule workers on the node again instead.
+            deadline_s: seconds after which the node must have no ranks. They may use this time to save.
 
         Raises:
             NotFound: there is no such node.
@@ -112,32 +116,32 @@ class ClusterCalls(Calls):
         return await self._call("POST", path, body=body)
 
     async def gpus(self) -> types.GpuList:
-        """All GPUs with their state, use and jobs, and the drivers of their nodes."""
+        """List all GPUs with their state, utilization and jobs, and the drivers of their nodes."""
         return await self._call("GET", "/api/cluster/gpus")
 
     async def drain_gpu(
         self, node: str, gpu: int | str, *, undo: bool = False, reason: str = ""
     ) -> types.GpuList:
-        """Take one GPU out of use; its rank moves at a step boundary. Responds like ``gpus``.
+        """Take a GPU out of service, and return the list of GPUs. Its rank moves at a step boundary.
 
         Args:
-            gpu: its index, its UUID, or a unique start of that.
-            undo: put it back into use, also if it is quarantined.
+            gpu: the GPU's index, its UUID, or a unique prefix of the UUID.
+            undo: return the GPU to service instead, even if it is quarantined.
 
         Raises:
             NotFound: there is no such node or GPU.
-            Conflict: ``gpu`` names several.
+            Conflict: ``gpu`` matches several GPUs.
         """
         body = msgspec.json.encode({"drain": not undo, "reason": reason})
         path = f"/api/cluster/nodes/{quote(node, safe='')}/gpus/{quote(str(gpu), safe='')}/drain"
         return await self._call("POST", path, body=body)
 
     async def cluster(self) -> types.ClusterView:
-        """The level that the cluster works at, what each node knows, and whether an upgrade can be finished."""
+        """Return the cluster's feature level, each node's version, and whether an upgrade can be finished."""
         return await self._call("GET", "/api/cluster")
 
     async def finish_upgrade(self) -> types.ClusterView:
-        """Begin to use what is new in the version that all nodes run by now; responds like ``cluster``.
+        """Finish a rolling upgrade by enabling the new version's features. Returns the same as ``cluster``.
 
         Raises:
             Conflict: some node is not upgraded or not reachable; the message names each, and what
@@ -146,16 +150,16 @@ class ClusterCalls(Calls):
         return await self._call("POST", "/api/cluster/upgrade")
 
     async def health(self) -> types.HealthView:
-        """Health of the node that responds."""
+        """Return the health of the responding node."""
         return await self._call("GET", "/health")
 
     async def ready(self) -> types.ReadyView:
-        """Readiness of the first node that is ready; Unavailable while none is."""
+        """Return the readiness of the first ready node. Raises ``Unavailable`` if no node is ready."""
         return await self._call("GET", "/ready")
 
 
 class BlockingClusterCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``ClusterCalls`` methods, for ``Client``."""
 
     nodes = blocking(ClusterCalls.nodes)
     node = blocking(ClusterCalls.node)

@@ -1,4 +1,4 @@
-"""The clients' methods for registered datasets."""
+"""Client methods for registered datasets."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _PATH = "/api/datasets"
 
 
 def absolute(place: Place) -> str:
-    """A URL as it is, and a path as the nodes need it."""
+    """Expand a local path to an absolute one. A URL is returned unchanged."""
     text = os.fspath(place)
     if not text:
         raise InvalidRequest(
@@ -42,8 +42,11 @@ def absolute(place: Place) -> str:
 
 
 class DatasetCalls(Calls):
-    """A ``reference`` is ``wiki@3``, or ``wiki`` for the newest version. What takes long is done by a job, and the response is
-    its **task**: see ``wait_for_dataset``."""
+    """The ``AsyncClient`` methods for registered datasets.
+
+    A ``reference`` is a name and version such as ``wiki@3``, or ``wiki`` for the newest version. Long operations run as
+    a job and return a task; see ``wait_for_dataset``.
+    """
 
     async def add_dataset(
         self,
@@ -60,14 +63,14 @@ class DatasetCalls(Calls):
         reread: bool | None = None,
         **parsing: Any,
     ) -> types.TaskView:
-        """Begin to register the files at a place as the next version of ``name``. Returns the task.
+        """Start registering the files at ``place`` as the next version of dataset ``name``, and return the task.
 
         Args:
-            place: a directory or file that all nodes see, or a URL.
-            total_samples: it fails unless there are so many.
+            place: a directory or file that all nodes can read, or a URL.
+            total_samples: fail unless the dataset has exactly this many samples.
             shard_size, shuffle: as for ``DatasetRegistry.register``.
-            workers: of its job; default: one on each node.
-            reread: read all files, also those that seem unchanged since the last version.
+            workers: number of workers for the job; default: one per node.
+            reread: read all files, even those that seem unchanged since the last version.
             parsing: fields of ``distroml.model.datasets.dataset.Parsing``, such as ``format="csv"``.
         """
         return await self._begin(
@@ -85,11 +88,14 @@ class DatasetCalls(Calls):
         )
 
     async def datasets(self, *, project: str | None = None) -> types.DatasetList:
-        """``{"datasets": [...], "tasks": [...]}``."""
+        """List dataset versions and dataset tasks: ``{"datasets": [...], "tasks": [...]}``."""
         return await self._call("GET", _PATH, params={"project": project})
 
     async def dataset(self, reference: str, *, project: str | None = None) -> types.DatasetDetails:
-        """One version, with its fields and what was left out of it."""
+        """Return the details of a dataset version, including its fields and what was skipped.
+
+        ``reference`` is a name and version such as ``wiki@3``, or ``wiki`` for the newest version.
+        """
         return await self._call("GET", _path(reference), params={"project": project})
 
     async def remove_dataset(
@@ -100,7 +106,7 @@ class DatasetCalls(Calls):
         all_versions: bool = False,
         key: str | None = None,
     ) -> NoContent:
-        """Remove a version, or all of a name. The files stay."""
+        """Unregister a dataset version, or all versions of its name. The files are not deleted."""
         params = {"project": project, "all": "true" if all_versions else None}
         return await self._call("DELETE", _path(reference), params=params, key=key or new_key())
 
@@ -114,7 +120,11 @@ class DatasetCalls(Calls):
         n: int | None = None,
         seed: int | None = None,
     ) -> types.Preview:
-        """A preview of ``n`` samples: the ``first`` from the id ``at`` on, ``random`` ones by ``seed``, or the ``longest``."""
+        """Return a preview of ``n`` samples of a dataset.
+
+        Args:
+            which: "first" (starting at sample id ``at``), "random" (chosen by ``seed``) or "longest".
+        """
         params = {"project": project, "which": which, "at": at, "n": n, "seed": seed}
         return await self._call("GET", _path(reference, "samples"), params=params)
 
@@ -126,7 +136,10 @@ class DatasetCalls(Calls):
         job_id: str | None = None,
         host: str | None = None,
     ) -> types.DatasetPlacement:
-        """How many files each host has, in the cluster or in one job; with ``host`` also its ``files``, all pages in one."""
+        """Return how a dataset's files are distributed across the hosts of the cluster, or of one job.
+
+        With ``host``, the result's ``files`` lists all of that host's files.
+        """
         files: list[types.PlacedFile] = []
         params: Json = {"project": project, "job": job_id, "host": host}
         params |= {"n": FILES_PER_PAGE} if host else {}
@@ -140,7 +153,7 @@ class DatasetCalls(Calls):
             params["at"] = page["next_at"]
 
     async def dataset_index(self, reference: str, *, project: str | None = None) -> bytes:
-        """The encoded index, with which ``distroml.dataset`` reads the files."""
+        """Download and return a dataset's encoded index, which ``distroml.dataset`` uses to read the files."""
         with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
             target = Path(directory, "index")
             await self.download_dataset_index(reference, target, project=project)
@@ -149,7 +162,7 @@ class DatasetCalls(Calls):
     async def download_dataset_index(
         self, reference: str, target: Path, *, project: str | None = None
     ) -> None:
-        """The same into a file; that of 10 TiB has 200 MiB."""
+        """Download a dataset's encoded index to ``target``. The index of 10 TiB of data takes about 200 MiB."""
         await self._transport.download(
             _path(reference, "index"), target, params={"project": project}, timeout_s=LONG_TIMEOUT_S
         )
@@ -162,7 +175,7 @@ class DatasetCalls(Calls):
         workers: int | None = None,
         key: str | None = None,
     ) -> types.TaskView:
-        """Begin to read all files again. Returns the task, which fails if one was replaced or is missing."""
+        """Start rereading a dataset's files, and return the task. It fails if a file was replaced or is missing."""
         return await self._begin(_path(reference, "verify"), key, project, workers=workers)
 
     async def prepare_dataset(
@@ -189,31 +202,32 @@ class DatasetCalls(Calls):
         key: str | None = None,
         tell: Callable[[str], object] = lambda line: None,
     ) -> types.TaskView:
-        """Begin to make the next version of ``name`` of a dataset's samples. Returns the task.
+        """Start deriving the next version of dataset ``name`` from the dataset ``reference``, and return the task.
 
         Args:
             tokenizer: a ``tokenizer.json`` on this machine, or its directory.
-            chat: the samples are chats, of which the responses are learned.
+            chat: treat the samples as chats, and train only on the responses.
             chat_template: a file, chatml, or the name of one of the tokenizer's or TRL's templates; implies ``chat``.
-            context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.model.datasets.task_jobs.Preparation``.
-            transform: ``module:function``; it returns None, a sample, or several.
-            code: the directory that is uploaded; default: the current one, if it has the transform's module.
+            context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see
+                ``distroml.model.datasets.task_jobs.Preparation``.
+            transform: a ``module:function`` that maps each sample to None, a sample, or several samples.
+            code: the directory to upload; default: the current one, if it contains the transform's module.
             to: an empty directory or prefix for the new files; default: below those of the source.
-            tell: is given lines about what is uploaded.
+            tell: a callback that receives messages about what is uploaded.
         """
-        cargo = await asyncio.to_thread(
+        inputs = await asyncio.to_thread(
             packed, tokenizer, transform, code, to, chat=chat, chat_template=chat_template
         )
-        for line in cargo.notes:
+        for line in inputs.notes:
             tell(line)
-        wish = {
+        fields = {
             "as": name,
-            "code": await upload(self._transport, cargo.package) if cargo.package else None,
-            "tokenizer": cargo.tokenizer,
+            "code": await upload(self._transport, inputs.package) if inputs.package else None,
+            "tokenizer": inputs.tokenizer,
             "context": context,
             "field": field,
-            "eos": cargo.eos if eos is None else eos,
-            "chat": cargo.chat,
+            "eos": inputs.eos if eos is None else eos,
+            "chat": inputs.chat,
             "chat_date": chat_date,
             # Nodes of an older version refuse these even where they are false.
             "split_turns": split_turns or None,
@@ -224,17 +238,19 @@ class DatasetCalls(Calls):
             "lot_bytes": lot_bytes,
             "workers": workers,
         }
-        return await self._begin(_path(reference, "prepare"), key, project, **wish)
+        return await self._begin(_path(reference, "prepare"), key, project, **fields)
 
     async def dataset_task(self, job_id: str) -> types.TaskView:
-        """How it stands with the task of this job."""
+        """Return the current state of the dataset task that a job is running."""
         return await self._call("GET", f"/api/dataset-tasks/{quote(job_id, safe='')}")
 
     async def wait_for_dataset(self, job_id: str, timeout_s: float | None = None) -> types.TaskView:
-        """Wait, through any outages, until a task is ``done`` and has its ``dataset``, or has ``failed`` for a ``reason``.
+        """Wait until a dataset task finishes, retrying through outages, and return the task.
+
+        Its status is then either ``done``, with the ``dataset``, or ``failed``, with a ``reason``.
 
         Raises:
-            TimeoutError: it was not finished within ``timeout_s`` (None: no bound).
+            TimeoutError: the task did not finish within ``timeout_s`` (None waits indefinitely).
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         trouble = ""
@@ -252,20 +268,20 @@ class DatasetCalls(Calls):
         )
 
     async def _begin(
-        self, path: str, key: str | None, of_project: str | None = None, /, **wish: Any
+        self, path: str, key: str | None, of_project: str | None = None, /, **fields: Any
     ) -> types.TaskView:
-        given = {name: value for name, value in wish.items() if value is not None}
+        request = {name: value for name, value in fields.items() if value is not None}
         return await self._call(
             "POST",
             path,
             params={"project": of_project},
-            body=msgspec.json.encode(given),
+            body=msgspec.json.encode(request),
             key=key or new_key(),
         )
 
 
 def parsing_document(options: Json) -> Json:
-    """Options of ``Parsing`` as the API takes them: people write one pattern or name for a list of them."""
+    """Convert ``Parsing`` options to the API's format, wrapping a single pattern or column name in a list."""
     return {
         name: [value]
         if name in ("include", "exclude", "columns") and isinstance(value, str)
@@ -276,13 +292,13 @@ def parsing_document(options: Json) -> Json:
 
 
 def _path(reference: str, *parts: str) -> str:
-    if reference in ("", ".", ".."):  # it would be the path of something else
+    if reference in ("", ".", ".."):  # these would resolve to another route
         raise InvalidRequest(f"{reference!r} names no dataset; write it like wiki or wiki@3.")
     return "/".join((_PATH, quote(reference, safe="@"), *parts))
 
 
 class BlockingDatasetCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``DatasetCalls`` methods, for ``Client``."""
 
     add_dataset = blocking(DatasetCalls.add_dataset)
     datasets = blocking(DatasetCalls.datasets)

@@ -1,4 +1,4 @@
-"""The clients' method that checks a cluster: one node's diagnosis, and whether each node's API responds from here."""
+"""The client's cluster check, which combines one node's diagnosis with a probe of every node's API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _Response = TypeVar("_Response")
 
 
 class DoctorReport(TypedDict):
-    """The findings by check; ``seen_from`` is None if no node gave a diagnosis."""
+    """The findings of ``doctor``, by check. ``seen_from`` is the diagnosing node, or ``None`` if there was none."""
 
     seen_from: str | None
     checks: dict[str, list[types.Finding]]
@@ -35,10 +35,13 @@ class DoctorReport(TypedDict):
 
 
 class DoctorCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` method that diagnoses a cluster."""
 
     async def doctor(self) -> DoctorReport:
-        """Check the cluster. Nodes that do not respond are findings, not errors, even if none does."""
+        """Check the cluster's health, and return the findings.
+
+        Unreachable nodes are reported as findings rather than raised, even if no node responds.
+        """
         target, timeout_s = self._transport.target, min(self._transport.timeout_s, ASK_TIMEOUT_S)
         diagnoses: _Diagnoses = await _ask_each(
             target, target.urls, "/api/cluster/diagnosis", timeout_s
@@ -49,7 +52,7 @@ class DoctorCalls(Calls):
         healths: _Healths = await _ask_each(replace(target, token=None), urls, "/health", timeout_s)
         api = _api(diagnosis, healths) if diagnosis else _api_alone(diagnoses, healths)
         checks = {**(diagnosis["checks"] if diagnosis else {}), "api": list(api)}
-        severities = [one["severity"] for found in checks.values() for one in found]
+        severities = [finding["severity"] for findings in checks.values() for finding in findings]
         return {
             "seen_from": diagnosis["self"] if diagnosis else None,
             "checks": checks,
@@ -59,7 +62,7 @@ class DoctorCalls(Calls):
 
 
 class BlockingDoctorCalls:
-    """The same for ``Client``."""
+    """The synchronous version of ``DoctorCalls.doctor``, for ``Client``."""
 
     doctor = blocking(DoctorCalls.doctor)
 
@@ -67,6 +70,7 @@ class BlockingDoctorCalls:
 async def _ask_each(
     target: Target, urls: Iterable[str], path: str, timeout_s: float
 ) -> Mapping[str, _Response | DistroMLError]:
+    """Send ``GET path`` to all URLs concurrently, and return the response or error of each."""
     at_once = asyncio.Semaphore(MAX_AT_ONCE)
 
     async def ask(url: str) -> tuple[str, _Response | DistroMLError]:
@@ -83,15 +87,19 @@ async def _ask_each(
 
 
 def _best(diagnoses: _Diagnoses) -> types.Diagnosis | None:
-    """That of the node which knows most. Raises what is wrong with the caller if that is why there is none."""
-    received = [one for one in diagnoses.values() if not isinstance(one, DistroMLError)]
-    for one in () if received else diagnoses.values():
-        if isinstance(one, Unauthorized | PermissionDenied | ConfigError):
-            raise one
-    return max(received, key=lambda one: (bool(one["leader"]), len(one["heard"])), default=None)
+    """Return the diagnosis of the best-informed node, or ``None`` if no node returned one.
+
+    If there is none because of the caller's credentials or configuration, that error is raised.
+    """
+    received = [result for result in diagnoses.values() if not isinstance(result, DistroMLError)]
+    for error in () if received else diagnoses.values():
+        if isinstance(error, Unauthorized | PermissionDenied | ConfigError):
+            raise error
+    return max(received, key=lambda view: (bool(view["leader"]), len(view["heard"])), default=None)
 
 
 def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Finding]:
+    """Yield findings for nodes whose API is unreachable from here or contradicts the diagnosis."""
     names = {url: name for name, url in diagnosis["urls"].items()}
     for url, health in healths.items():
         name = names.get(url)
@@ -112,7 +120,7 @@ def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Findin
 
 
 def _api_alone(diagnoses: _Diagnoses, healths: _Healths) -> Iterator[types.Finding]:
-    """What is known where no node gives a diagnosis, as older ones do not."""
+    """Yield findings from ``/health`` alone, for when no node returns a diagnosis, as with older versions."""
     for url, health in healths.items():
         if isinstance(health, DistroMLError):
             yield _finding("error", None, health.detail, "")

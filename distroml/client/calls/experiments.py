@@ -1,4 +1,4 @@
-"""Searching and comparing runs, their labels and summaries, and purging them."""
+"""Client methods that search, compare, label, summarize and purge runs."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
-"""``name`` or ``name=value``, several of these, or values by name."""
+"""Tags as a ``name`` or ``name=value`` string, a sequence of such strings, or a mapping."""
 
 
 class ExperimentCalls(Calls):
-    """Wherever jobs are chosen, ``name`` may have ``*`` and ``?``, and a tag without a value means any value."""
+    """The ``AsyncClient`` methods for searching, comparing and labelling runs.
+
+    In filters, ``name`` may contain the wildcards ``*`` and ``?``, and a tag without a value matches any value.
+    """
 
     async def summary(self, job_id: str) -> types.JobSummary:
-        """Steps, rate, time left and loss of a job."""
+        """Return a job's step, step rate, estimated time left and loss."""
         return await self._call("GET", job_path(job_id, "summary"))
 
     async def summaries(
@@ -39,7 +42,7 @@ class ExperimentCalls(Calls):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> types.JobSummaryList:
-        """One page of summaries, newest first: ``{"summaries": [...], "next_cursor": ...}``."""
+        """Return one page of job summaries, newest first: ``{"summaries": [...], "next_cursor": ...}``."""
         params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
         return await self._call("GET", "/api/jobs/summaries", params=params)
 
@@ -62,7 +65,7 @@ class ExperimentCalls(Calls):
         columns: str | Sequence[str] | None = None,
         offset: int | None = None,
     ) -> types.RunList:
-        """One page of runs: ``{"runs": [...], "total": ..., "next_cursor": ...}``.
+        """Search runs and return one page of results: ``{"runs": [...], "total": ..., "next_cursor": ...}``.
 
         Args:
             filter: such as ``metrics.loss < 0.5 and params.lr = 0.1``.
@@ -82,7 +85,7 @@ class ExperimentCalls(Calls):
         return await self._call("GET", "/api/experiments", params=params)
 
     async def experiment(self, run_id: str) -> types.RunDetail:
-        """One run, by its id or that of its job, with parameters, metrics and artifacts."""
+        """Return a run with its parameters, metrics and artifacts. ``run_id`` may also be the job's id."""
         return await self._call("GET", f"/api/experiments/{quote(run_id, safe='')}")
 
     async def compare(
@@ -96,7 +99,10 @@ class ExperimentCalls(Calls):
         from_step: int | None = None,
         to_step: int | None = None,
     ) -> types.Comparison:
-        """Runs (or jobs) side by side: parameters that differ, and final value, best value and curve of each metric."""
+        """Compare runs, given by their run ids or job ids.
+
+        The result has the parameters that differ, and each metric's final value, best value and curve.
+        """
         names = [metrics] if isinstance(metrics, str) else metrics
         curves = {"max_points": max_points, "from_step": from_step, "to_step": to_step}
         body = _body(
@@ -113,7 +119,10 @@ class ExperimentCalls(Calls):
         group: str | None = None,
         key: str | None = None,
     ) -> types.JobView:
-        """Change tags, notes or group, and return the job. Other tags stay; one with the value None is removed."""
+        """Change a job's tags, notes or group, and return the job.
+
+        Tags that are not mentioned are kept. A tag with the value ``None`` is removed.
+        """
         body = _body(tags=plain_tags(tags), notes=notes, group=group)
         return await self._call("PATCH", job_path(job_id), body=body, key=key or new_key())
 
@@ -130,13 +139,13 @@ class ExperimentCalls(Calls):
         dry_run: bool = False,
         key: str | None = None,
     ) -> types.PurgeView:
-        """Delete the ended jobs that meet all given conditions: ``{"removed": [ids], "count": ...}``.
+        """Delete the finished jobs that match all given filters: ``{"removed": [ids], "count": ...}``.
 
         Args:
-            all: needed where no condition is given.
-            dry_run: only report what would be removed.
+            all: delete all finished jobs; required if no filter is given.
+            dry_run: only report what would be deleted.
         """
-        # JSON would make null of it, which means any age.
+        # NaN and infinity would be serialized as null, which means any age.
         if older_than_s is not None and not math.isfinite(older_than_s):
             raise InvalidRequest(
                 f"older_than_s must be a finite number, not {older_than_s}.", field="older_than_s"
@@ -155,7 +164,7 @@ class ExperimentCalls(Calls):
 
 
 class BlockingExperimentCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``ExperimentCalls`` methods, for ``Client``."""
 
     summary = blocking(ExperimentCalls.summary)
     summaries = blocking(ExperimentCalls.summaries)
@@ -169,7 +178,7 @@ class BlockingExperimentCalls:
 def choosing(
     status: str | None, name: str | None, project: str | None, group: str | None, tags: TagsLike
 ) -> Params:
-    """The query parameters that choose among jobs."""
+    """Return the query parameters that filter jobs."""
     return {
         "status": status,
         "name": name,
@@ -180,13 +189,13 @@ def choosing(
 
 
 def narrowing(search: str | None, active: bool | None, submitted_by: str | None) -> Params:
-    """The further ones that choose among runs."""
+    """Return the additional query parameters that filter runs."""
     is_active = None if active is None else str(active).lower()
     return {"search": search, "active": is_active, "submitted_by": submitted_by}
 
 
 def comma_list(items: str | Sequence[str] | None) -> str | None:
-    """Text is taken to be such a list already."""
+    """Join ``items`` with commas. A string or ``None`` is returned unchanged."""
     return items if items is None or isinstance(items, str) else ",".join(items)
 
 
@@ -199,9 +208,9 @@ def _words(tags: TagsLike) -> list[str]:
 
 
 def _body(**fields: object) -> bytes:
-    given = {name: value for name, value in fields.items() if value is not None}
+    request = {name: value for name, value in fields.items() if value is not None}
     try:
-        return msgspec.json.encode(given)
+        return msgspec.json.encode(request)
     except UnicodeEncodeError as error:
         raise InvalidRequest(
             f"{error.object!a} was typed in another encoding; type it as UTF-8."

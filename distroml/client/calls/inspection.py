@@ -1,4 +1,4 @@
-"""The clients' methods for looking into a running job."""
+"""Client methods for inspecting a running job."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ if TYPE_CHECKING:
 
 
 class InspectionCalls(Calls):
-    """Both calls raise ``Conflict`` for a job that has no ranks now."""
+    """The ``AsyncClient`` methods for inspecting a running job. They raise ``Conflict`` if it has no ranks."""
 
     async def stacks(self, job_id: str) -> types.StacksView:
-        """The Python stacks of all threads of all ranks, equal ones in groups, and why some could not be had."""
+        """Return the Python stack traces of all threads of a running job's ranks.
+
+        Identical stacks are grouped. Ranks whose stacks could not be collected are listed with the reason.
+        """
         return await self._call("GET", job_path(job_id, "stacks"))
 
     async def exec(
@@ -31,17 +34,20 @@ class InspectionCalls(Calls):
         stdout: Sink | None = None,
         stderr: Sink | None = None,
     ) -> int:
-        """Run a command in the job's directory and environment, and return its exit code. Cancelling the call ends it.
+        """Run a command in a running job's directory and environment, and return its exit code.
+
+        Cancelling the call terminates the command.
 
         Args:
-            command: program and arguments; no shell reads them.
-            stdin: bytes, or a binary file.
-            stdout: a binary file that gets the output as it comes; default: this process's own. The same for ``stderr``.
+            command: the program and its arguments; no shell is involved.
+            rank: the rank on whose node the command runs.
+            stdin: the command's input, as bytes or a binary file.
+            stdout, stderr: binary files that receive the output as it arrives; default: this process's streams.
 
         Raises:
-            Conflict: also where the command was ended with its job or its rank's worker.
+            Conflict: the job has no ranks, or the command was terminated with its job or its rank's worker.
         """
-        from distroml.client.remote_command import RemoteCommand  # other commands start sooner
+        from distroml.client.remote_command import RemoteCommand  # imported late for startup time
 
         remote = await RemoteCommand.start(self._transport, job_path(job_id, "exec"), command, rank)
         source = io.BytesIO(stdin) if isinstance(stdin, bytes) else stdin
@@ -49,14 +55,14 @@ class InspectionCalls(Calls):
 
 
 class BlockingInspectionCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``InspectionCalls`` methods, for ``Client``."""
 
     stacks = blocking(InspectionCalls.stacks)
     exec = blocking(InspectionCalls.exec)
 
 
 class _Own:
-    """A standard stream of this process. That of a notebook takes only text."""
+    """A binary writer for this process's stdout or stderr, which in a notebook accepts only text."""
 
     def __init__(self, name: str) -> None:
         self._stream = getattr(sys, name)

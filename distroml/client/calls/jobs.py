@@ -1,4 +1,4 @@
-"""The clients' methods for jobs."""
+"""Client methods for jobs."""
 
 from __future__ import annotations
 
@@ -28,16 +28,17 @@ TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 
 
 class JobCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods that submit, list, stop and delete jobs."""
 
     async def submit(
         self, spec: JobSpec | Json | bytes, *, key: str | None = None
     ) -> types.JobView:
-        """Submit a job; the response is the new job.
+        """Submit a job and return it.
 
         Args:
-            spec: a JobSpec, its JSON document, or that as bytes. A JobSpec whose project is "default" names none.
-            key: an Idempotency-Key of your own, to retry across processes; default: a fresh one.
+            spec: a JobSpec, or its JSON document as a dictionary or bytes. In a JobSpec, the project "default" counts
+                as unspecified.
+            key: your own idempotency key, for retries across processes; default: a random one.
         """
         if isinstance(spec, JobSpec):
             # So that an older node can read any spec that it supports.
@@ -48,8 +49,9 @@ class JobCalls(Calls):
         return await self._call("POST", "/api/jobs", body=body, key=key or new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
-        """Send those files of a directory that the cluster is missing. Returns the name to give as a
-        specification's ``code``.
+        """Upload a directory, and return the name to use as a specification's ``code``.
+
+        Only files that the cluster does not already have are sent.
 
         Raises:
             InvalidSpec: the directory cannot be read, or is over a limit.
@@ -73,18 +75,21 @@ class JobCalls(Calls):
         cursor: str | None = None,
         evicted: bool = False,
     ) -> types.JobList:
-        """One page of jobs: ``{"jobs": [...], "next_cursor": ...}``. With ``evicted`` it lists the evicted jobs instead."""
+        """Return one page of jobs, newest first: ``{"jobs": [...], "next_cursor": ...}``.
+
+        With ``evicted``, list the finished jobs that were evicted at the cluster's limit instead.
+        """
         params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
         if evicted:
             params["evicted"] = "true"
         return await self._call("GET", "/api/jobs", params=params)
 
     async def job(self, job_id: str) -> types.JobView:
-        """One job with its workers and result."""
+        """Return a job's current state, including its workers and result."""
         return await self._call("GET", job_path(job_id))
 
     async def cancel(self, job_id: str, *, key: str | None = None) -> NoContent | types.JobView:
-        """End an active job now, and return it; the response is empty if the job has been deleted since.
+        """Cancel an active job immediately and return it. The result is empty if the job has since been deleted.
 
         Raises:
             Conflict: the job is already COMPLETED or FAILED (``remove`` deletes it).
@@ -100,14 +105,14 @@ class JobCalls(Calls):
         return await self._delete(job_id, "remove", key)
 
     async def stop(self, job_id: str, *, key: str | None = None) -> types.JobView:
-        """End an active job after a final checkpoint."""
+        """Request that an active job stop after a final checkpoint, and return the job."""
         return await self._call("POST", job_path(job_id, "stop"), key=key or new_key())
 
     async def wait(self, job_id: str, timeout_s: float | None = None) -> types.JobView:
-        """Wait until the job is COMPLETED, FAILED or CANCELLED, through any outages, and return it.
+        """Wait until a job is COMPLETED, FAILED or CANCELLED, retrying through outages, and return it.
 
         Raises:
-            TimeoutError: it was not finished within ``timeout_s`` (None: no bound).
+            TimeoutError: the job did not finish within ``timeout_s`` (None waits indefinitely).
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         status, trouble = "unknown", ""
@@ -126,15 +131,14 @@ class JobCalls(Calls):
         )
 
     async def _delete(self, job_id: str, only: str, key: str | None) -> NoContent | types.JobView:
-        """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
-        state."""
+        """Send a DELETE that may only cancel or only remove the job. A plain one would depend on its state."""
         return await self._call(
             "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )
 
 
 class BlockingJobCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``JobCalls`` methods, for ``Client``."""
 
     submit = blocking(JobCalls.submit)
     upload_code = blocking(JobCalls.upload_code)

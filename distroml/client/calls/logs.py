@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class LogCalls(Calls):
-    """A part of ``AsyncClient``. A time without a zone is local."""
+    """The ``AsyncClient`` methods for searching and downloading logs. Naive datetimes are local time."""
 
     async def log_page(
         self,
@@ -30,7 +30,11 @@ class LogCalls(Calls):
         at: datetime | None = None,
         limit: int | None = None,
     ) -> types.LogPageView:
-        """Lines that contain ``text``, by default the newest. While ``more`` is true, read on from ``before`` or ``after``."""
+        """Return one page of a job's log lines that match the filters, by default the newest.
+
+        While the result's ``more`` is true, continue by passing its ``before`` (backward) or ``after`` (forward) as
+        ``cursor``. Naive datetimes are local time.
+        """
         params = _filter(rank, text, match_case, since, until)
         params |= {"direction": direction, "cursor": cursor, "line": line, "limit": limit}
         params["at"] = _time(at)
@@ -48,7 +52,7 @@ class LogCalls(Calls):
         until: datetime | None = None,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> int:
-        """Save all lines that are kept as a text file, atomically. Returns its size in bytes."""
+        """Atomically save a job's retained log lines that match the filters, and return the file's size in bytes."""
         return await self._transport.download(
             job_path(job_id, "logs", "download"),
             Path(target),
@@ -78,7 +82,7 @@ def _time(moment: datetime | None) -> str | None:
 
 
 class BlockingLogCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``LogCalls`` methods, for ``Client``."""
 
     log_page = blocking(LogCalls.log_page)
     download_logs = blocking(LogCalls.download_logs)

@@ -11,19 +11,19 @@ if TYPE_CHECKING:
 
 
 class PausingCalls(Calls):
-    """Both calls raise ``Conflict`` for a job that has ended or is about to."""
+    """The ``AsyncClient`` methods that pause and resume jobs. They raise ``Conflict`` for a finished or finishing job."""
 
     async def pause(self, job_id: str, *, key: str | None = None) -> types.JobView:
-        """Have a job save its state at a step boundary and free its slots; does not wait for that."""
+        """Request that a job save its state at a step boundary and free its slots, without waiting for it."""
         return await self._call("POST", job_path(job_id, "pause"), key=key or new_key())
 
     async def resume(self, job_id: str, *, key: str | None = None) -> types.JobView:
-        """Put a paused job back at its place in the queue."""
+        """Resume a paused job, which keeps its position in the queue."""
         return await self._call("POST", job_path(job_id, "resume"), key=key or new_key())
 
 
 class BlockingPausingCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``PausingCalls`` methods, for ``Client``."""
 
     pause = blocking(PausingCalls.pause)
     resume = blocking(PausingCalls.resume)

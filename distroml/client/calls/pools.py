@@ -1,4 +1,4 @@
-"""The forecast of missing and idle slots, and pools of hosts."""
+"""Client methods for host pools and the capacity forecast."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PATH = "/api/cluster/pools"
 
 
 class PoolCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for host pools and the capacity forecast."""
 
     async def forecast(
         self,
@@ -25,20 +25,21 @@ class PoolCalls(Calls):
         node_slots: int | None = None,
         max_nodes: int | None = None,
     ) -> types.Forecast:
-        """Which kinds of slots are missing or idle, and how many hosts each pool should add.
+        """Return which types of slots are missing or idle, and how many hosts each pool should add.
 
         Args:
-            node_prefix: also treat the nodes whose names begin so as a pool, of up to ``max_nodes`` with ``node_slots`` each.
+            node_prefix: also treat the nodes with this name prefix as a pool of up to ``max_nodes`` nodes with
+                ``node_slots`` slots each.
         """
         params = {"node_prefix": node_prefix, "node_slots": node_slots, "max_nodes": max_nodes}
         return await self._call("GET", "/api/cluster/forecast", params=params)
 
     async def pools(self) -> types.PoolList:
-        """All pools with their hosts."""
+        """List all pools with their hosts."""
         return await self._call("GET", _PATH)
 
     async def pool(self, name: str) -> types.PoolView:
-        """One pool. Raises ``NotFound``."""
+        """Return a pool with its settings and hosts. Raises ``NotFound`` if there is no such pool."""
         return await self._call("GET", f"{_PATH}/{quote(name, safe='')}")
 
     async def set_pool(
@@ -51,13 +52,16 @@ class PoolCalls(Calls):
     async def remove_pool(
         self, name: str, *, force: bool = False, key: str | None = None
     ) -> types.PoolList:
-        """Remove a pool once its hosts are idle and terminated; with ``force`` at once, without terminating any."""
+        """Remove a pool once its hosts are idle and terminated, and return the list of pools.
+
+        With ``force``, remove it immediately without terminating any host.
+        """
         path, params = f"{_PATH}/{quote(name, safe='')}", {"force": "true" if force else None}
         return await self._call("DELETE", path, params=params, key=key or new_key())
 
 
 class BlockingPoolCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``PoolCalls`` methods, for ``Client``."""
 
     forecast = blocking(PoolCalls.forecast)
     pools = blocking(PoolCalls.pools)

@@ -1,4 +1,4 @@
-"""Projects and their quotas."""
+"""Client methods for projects and their quotas."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ if TYPE_CHECKING:
 
 
 class ProjectCalls(Calls):
-    """Settings are named as in the API, such as ``weight=2, quota={"slots": 8}``."""
+    """The ``AsyncClient`` methods for projects and their quotas."""
 
     async def projects(self) -> types.ProjectList:
-        """The projects that you are a member of, with quotas and usage: ``{"projects": [...]}``."""
+        """List the projects that you are a member of, with quotas and usage: ``{"projects": [...]}``."""
         return await self._call("GET", "/api/projects")
 
     async def project(self, name: str) -> types.ProjectView:
-        """One project with its quota and usage."""
+        """Return a project with its quota and usage."""
         return await self._call("GET", _path(name))
 
     async def usage(self, days: int = 30) -> types.UsageHistory:
-        """The slot and GPU seconds of your projects on each of the last days, in UTC."""
+        """Return the slot-seconds and GPU-seconds that your projects used on each of the last ``days`` UTC days."""
         return await self._call("GET", "/api/usage", params={"days": days})
 
     async def create_project(
         self, /, name: str, *, key: str | None = None, **settings: object
     ) -> types.ProjectView:
-        """Make a project.
+        """Create a project. ``settings`` are named as in the API, such as ``weight=2, quota={"slots": 8}``.
 
         Raises:
             Conflict: the name is taken.
@@ -43,7 +43,7 @@ class ProjectCalls(Calls):
     async def change_project(
         self, /, name: str, *, key: str | None = None, **settings: object
     ) -> types.ProjectView:
-        """Change these settings and no others; None lifts a limit."""
+        """Update the given settings of a project, leaving the others unchanged. ``None`` removes a limit."""
         body = msgspec.json.encode(settings)
         return await self._call("PATCH", _path(name), body=body, key=key or new_key())
 
@@ -57,7 +57,7 @@ class ProjectCalls(Calls):
 
 
 class BlockingProjectCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``ProjectCalls`` methods, for ``Client``."""
 
     projects = blocking(ProjectCalls.projects)
     project = blocking(ProjectCalls.project)

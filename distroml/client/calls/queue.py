@@ -1,4 +1,4 @@
-"""The queue, and priorities."""
+"""Client methods for the job queue and priorities."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ if TYPE_CHECKING:
 
 
 class QueueCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for the job queue and priorities."""
 
     async def queue(
         self, *, project: str | None = None, offset: int | None = None, limit: int | None = None
     ) -> types.QueueView:
-        """A page of the jobs that wait, in the scheduler's order, and the shares of projects."""
+        """Return one page of the waiting jobs in scheduling order, and each project's share."""
         params = {"project": project, "offset": offset, "limit": limit}
         return await self._call("GET", "/api/queue", params=params)
 
     async def set_priority(
         self, job_id: str, priority: int, *, key: str | None = None
     ) -> types.JobView:
-        """Change a job's priority. Raises ``Conflict`` for one that has ended."""
+        """Change a job's priority. Raises ``Conflict`` if the job has finished."""
         path, body = job_path(job_id, "priority"), msgspec.json.encode({"priority": priority})
         return await self._call("POST", path, body=body, key=key or new_key())
 
 
 class BlockingQueueCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``QueueCalls`` methods, for ``Client``."""
 
     queue = blocking(QueueCalls.queue)
     set_priority = blocking(QueueCalls.set_priority)

@@ -1,4 +1,4 @@
-"""The clients' methods for what a job has recorded: metrics, logs, files and incidents."""
+"""Client methods for what a job has recorded: metrics, logs, files and incidents."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FILES_PER_PAGE = 10_000
 
 
 class RecordCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for a job's metrics, logs, files and incidents."""
 
     async def metrics(
         self,
@@ -28,7 +28,10 @@ class RecordCalls(Calls):
         rank: int | None = None,
         times: bool = False,
     ) -> types.MetricsView:
-        """Series of a job's metrics, thinned to ``max_points``; with ``rank``, as that one has reported them."""
+        """Return a job's metric series, downsampled to ``max_points``.
+
+        With ``rank``, return the values that this rank reported.
+        """
         params = {
             "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,
             "rank": rank, "times": "true" if times else None,
@@ -38,7 +41,7 @@ class RecordCalls(Calls):
     async def logs(
         self, job_id: str, *, rank: int | None = None, tail: int | None = None
     ) -> types.LogsView:
-        """The last ``tail`` lines that the workers (or one rank) wrote."""
+        """Return the last ``tail`` lines of output from a job's workers, or from one rank."""
         params = {"rank": rank, "tail": tail}
         return await self._call("GET", job_path(job_id, "logs"), params=params)
 
@@ -50,11 +53,12 @@ class RecordCalls(Calls):
         search: str | None = None,
         folders: bool = False,
     ) -> types.JobFileList:
-        """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one.
+        """List all files that a script job has written: ``{"files": [...], ...}``.
 
         Args:
-            search: only paths with this text, in any case.
-            folders: one level only; each directory is one entry.
+            path: list only this file or directory.
+            search: list only paths that contain this string, ignoring case.
+            folders: list one level only, with each directory as a single entry.
         """
         files: list[types.JobFile] = []
         params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
@@ -71,33 +75,32 @@ class RecordCalls(Calls):
     async def download_file(
         self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
     ) -> int:
-        """Fetch one file that a script has written, atomically. Returns its size
-        in bytes."""
+        """Atomically download a file that a script job has written, and return its size in bytes."""
         source = job_path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
     async def download_code(
         self, job_id: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
     ) -> int:
-        """Fetch the code that was uploaded with a job as a tar archive, atomically. Returns its size in bytes."""
+        """Atomically download a job's uploaded code as a tar archive, and return its size in bytes."""
         source = job_path(job_id, "code")
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
     async def replay_inputs(self, job_id: str) -> types.ReplayInputs:
-        """What a job's bits depend on beside its specification, its code and its checkpoints."""
+        """Return the inputs that an exact replay of a job needs besides its specification, code and checkpoints."""
         return await self._call("GET", job_path(job_id, "replay"))
 
     async def incidents(self, job_id: str) -> types.IncidentList:
-        """What failed, why, and how long each recovery took."""
+        """List a job's failures, with their causes and the duration of each recovery."""
         return await self._call("GET", job_path(job_id, "incidents"))
 
     async def timeline(self, job_id: str) -> types.TimelineView:
-        """What the job did when, the nodes of its ranks in each generation, and its goodput."""
+        """Return a job's timeline: its periods of activity, the nodes of each generation, and its goodput."""
         return await self._call("GET", job_path(job_id, "timeline"))
 
 
 class BlockingRecordCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``RecordCalls`` methods, for ``Client``."""
 
     metrics = blocking(RecordCalls.metrics)
     logs = blocking(RecordCalls.logs)

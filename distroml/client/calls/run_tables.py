@@ -1,4 +1,4 @@
-"""Groups of runs, the names to search them by, and saved views."""
+"""Client methods for tables of runs: grouping, field names and saved views."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class RunTableCalls(Calls):
-    """A part of ``AsyncClient``. Runs are chosen as in ``experiments``."""
+    """The ``AsyncClient`` methods for grouping runs and for saved views."""
 
     async def experiment_groups(
         self,
@@ -35,11 +35,13 @@ class RunTableCalls(Calls):
         limit: int | None = None,
         offset: int | None = None,
     ) -> types.RunGroupList:
-        """One page of groups of runs, each with the mean, range and standard deviation of ``columns``.
+        """Group runs by a field and return one page of groups.
+
+        Each group has the mean, range and standard deviation of ``columns``. Runs are filtered as in ``experiments``.
 
         Args:
-            by: such as ``params.lr``, ``tags.data`` or ``group``.
-            sort: ``by`` itself, or a field whose mean decides; default: the group with the newest run first.
+            by: the field to group by, such as ``params.lr``, ``tags.data`` or ``group``.
+            sort: ``by`` itself, or a field to sort by its mean; default: the group with the newest run first.
         """
         params = {
             **choosing(status, name, project, group, tags),
@@ -54,17 +56,20 @@ class RunTableCalls(Calls):
         return await self._call("GET", "/api/experiments/groups", params=params)
 
     async def experiment_names(self, project: str | None = None) -> types.FieldNames:
-        """The metrics, parameters and tags that runs have."""
+        """List the names of the metrics, parameters and tags that occur in runs."""
         return await self._call("GET", "/api/experiments/names", params={"project": project})
 
     async def views(self, project: str | None = None) -> types.SavedViewList:
-        """The saved views of the dashboard's table of runs."""
+        """List the saved views of the dashboard's table of runs."""
         return await self._call("GET", "/api/views", params={"project": project})
 
     async def save_view(
         self, name: str, query: str, *, project: str | None = None, key: str | None = None
     ) -> types.SavedRunsView:
-        """Save or replace a view. ``query`` is that of the dashboard's address, such as ``status=failed&sort=-loss``."""
+        """Create or replace a saved view of the dashboard's table of runs.
+
+        ``query`` is the query string of the dashboard's URL, such as ``status=failed&sort=-loss``.
+        """
         body = msgspec.json.encode({"name": name, "query": query, "project": project})
         return await self._call("POST", "/api/views", body=body, key=key or new_key())
 
@@ -77,7 +82,7 @@ class RunTableCalls(Calls):
 
 
 class BlockingRunTableCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``RunTableCalls`` methods, for ``Client``."""
 
     experiment_groups = blocking(RunTableCalls.experiment_groups)
     experiment_names = blocking(RunTableCalls.experiment_names)

@@ -1,4 +1,4 @@
-"""What a client may ask before it has a token."""
+"""The client method that discovers how to sign in, which needs no token."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ if TYPE_CHECKING:
 
 
 class SignInCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` method that discovers how to sign in."""
 
     async def sign_in_options(self) -> types.SignInView:
-        """Whether a token is needed, and which identity provider gives one: ``{"accounts": ..., "oidc": ...}``."""
+        """Return whether the cluster requires a token, and its identity provider: ``{"accounts": ..., "oidc": ...}``."""
         return await self._call("GET", "/api/sign-in")
 
 
 class BlockingSignInCalls:
-    """The same part of ``Client``."""
+    """The synchronous version of ``SignInCalls.sign_in_options``, for ``Client``."""
 
     sign_in_options = blocking(SignInCalls.sign_in_options)

@@ -1,4 +1,4 @@
-"""The inventory of all that is stored, and loose files."""
+"""Client methods for the storage inventory and loose files."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _path(loose_id: str, *more: str) -> str:
 
 
 class StorageCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods for the storage inventory and loose files."""
 
     async def storage(
         self,
@@ -35,7 +35,7 @@ class StorageCalls(Calls):
         loose: bool = False,
         limit: int | None = None,
     ) -> types.StorageList:
-        """List what is stored, with its owners: only copies first, then by size.
+        """List stored data and its owners, with unreplicated items first and the rest by size.
 
         Args:
             node: only the loose files of this node.
@@ -52,16 +52,18 @@ class StorageCalls(Calls):
     async def copy_loose(
         self, loose_id: str, *, wait: bool = True, timeout_s: float = LONG_TIMEOUT_S
     ) -> types.LooseView:
-        """Have loose files replicated, so that they outlive their node and can be downloaded.
+        """Replicate loose files, so that they outlive their node and can be downloaded.
+
+        Loose files are files on a node that no checkpoint or commit covers.
 
         Raises:
-            StoreError: with ``wait``: their node cannot copy them, is down, or is gone.
+            StoreError: ``wait`` is set, and their node cannot copy them, is down, or is gone.
         """
-        ends_s = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         view: types.LooseView = await self._call("POST", _path(loose_id, "copy"))
         while wait and view["status"] != "replicated":
             _check_progress(view)
-            if time.monotonic() >= ends_s:
+            if time.monotonic() >= deadline_s:
                 raise Unavailable(f"{loose_id} is still being copied after {timeout_s:g} s.")
             await asyncio.sleep(POLL_S)
             view = await self._call("GET", _path(loose_id))
@@ -72,7 +74,7 @@ class StorageCalls(Calls):
         await self._call("DELETE", _path(loose_id))
 
     async def loose_files(self, loose_id: str, path: str | None = None) -> types.JobFileList:
-        """List replicated loose files, or those at or below ``path``, with all pages in one."""
+        """List all files in a replicated set of loose files, or only those at or below ``path``."""
         files: list[types.JobFile] = []
         params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
         while True:
@@ -93,6 +95,7 @@ class StorageCalls(Calls):
 
 
 def _check_progress(view: types.LooseView) -> None:
+    """Raise an error if replication of the loose files cannot proceed."""
     name, node = view["loose_id"], view["node"]
     if view["status"] == "deleting":
         raise NotFound(f"{name} was discarded.")
@@ -107,7 +110,7 @@ def _check_progress(view: types.LooseView) -> None:
 
 
 class BlockingStorageCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``StorageCalls`` methods, for ``Client``."""
 
     storage = blocking(StorageCalls.storage)
     copy_loose = blocking(StorageCalls.copy_loose)

@@ -1,4 +1,4 @@
-"""The clients' methods for the voters of a cluster."""
+"""Client methods for a cluster's voters."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ _PATH = "/api/cluster/voters"
 
 
 class VoterCalls(Calls):
-    """A part of ``AsyncClient``."""
+    """The ``AsyncClient`` methods that list, add and remove Raft voters."""
 
     async def voters(self) -> types.VoterList:
-        """The voters, and how many more of them may fail."""
+        """List the voters, and how many more may fail without losing the quorum."""
         return await self._call("GET", _PATH)
 
     async def add_voter(self, node: str) -> types.VoterList:
-        """Make a learner a voter; returns like ``voters``.
+        """Promote a learner to a voter, and return the list of voters.
 
         Raises:
             NotFound: there is no such node.
-            Conflict: that would cost the majority, or make too many voters.
+            Conflict: the cluster would lose its quorum, or have too many voters.
         """
         return await self._call("PUT", f"{_PATH}/{quote(node, safe='')}")
 
     async def remove_voter(self, node: str) -> types.VoterList:
-        """Take a node's vote, and remove the node if it is gone; returns like ``voters``.
+        """Demote a voter to a learner, or remove the node if it is gone, and return the list of voters.
 
         Raises:
             NotFound: there is no such node.
-            Conflict: that would cost the majority.
+            Conflict: the cluster would lose its quorum.
         """
         return await self._call("DELETE", f"{_PATH}/{quote(node, safe='')}")
 
 
 class BlockingVoterCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``VoterCalls`` methods, for ``Client``."""
 
     voters = blocking(VoterCalls.voters)
     add_voter = blocking(VoterCalls.add_voter)

@@ -1,4 +1,4 @@
-"""The clients' methods for webhooks."""
+"""Client methods for webhooks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PATH = "/api/webhooks"
 
 
 class WebhookCalls(Calls):
-    """Webhooks, their notifications, and where these may go."""
+    """The ``AsyncClient`` methods for webhooks, their deliveries and the allowlist of destinations."""
 
     async def add_webhook(
         self,
@@ -28,26 +28,32 @@ class WebhookCalls(Calls):
         events: Sequence[str] = (),
         key: str | None = None,
     ) -> types.WebhookView:
-        """Notify ``url`` about one job, or about all jobs of a project; of all events unless some are named."""
-        wish = {
+        """Add a webhook that notifies ``url`` about one job, or about all jobs of a project.
+
+        Args:
+            events: the events to send, such as ``job.failed``; default: all except ``job.anomaly``.
+        """
+        request = {
             "url": url,
             "project": project,
             "job_id": job_id,
             **({"events": events} if events else {}),
         }
-        return await self._call("POST", _PATH, body=msgspec.json.encode(wish), key=key or new_key())
+        return await self._call(
+            "POST", _PATH, body=msgspec.json.encode(request), key=key or new_key()
+        )
 
     async def webhooks(self, *, project: str | None = None) -> types.WebhookList:
-        """``{"webhooks": [...]}``."""
+        """List webhooks: ``{"webhooks": [...]}``."""
         return await self._call("GET", _PATH, params={"project": project})
 
     async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> NoContent:
-        """Remove a webhook with what is pending for it."""
+        """Delete a webhook and its pending notifications."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}"
         return await self._call("DELETE", path, key=key or new_key())
 
     async def test_webhook(self, webhook_id: str) -> types.QueuedPing:
-        """Queue a test notification; ``deliveries`` shows the outcome of it."""
+        """Queue a test notification for a webhook. ``deliveries`` shows the outcome."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}/test"
         return await self._call("POST", path, key=new_key())
 
@@ -59,31 +65,31 @@ class WebhookCalls(Calls):
         webhook_id: str | None = None,
         limit: int | None = None,
     ) -> types.DeliveryList:
-        """Notifications, the newest first: ``{"deliveries": [...]}``."""
+        """List webhook notifications and their delivery status, newest first: ``{"deliveries": [...]}``."""
         params = {"project": project, "job_id": job_id, "webhook_id": webhook_id, "limit": limit}
         return await self._call("GET", f"{_PATH}/deliveries", params=params)
 
     async def webhook_secret(
         self, *, project: str | None = None, rotate: bool = False
     ) -> types.WebhookSecret:
-        """The secret that signs a project's notifications; with ``rotate`` a new one."""
+        """Return the secret that signs a project's notifications. With ``rotate``, generate a new one first."""
         body = msgspec.json.encode({"project": project, "rotate": rotate})
         return await self._call("POST", f"{_PATH}/secret", body=body, key=new_key())
 
     async def allowed_destinations(self) -> types.AllowedDestinations:
-        """Where notifications may go: ``{"allowed": [...]}``."""
+        """Return the allowlist of webhook destinations: ``{"allowed": [...]}``."""
         return await self._call("GET", f"{_PATH}/allowed")
 
     async def allow_destinations(
         self, *destinations: str, undo: bool = False
     ) -> types.AllowedDestinations:
-        """Let notifications go to these names, addresses or networks; with ``undo`` no longer."""
+        """Add host names, addresses or networks to the webhook allowlist, or remove them with ``undo``."""
         body = msgspec.json.encode({"remove" if undo else "add": destinations})
         return await self._call("PATCH", f"{_PATH}/allowed", body=body, key=new_key())
 
 
 class BlockingWebhookCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``WebhookCalls`` methods, for ``Client``."""
 
     add_webhook = blocking(WebhookCalls.add_webhook)
     webhooks = blocking(WebhookCalls.webhooks)

@@ -1,7 +1,8 @@
-"""Groups of workers that others start. ``distroml.TrainingOrchestrator`` is the convenient way to use these.
+"""Client methods for groups of externally started workers.
 
-``worker`` is what ``register_worker`` returned. A call that waits for other ranks continues through outages. After
-``timeout_s`` it returns ``{"done": false, "missing": [ranks]}``, and may be made again.
+``distroml.TrainingOrchestrator`` is the higher-level interface. A ``worker`` argument is the result of
+``register_worker``. A call that waits for other ranks retries through outages. After ``timeout_s`` it returns
+``{"done": false, "missing": [ranks]}``, and may be repeated.
 """
 
 from __future__ import annotations
@@ -25,21 +26,24 @@ _Response = TypeVar("_Response", bound=Mapping[str, object])
 
 WAIT_TIMEOUT_S = 600.0
 POLL_S = 3.0
-"""How long a node holds one response back; well below ``transport.IDLE_TIMEOUT_S``."""
+"""Duration of one long poll. It must stay well below the transport's ``IDLE_TIMEOUT_S``."""
 RETRY_PAUSE_S = 0.5
 
 
 class WorkerGroupCalls(Calls):
-    """The methods for external workers."""
+    """The ``AsyncClient`` methods for groups of externally started workers."""
 
     async def worker_groups(self, *, project: str | None = None) -> types.WorkerGroupList:
-        """The groups of a project."""
+        """List a project's groups of externally started workers."""
         return await self._call("GET", "/api/worker-groups", params={"project": project})
 
     async def worker_group(
         self, group: str, *, project: str | None = None, rank: int | None = None
     ) -> types.WorkerGroupView:
-        """A group with its workers and newest checkpoint, never out of date; ``rank`` leaves the other ranks out."""
+        """Return a worker group with its workers and newest checkpoint, using a linearizable read.
+
+        With ``rank``, the other ranks are omitted.
+        """
         params = {"project": project, "rank": rank, "consistency": "linearizable"}
         return await self._call("GET", _path(group), params=params)
 
@@ -65,10 +69,14 @@ class WorkerGroupCalls(Calls):
         previous_session: str | None = None,
         damaged_step: int | None = None,
     ) -> types.RegistrationView:
-        """Take a rank, and fence the process that held it. One that registers again names its previous session.
+        """Register as a rank of a worker group, fencing the process that held the rank before.
+
+        Pass the result as ``worker`` to ``heartbeat``, ``barrier`` and the other worker methods.
 
         Args:
-            damaged_step: of the newest checkpoint, if this rank cannot read it; all go back to the one before.
+            previous_session: the worker's earlier session, if it is registering again.
+            damaged_step: the step of the newest checkpoint, if this rank cannot read it. All ranks then roll back to
+                the previous one.
         """
         return await self._as_worker(
             {"project": project, "group": group, "rank": rank, "session": session or new_key()},
@@ -98,7 +106,11 @@ class WorkerGroupCalls(Calls):
         round: int,
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> types.WaitView:
-        """Wait for all ranks. ``round`` counts the worker's barriers and agreements since it registered, from 0."""
+        """Wait until all ranks of the group reach the barrier ``name``.
+
+        ``round`` counts the worker's barriers and agreements since it registered, from 0. After ``timeout_s`` the
+        result's ``done`` is false, and the call may be repeated.
+        """
         return await self._until_done(worker, "barrier", timeout_s, name=name, round=round)
 
     async def agree(
@@ -111,7 +123,10 @@ class WorkerGroupCalls(Calls):
         rule: Rule = "first",
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> types.WaitView:
-        """A barrier at which each rank proposes a value, and all receive the same one."""
+        """Propose a value and wait for all ranks, which all receive the same result, chosen by ``rule``.
+
+        ``round`` and ``timeout_s`` work as in ``barrier``.
+        """
         return await self._until_done(
             worker, "agree", timeout_s, name=name, round=round, value=value, rule=rule
         )
@@ -126,7 +141,7 @@ class WorkerGroupCalls(Calls):
         size_bytes: int,
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> types.WaitView:
-        """Report a durable file, and wait until all ranks have and the step is committed."""
+        """Report this rank's durable checkpoint file, and wait until all ranks have and the step is committed."""
         file = {"path": path, "sha256": sha256, "size_bytes": size_bytes}
         return await self._until_done(worker, "checkpoint", timeout_s, step=step, **file)
 
@@ -142,7 +157,7 @@ class WorkerGroupCalls(Calls):
         shuffle: bool = True,
         dataset: str = "",
     ) -> types.DataShardPage:
-        """The shards of a dataset that a rank reads in an epoch, all pages in one."""
+        """List all shards of a dataset that a rank reads in an epoch."""
         params: dict[str, str | int | None] = {
             "samples": samples, "shard_size": shard_size, "rank": rank, "world_size": world_size,
             "epoch": epoch, "seed": seed, "shuffle": str(shuffle).lower(), "dataset": dataset,
@@ -158,6 +173,7 @@ class WorkerGroupCalls(Calls):
     async def _until_done(
         self, worker: Json | types.RegistrationView, verb: str, timeout_s: float, **fields: Any
     ) -> types.WaitView:
+        """Long-poll a group operation until it completes or times out, retrying through outages."""
         if not timeout_s >= 0:
             raise InvalidRequest(
                 f"timeout_s must be 0 or more, not {timeout_s}.", field="timeout_s"
@@ -182,7 +198,7 @@ class WorkerGroupCalls(Calls):
     ) -> _Response:
         request = {"rank": worker["rank"], "session": worker["session"], **fields}
         try:
-            body = json.dumps(request, allow_nan=False).encode()  # msgspec would make null of NaN
+            body = json.dumps(request, allow_nan=False).encode()  # msgspec would encode NaN as null
         except (TypeError, ValueError) as error:
             raise InvalidRequest(
                 f"'{verb}' takes only what JSON can hold: {error}. Of a tensor, pass .tolist()."
@@ -192,7 +208,7 @@ class WorkerGroupCalls(Calls):
 
 
 class BlockingWorkerGroupCalls:
-    """The same for ``Client``."""
+    """Synchronous versions of the ``WorkerGroupCalls`` methods, for ``Client``."""
 
     worker_groups = blocking(WorkerGroupCalls.worker_groups)
     worker_group = blocking(WorkerGroupCalls.worker_group)

@@ -1,7 +1,6 @@
-"""A directory as a package of code: what is ignored (``ignoring``), what is shipped
-(``selection``), and its hashes (``package``). ``git`` adds its commit and uncommitted changes.
+"""Packaging and upload of a directory of code.
 
-``paths`` and ``editable`` make a job use those files, not the ones that its user keeps editing.
-
-``upload`` sends it to a node. How nodes keep it belongs to ``storage.blobs``.
+``ignoring`` and ``selection`` choose the files, ``package`` hashes them, and ``git`` adds the commit and uncommitted
+changes. ``paths`` and ``editable`` ensure that a job uses the uploaded files rather than the user's working copy.
+``upload`` sends the package to a node, which stores it in ``storage.blobs``.
 """

@@ -1,4 +1,4 @@
-"""A tokenizer's chat templates and special tokens, from the files in which versions of transformers have saved them."""
+"""Loading of a tokenizer's chat templates and special tokens, as saved by different versions of Transformers."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ _ADDED: Final = "added_tokens_decoder"
 
 
 def chat_settings(directory: Path, chosen: str | os.PathLike[str] | None) -> bytes:
-    """One ``tokenizer_config.json`` with all that chats need, and nothing else that would make it another preparation.
+    """Build a minimal ``tokenizer_config.json`` with a tokenizer's chat templates and special tokens.
+
+    Other settings are omitted, so that they do not change the identity of a dataset preparation.
 
     Args:
-        chosen: a file with a template, or the name of one in ``directory`` or of a well-known one.
+        chosen: a template file, or the name of a template in ``directory`` or of a well-known template.
 
     Raises:
         InvalidSpec: there is no such template, or a file cannot be read.
@@ -30,41 +32,44 @@ def chat_settings(directory: Path, chosen: str | os.PathLike[str] | None) -> byt
         config |= _document(directory / "special_tokens_map.json")
     if isinstance(extra := config.get("extra_special_tokens"), dict):
         config |= extra
-    kept = {key: one for key, one in config.items() if key.endswith("_token") or key == _ADDED}
+    tokens = {
+        key: value for key, value in config.items() if key.endswith("_token") or key == _ADDED
+    }
     named = _chosen(directory, config, chosen)
     templates = [{"name": name, "template": text} for name, text in sorted(named.items())]
-    return json.dumps(kept | {_TEMPLATE: templates}, sort_keys=True).encode()
+    return json.dumps(tokens | {_TEMPLATE: templates}, sort_keys=True).encode()
 
 
 def _chosen(
     directory: Path, config: dict[str, Any], chosen: str | os.PathLike[str] | None
 ) -> dict[str, str]:
+    """Return the chat templates to use by name, including one named "default"."""
     if chosen is not None and (path := Path(chosen).expanduser()).is_file():
         if path.suffix != ".json":
             return {"default": _text(path)}
-        directory, found, chosen = path, _named(_document(path), path), None
+        directory, templates, chosen = path, _named(_document(path), path), None
     else:
-        found = _saved_in(directory, config)
-    names = ", ".join(sorted(found)) or "none"
+        templates = _saved_in(directory, config)
+    names = ", ".join(sorted(templates)) or "none"
     if chosen is not None:
         name = os.fspath(chosen)
-        if (source := found[name] if name in found else template_named(name)) is None:
+        if (source := templates[name] if name in templates else template_named(name)) is None:
             raise _refusal(
                 f"{name!r} is neither a file nor one of the tokenizer's (it has: {names}). {known_names(name)}"
             )
         return {"default": source}
-    if not found:
+    if not templates:
         raise _refusal(
             f"{directory} has no chat template, as is usual for a base model. Name the tokenizer of its instruction-tuned "
             "version, or a Jinja file with --chat-template"
         )
-    if "default" not in found:
+    if "default" not in templates:
         raise _refusal(f"{directory} has no default template. Give --chat-template one of: {names}")
-    return found
+    return templates
 
 
 def _saved_in(directory: Path, config: dict[str, Any]) -> dict[str, str]:
-    files = {one.stem: one for one in directory.glob("additional_chat_templates/*.jinja")}
+    files = {path.stem: path for path in directory.glob("additional_chat_templates/*.jinja")}
     if (default := directory / "chat_template.jinja").is_file():
         files["default"] = default
     return (
@@ -75,20 +80,20 @@ def _saved_in(directory: Path, config: dict[str, Any]) -> dict[str, str]:
 
 
 def _named(document: dict[str, Any], path: Path) -> dict[str, str]:
-    match found := document.get(_TEMPLATE) or {}:
+    match templates := document.get(_TEMPLATE) or {}:
         case str():
-            return {"default": found}
-        case list() if all(isinstance(one, dict) and "name" in one for one in found):
-            found = {str(one["name"]): one.get("template") for one in found}
-    if not isinstance(found, dict) or not all(
-        isinstance(one, str) for one in (*found, *found.values())
+            return {"default": templates}
+        case list() if all(isinstance(entry, dict) and "name" in entry for entry in templates):
+            templates = {str(entry["name"]): entry.get("template") for entry in templates}
+    if not isinstance(templates, dict) or not all(
+        isinstance(value, str) for value in (*templates, *templates.values())
     ):
         raise _refusal(f"in {path} it must be a text, or a list of objects with name and template")
-    return found
+    return templates
 
 
 def _document(path: Path) -> dict[str, Any]:
-    """Empty if there is no such file."""
+    """Parse a file that holds a JSON object. Returns an empty dictionary if the file is missing."""
     text = _text(path) if path.exists() else "{}"
     try:
         document = json.loads(text)

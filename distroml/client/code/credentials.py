@@ -1,6 +1,6 @@
-"""Recognizes the secret files that ``distroml token`` and ``distroml certs`` make.
+"""Detection of the secret files that ``distroml token`` and ``distroml certs`` create.
 
-They are made in the current directory, which is also what a submit sends to where others can read it.
+They are often created in the current directory, which ``submit`` uploads to where others can read it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from distroml.security.credentials import KEY_HEADING, URI_SCHEME, read_public
 from distroml.security.trust import certificates_in
 
 MAX_CREDENTIAL_BYTES: Final = 512
-"""None of them is larger, so most files need not be opened."""
+"""Maximum size of a credential file. Larger files need not be opened."""
 
 
 def is_credential(file: Path) -> bool:
-    """Whether a small file is a token, a cluster key, or the private key of a node or of its CA."""
+    """Return whether a small file is a token, a cluster key, or the private key of a node or of its CA."""
     text = recoded(file.read_bytes()).decode(errors="replace").strip()
     if "PRIVATE KEY-----" in text:
         return _is_of_a_cluster(file.with_suffix(".crt"))
@@ -28,7 +28,10 @@ def is_credential(file: Path) -> bool:
 
 
 def may_be_credential(data: bytes) -> bool:
-    """As ``is_credential``, for contents that have no certificate beside them to tell."""
+    """Return whether ``data`` looks like a token, a cluster key or a private key.
+
+    Unlike in ``is_credential``, any private key counts, since there is no certificate to check it against.
+    """
     if len(data) > MAX_CREDENTIAL_BYTES:
         return False
     text = recoded(data).decode(errors="replace").strip()
@@ -44,9 +47,12 @@ def _is_token(text: str) -> bool:
 
 
 def _is_of_a_cluster(certificate: Path) -> bool:
-    """Looks for the URI in its bytes, since a client need not have a library that parses them."""
+    """Return whether a certificate was issued for a DistroML cluster.
+
+    The raw bytes are searched for the URI scheme, since a client may have no library that parses certificates.
+    """
     try:
         chain = certificates_in(read_public(certificate, what="certificate", field="code"))
-        return any(URI_SCHEME.encode() in ssl.PEM_cert_to_DER_cert(one) for one in chain)
+        return any(URI_SCHEME.encode() in ssl.PEM_cert_to_DER_cert(pem) for pem in chain)
     except (ConfigError, ValueError):
         return False

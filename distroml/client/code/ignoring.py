@@ -1,6 +1,6 @@
-"""Which paths git ignores, and what a ``.distromlignore`` says.
+"""Matching of paths against git's ignore rules and ``.distromlignore``.
 
-Paths are relative to the directory that is packed, with ``/`` between their parts and after the name of a directory.
+Paths are relative to the directory being packed and use ``/`` as the separator. A directory's path ends in ``/``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Ignored = Callable[[str], bool]
 
 
 class Patterns:
-    """The lines of a file like ``.gitignore``.
+    """The parsed patterns of a ``.gitignore``-style file.
 
     Raises:
         InvalidSpec: a line is not a valid pattern.
@@ -45,9 +45,9 @@ class Patterns:
             try:
                 parsed = list(GitIgnoreSpec.from_lines([line]).patterns)
             except ValueError:
-                if file.name == IGNORE_FILE:  # git passes over such lines in its own files
-                    told = f"{file}, line {number}: {line!r} is not a pattern; write it as in a .gitignore."
-                    raise InvalidSpec(told, field="code") from None
+                if file.name == IGNORE_FILE:  # git skips invalid lines in its own files
+                    message = f"{file}, line {number}: {line!r} is not a pattern; write it as in a .gitignore."
+                    raise InvalidSpec(message, field="code") from None
                 continue
             patterns += parsed
             if _counts_for_git(line):
@@ -55,20 +55,27 @@ class Patterns:
         self._spec = GitIgnoreSpec(patterns)
         self._negated = [line[1:].rstrip(" /") for line in lines if line.startswith("!")]
         self.names_git = any(map(GitIgnoreSpec(for_git).match_file, (".git/", ".git/HEAD")))
-        """Whether a line leaves out ``.git``; a catch-all such as ``*`` does not."""
+        """Whether a pattern explicitly excludes ``.git``. A catch-all such as ``*`` does not count."""
 
     def ignores(self, path: str) -> bool | None:
-        """Whether a path is ignored: False if a ``!`` line re-includes it, None if no line
-        matches."""
+        """Return ``True`` if a path is ignored, ``False`` if a ``!`` line re-includes it, or ``None`` if nothing
+        matches.
+        """
         return self._spec.check_file(_composed(path)).include
 
     def may_bring_back_from(self, directory: str) -> bool:
-        """Whether an ignored directory, which may be a whole dataset, has to be searched."""
+        """Return whether a ``!`` line may re-include something in an ignored directory.
+
+        If not, the directory, which may hold a whole dataset, need not be searched.
+        """
         return any(_may_match_below(line, _composed(directory)) for line in self._negated)
 
 
 def _counts_for_git(line: str) -> bool:
-    """A catch-all begins a list of the files that are wanted. Only a ``!`` line that spells ``.git`` brings that back."""
+    """Return whether a pattern has a say in uploading ``.git``.
+
+    A catch-all does not, since it only starts an allowlist of files. A ``!`` line does only if it mentions ``.git``.
+    """
     return ".git" in line if line.startswith("!") else bool(line.strip().strip("*/"))
 
 
@@ -85,11 +92,12 @@ def _may_match_below(pattern: str, directory: str) -> bool:
 
 
 def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
-    """What git ignores in a directory; None if git is not installed, has no repository there, or
-    ignores all of it.
+    """Query git for the ignored paths in a directory, and return a predicate that matches them.
+
+    Returns ``None`` if git is not installed, finds no repository, or ignores the whole directory.
 
     Args:
-        prefix: the directory's own path.
+        prefix: the directory's path within the package.
     """
     # Imported here since most commands pack nothing.
     from distroml.client.code.git import program
@@ -113,8 +121,10 @@ def asked_of_git(directory: Path, prefix: str) -> Ignored | None:
 
 
 def read_from_gitignore(file: Path, prefix: str, outer: Ignored) -> Ignored:
-    """What git would ignore below ``prefix``, for when git cannot be asked: the nearest file that
-    matches a path decides."""
+    """Return an ignore predicate that applies a ``.gitignore`` below ``prefix``, for when git is unavailable.
+
+    Paths that the file does not match are passed to ``outer``, so the nearest matching file decides.
+    """
     patterns = Patterns(file)
 
     def ignored(path: str) -> bool:
@@ -125,15 +135,18 @@ def read_from_gitignore(file: Path, prefix: str, outer: Ignored) -> Ignored:
 
 
 def ignored_from_above(directory: Path) -> Ignored:
-    """The hidden files, such as ``.env``, that a repository around a directory ignores by name, if git cannot say."""
+    """Return a predicate for hidden files, such as ``.env``, that an enclosing repository ignores by name.
+
+    This is the fallback for when git cannot be queried.
+    """
     around = [directory, *directory.parents]
-    top = next((place for place, one in enumerate(around) if (one / ".git").exists()), 0)
-    files = (one / ".gitignore" for one in around[1 : top + 1])
+    top = next((depth for depth, folder in enumerate(around) if (folder / ".git").exists()), 0)
+    files = (folder / ".gitignore" for folder in around[1 : top + 1])
     rules = [Patterns(file) for file in files if file.is_file()]
 
     def ignored(path: str) -> bool:
         name = Path(path).name + "/" * path.endswith("/")
-        return name.startswith(".") and any(one.ignores(name) for one in rules)
+        return name.startswith(".") and any(patterns.ignores(name) for patterns in rules)
 
     return ignored
 
@@ -147,5 +160,5 @@ def _text_of(file: Path) -> str:
 
 
 def _composed(text: str) -> str:
-    """macOS may list an accent as a character of its own, which git and editors join with its letter."""
+    """Normalize a string to NFC. macOS may list names with decomposed accents, unlike git and editors."""
     return unicodedata.normalize("NFC", text)

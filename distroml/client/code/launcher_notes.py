@@ -1,4 +1,4 @@
-"""Tells the submitter about launchers that do not become fields of the job, such as torchrun in a shell script."""
+"""Warnings about launchers that are not translated into job fields, such as torchrun in a shell script."""
 
 from __future__ import annotations
 
@@ -30,9 +30,12 @@ def notes_on(
     package: Package | None,
     environ: Mapping[str, str],
 ) -> list[str]:
-    """Return the notes for a command that was ``typed``, and that ``without_launcher`` has turned into ``document``."""
+    """Return warnings about launchers in a submitted command.
+
+    ``typed`` is the original command, and ``document`` the specification that ``without_launcher`` derived from it.
+    """
     words, variables = command_of(document["script"]), document.get("env", {})
-    if launcher_name(words):  # it stays, and the user has been told why
+    if launcher_name(words):  # the launcher was kept, and another note explains why
         return _unsent(variables, environ)
     if launcher_name(typed) == "accelerate launch" or (
         _TRL.search(" ".join(typed)) and not _TRL.search(document["script"])
@@ -40,13 +43,13 @@ def notes_on(
         return accelerate_config.notes_on(accelerate_config.default_file(), variables)
     wrapped = unwrapped(words)
     workers = document.get("resources", {}).get("workers", 1)
-    for place, text in _texts(wrapped.command, package):
-        if found := _LAUNCHER.search(_COMMENT.sub("", text)):
-            return [_on_hidden(place, found[0], workers), *_unsent(variables, environ)]
-        if workers != 1 and (found := _TRL.search(_COMMENT.sub("", text))):
+    for source, text in _texts(wrapped.command, package):
+        if match := _LAUNCHER.search(_COMMENT.sub("", text)):
+            return [_on_hidden(source, match[0], workers), *_unsent(variables, environ)]
+        if workers != 1 and (match := _TRL.search(_COMMENT.sub("", text))):
             return [
-                f"{place} names {found[0]}, which would start ranks of its own on each of the {workers} workers. Write "
-                f"'python -m trl.scripts.{found[1]}' in its place, without a launcher's options, or give --workers 1."
+                f"{source} names {match[0]}, which would start ranks of its own on each of the {workers} workers. Write "
+                f"'python -m trl.scripts.{match[1]}' in its place, without a launcher's options, or give --workers 1."
             ]
     program = "srun" if wrapped.srun else posixpath.basename(words[0])
     if program in ("srun", "mpirun", "mpiexec"):
@@ -56,20 +59,21 @@ def notes_on(
     return []
 
 
-def _on_hidden(place: str, launcher: str, workers: int) -> str:
+def _on_hidden(source: str, launcher: str, workers: int) -> str:
     if workers == 1:
         return (
-            f"{place} names {launcher}, whose ranks would all run within the job's one worker. Submit the line of {launcher} "
+            f"{source} names {launcher}, whose ranks would all run within the job's one worker. Submit the line of {launcher} "
             "itself to give each a slot and a standby process."
         )
     return (
-        f"{place} names {launcher}, and each of the {workers} workers runs it. Unless the job's log says that they share its "
+        f"{source} names {launcher}, and each of the {workers} workers runs it. Unless the job's log says that they share its "
         f"ranks, each starts all of them. Then submit the line of {launcher} itself, or give --workers 1."
     )
 
 
 def _unsent(variables: Mapping[str, Any], environ: Mapping[str, str]) -> list[str]:
-    names = sorted(one for one in environ if one.startswith("PET_") and one not in variables)
+    """Return a warning if the shell has ``PET_*`` launcher variables that the job does not receive."""
+    names = sorted(name for name in environ if name.startswith("PET_") and name not in variables)
     options = " ".join(f"--env {name}" for name in names)
     return [f"The launcher does not get this shell's variables unless you add {options}."] * bool(
         names

@@ -1,4 +1,4 @@
-"""The selected files of a directory, hashed and within the limits."""
+"""Code packages: the selected files of a directory, hashed and checked against the size limits."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from distroml.model.trees import Entry, Tree, is_within
 
 CHUNK_BYTES: Final = 256 * 1024
 MAX_NAMED: Final = 8
-"""Paths in one sentence."""
+"""Maximum number of paths listed in one message."""
 
 
 @dataclass(frozen=True)
 class Package:
-    """Code that is ready to be sent."""
+    """A hashed tree of code files that is ready for upload, with the reasons for excluded paths."""
 
     root: Path = Path()
     tree: Tree = Tree()
     left_out: Mapping[str, Reason] = field(default_factory=dict)
     generated: Mapping[str, bytes] = field(default_factory=dict)
-    """Files of the tree that are not on the disk."""
+    """The contents of the files in the tree that do not exist on disk, by path."""
     git_notes: Sequence[str] = ()
 
     def adding(self, files: Mapping[str, bytes]) -> Package:
-        """This package with further files, given by path and contents."""
+        """Return a copy of this package with additional files, given as contents by path."""
         added = [
             Entry(path=path, blob=trees.name_of(data), size_bytes=len(data))
             for path, data in files.items()
@@ -45,36 +45,41 @@ class Package:
         return replace(self, tree=tree, generated={**self.generated, **files})
 
     def has(self, path: str) -> bool:
-        """Whether there is such a file, link or directory."""
+        """Return whether the package contains a file, link or directory at ``path``."""
         return any(is_within(entry.path, path) for entry in self.tree.entries)
 
     def has_files(self, path: str) -> bool:
-        """Whether it is a file, or a directory with one somewhere below it. The top is ``.``."""
+        """Return whether the package contains a regular file at or below ``path``. The root is ``.``."""
         return any(
-            path == "." or is_within(one.path, path) for one in self.tree.entries if one.blob
+            path == "." or is_within(entry.path, path) for entry in self.tree.entries if entry.blob
         )
 
     def path_of(self, local: str | os.PathLike[str]) -> str | None:
-        """Where an absolute path of this machine is below ``root``, whether that is shipped or not; None if it is elsewhere."""
+        """Convert an absolute local path to one relative to ``root``, or return ``None`` if it is outside.
+
+        The path does not have to be included in the package.
+        """
         for spelling in (Path(os.path.normpath(local)), Path(os.path.realpath(local))):
             if spelling.is_relative_to(self.root):
                 return spelling.relative_to(self.root).as_posix()
         return None
 
     def left_out_below(self, path: str) -> list[str]:
-        """The keys of ``left_out`` within a directory."""
-        return [one for one in self.left_out if path == "." or is_within(one, path)]
+        """Return the excluded paths within the directory ``path``."""
+        return [excluded for excluded in self.left_out if path == "." or is_within(excluded, path)]
 
     def why_left_out(self, path: str) -> Reason | None:
-        """The reason that was given for ``path``, or for the nearest directory above it."""
+        """Return why ``path`` or its nearest excluded parent was excluded, or ``None`` if neither was."""
         above = [out for out in self.left_out if is_within(path, out.rstrip("/"))]
         return self.left_out[max(above, key=len)] if above else None
 
     def contents(self, entry: Entry) -> Iterator[bytes]:
-        """A file's bytes as they were hashed. What was appended since, as to a log, does no harm.
+        """Yield a file's contents in chunks, and verify them against the entry's hash.
+
+        Data appended since the file was hashed, as to a log, is ignored.
 
         Raises:
-            InvalidSpec: it has changed otherwise.
+            InvalidSpec: the file has changed in any other way.
         """
         if (data := self.generated.get(entry.path)) is not None:
             yield from (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
@@ -87,7 +92,7 @@ class Package:
             raise _changed(entry)
 
     def notes(self) -> list[str]:
-        """Notes for the user on what is shipped and what is left out."""
+        """Return notes for the user on what is uploaded and what is excluded."""
         sizes = [
             entry.size_bytes
             for entry in self.tree.entries
@@ -109,7 +114,7 @@ class Package:
 
 
 def pack(directory: str | os.PathLike[str], *, with_git: bool = True) -> Package:
-    """Select and hash the files of a directory that are shipped.
+    """Select and hash the files to upload from a directory.
 
     Args:
         with_git: add a ``.git`` that has the commit and the uncommitted changes, if the directory is in a repository.
@@ -123,23 +128,25 @@ def pack(directory: str | os.PathLike[str], *, with_git: bool = True) -> Package
             f"code: {root} is not a directory; name the one that has your code.", field="code"
         )
     try:
-        found = select(root, trees.MAX_ENTRIES)
+        selection = select(root, trees.MAX_ENTRIES)
     except OSError as error:
         raise _unreadable(error) from None
-    _check(root, found)
-    files = [_hashed(root, entry) for entry in found.files]
-    package = Package(root, trees.tree_of([*files, *found.others]), found.left_out)
-    return _with_git(package, found) if with_git else package
+    _check(root, selection)
+    files = [_hashed(root, entry) for entry in selection.files]
+    package = Package(root, trees.tree_of([*files, *selection.others]), selection.left_out)
+    return _with_git(package, selection) if with_git else package
 
 
-def _with_git(package: Package, found: Selection) -> Package:
+def _with_git(package: Package, selection: Selection) -> Package:
     # Imported here since most commands pack nothing.
     from distroml.client.code.git.shipping import not_recorded, shipped_git
 
-    if found.patterns and found.patterns.names_git:
+    if selection.patterns and selection.patterns.names_git:
         git = not_recorded(f"{IGNORE_FILE} names .git")
     else:
-        git = shipped_git(package.root, package.tree.entries, found.repositories, found.rules_out)
+        git = shipped_git(
+            package.root, package.tree.entries, selection.repositories, selection.rules_out
+        )
     entries = (*package.tree.entries, *(Entry(path=path) for path in git.directories))
     whole = replace(package, tree=Tree(entries=entries), git_notes=git.notes).adding(git.files)
     if len(whole.tree.entries) > trees.MAX_ENTRIES or whole.tree.size_bytes > trees.MAX_CODE_BYTES:
@@ -147,8 +154,8 @@ def _with_git(package: Package, found: Selection) -> Package:
     return whole
 
 
-def _check(root: Path, found: Selection) -> None:
-    entries = [*found.files, *found.others]
+def _check(root: Path, selection: Selection) -> None:
+    entries = [*selection.files, *selection.others]
     size_bytes = sum(entry.size_bytes for entry in entries)
     if len(entries) > trees.MAX_ENTRIES:
         counts = _largest({entry.path: 1 for entry in entries})
@@ -168,8 +175,10 @@ def _check(root: Path, found: Selection) -> None:
 
 
 def _largest(weights: Mapping[str, int], below: str = "") -> list[tuple[str, int]]:
-    """The largest entries of a directory. If one subfolder makes up nearly all of an entry, it is
-    named instead."""
+    """Return the heaviest entries of the directory ``below``, with their total weights.
+
+    If one subfolder accounts for over 90% of an entry, it is returned instead.
+    """
     totals: Counter[str] = Counter()
     for path, weight in weights.items():
         if path.startswith(below):

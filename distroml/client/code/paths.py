@@ -1,5 +1,8 @@
-"""Paths in a job's command and variables that do not lead to its own copy of the code: into the submitted directory, which
-may change, or out of the working directory, which is all that is kept."""
+"""Rewriting of the paths in a job's command and environment to point at the uploaded code.
+
+A path into the submitted directory is redirected, since that directory may change. A relative path out of the working
+directory is rejected, since nothing outside it is stored.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from distroml.spec.frameworks.python_command import python_command
 from distroml.spec.scripts import command_of
 
 _NAMED: Final = re.compile(r"([-+\w.]+=)?(.*)", re.DOTALL)
-"""A word, or ``name=word`` as in options and in Hydra's overrides."""
+"""The pattern of an argument with an optional ``name=`` prefix, as in options and Hydra's overrides."""
 _PYTHON_PATH: Final = "PYTHONPATH"
 
 
 def redirected(document: dict[str, Any], package: Package) -> tuple[dict[str, Any], list[str]]:
-    """A valid job with such paths replaced by those of the shipped files, and what its user is to be told.
+    """Redirect a valid job's local paths to the uploaded files. Returns the new document and notes for the user.
 
     Raises:
         InvalidSpec: what is written to a path would be lost, or an editable install cannot be replaced.
@@ -39,9 +42,9 @@ def redirected(document: dict[str, Any], package: Package) -> tuple[dict[str, An
         name: paths.variable(name, value) if isinstance(value, str) else value
         for name, value in document.get("env", {}).items()
     }
-    given = [one for one in str(variables.get(_PYTHON_PATH, "")).split(":") if one]
-    if roots := _editable_roots(document, package, but_for=given):
-        variables[_PYTHON_PATH] = ":".join([*given, *roots])
+    python_path = [entry for entry in str(variables.get(_PYTHON_PATH, "")).split(":") if entry]
+    if roots := _editable_roots(document, package, but_for=python_path):
+        variables[_PYTHON_PATH] = ":".join([*python_path, *roots])
         paths.notes.append(
             f"An editable install leads into {package.root}. The job imports the submitted files instead, with "
             f"{_PYTHON_PATH}={variables[_PYTHON_PATH]}."
@@ -57,7 +60,9 @@ def _editable_roots(
     python = python_command(command_of(document.get("script") or ""))
     directories = editable.site_directories(python.interpreter[0] if python else None)
     known = set(map(posixpath.normpath, but_for))
-    roots = [one for one in editable.shipped_import_roots(directories, package) if one not in known]
+    roots = [
+        root for root in editable.shipped_import_roots(directories, package) if root not in known
+    ]
     options = python.interpreter[1:] if python else []
     if roots and any(re.match(r"-[bBdiOPqsSuvx]*[EI]", option) for option in options):
         raise InvalidSpec(
@@ -69,6 +74,8 @@ def _editable_roots(
 
 
 class _Paths:
+    """A rewriter for the paths in arguments and variables, which collects notes for the user."""
+
     def __init__(self, package: Package) -> None:
         self._package = package
         self.notes: list[str] = []
@@ -84,8 +91,10 @@ class _Paths:
         if name != _PYTHON_PATH:
             self._check_inside(value, f"env.{name}")
             return self._shipped(value, f"env.{name}")
-        places = windows.search_path(value)
-        return ":".join(self._shipped(one, f"env.{name}", is_code=True) for one in places)
+        directories = windows.search_path(value)
+        return ":".join(
+            self._shipped(directory, f"env.{name}", is_code=True) for directory in directories
+        )
 
     def _check_inside(self, value: str, field: str) -> None:
         above = re.fullmatch(
@@ -100,13 +109,16 @@ class _Paths:
             )
 
     def _shipped(self, value: str, field: str, *, is_code: bool = False) -> str:
-        """The relative path, if this is the absolute one of something that is shipped; of data, only if all of it is."""
+        """Convert an absolute path of uploaded files to a relative one.
+
+        Unless ``is_code`` is set, a directory is converted only if all its data is uploaded.
+        """
         package = self._package
         path = package.path_of(value) if os.path.isabs(value) else None
         if path is None:
             windows.check_not_on_a_drive(value, field)
             return self._with_slashes(value) if windows.looks_like_relative_path(value) else value
-        reasons = {package.left_out[one] for one in package.left_out_below(path)}
+        reasons = {package.left_out[excluded] for excluded in package.left_out_below(path)}
         is_whole = is_code or reasons <= {Reason.CACHE, Reason.ENVIRONMENT}
         if package.has_files(path) and is_whole:
             self.notes.append(
@@ -120,7 +132,7 @@ class _Paths:
         return value
 
     def _with_slashes(self, value: str) -> str:
-        """Only the name of something that is shipped is surely a path, and not a pattern or the like."""
+        """Convert backslashes to slashes if ``value`` names an uploaded path. Anything else may be a pattern."""
         path = windows.with_slashes(value)
         if self._package.has(posixpath.normpath(path)):
             self.notes.append(f"{value} becomes {path}.")

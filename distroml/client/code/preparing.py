@@ -1,4 +1,4 @@
-"""What is uploaded with a job that prepares a dataset: the tokenizer, its chat template, and the code of the transform."""
+"""Packaging of the tokenizer, chat template and transform code for a job that prepares a dataset."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ Place = str | os.PathLike[str]
 
 TOKENIZER: Final = "distroml-tokenizer.json"
 CHAT: Final = "distroml-chat.json"
-"""Their paths in the job's code."""
+"""The path of the chat settings in the job's code. ``TOKENIZER`` is that of the tokenizer."""
 
 
 class Cargo(NamedTuple):
+    """The package to upload for a dataset preparation, and the settings derived from it."""
+
     package: Package | None
     tokenizer: str | None = None
-    """Its path in the package."""
+    """The tokenizer's path in the package."""
     eos: str | None = None
-    """The end token that the tokenizer's settings name."""
+    """The end-of-sequence token from the tokenizer's configuration."""
     notes: Sequence[str] = ()
     chat: str | None = None
     """The path of the chat template and the special tokens in the package."""
@@ -42,7 +44,9 @@ def packed(
     chat: bool = False,
     chat_template: Place | None = None,
 ) -> Cargo:
-    """Pack what is needed. A transform whose module is not here is one that the nodes have installed.
+    """Pack the tokenizer, chat settings and transform code for a dataset preparation.
+
+    A transform whose module is not in the current directory is assumed to be installed on the nodes.
 
     Raises:
         InvalidSpec: a file cannot be read, or the code is over a limit.
@@ -54,7 +58,7 @@ def packed(
         raise InvalidSpec("Chats need a tokenizer; name its directory.", field="tokenizer")
     if code is None and transform is not None and _is_here(transform):
         code = "."
-    # The code's name identifies the preparation, which a commit of the same files does not change.
+    # The code's hash identifies the preparation, so omit .git: committing the same files must not change it.
     package = None if code is None else _without(pack(code, with_git=False), to)
     notes = package.notes() if package else []
     if tokenizer is None:
@@ -63,7 +67,7 @@ def packed(
     path = path / "tokenizer.json" if path.is_dir() else path
     package = (package or Package()).adding({TOKENIZER: _read(path)})
     if chat:
-        # Here, since each command imports this file.
+        # Imported late, since every command loads this module.
         from distroml.client.code.chat_settings import chat_settings
 
         package = package.adding({CHAT: chat_settings(path.parent, chat_template)})
@@ -72,13 +76,16 @@ def packed(
 
 
 def _without(package: Package, to: Place | None) -> Package:
-    """What an earlier attempt has written is no code: with it, the next one would be another preparation."""
+    """Return the package without the output directory ``to``.
+
+    Output of an earlier attempt would change the code's hash, so a retry would count as a different preparation.
+    """
     if to is None:
         return package
     output = package.path_of(os.path.realpath(os.path.expanduser(to)))
     if output is None:
         return package
-    entries = (one for one in package.tree.entries if not is_within(one.path, output))
+    entries = (entry for entry in package.tree.entries if not is_within(entry.path, output))
     return replace(package, tree=trees.tree_of(entries))
 
 
@@ -105,7 +112,7 @@ def _read(path: Path) -> bytes:
 
 
 def _end_token(tokenizer: Path) -> str | None:
-    """``save_pretrained`` of transformers writes it into a file beside ``tokenizer.json``."""
+    """Return the ``eos_token`` from the ``tokenizer_config.json`` next to a ``tokenizer.json``, if any."""
     token = None
     with contextlib.suppress(OSError, LookupError, TypeError, *UNDECODABLE):
         if tokenizer.name == "tokenizer.json":

@@ -1,4 +1,4 @@
-"""Which files of a directory are shipped with a job, and why the others are not."""
+"""Selection of the files to upload with a job, with a reason for each exclusion."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _CACHES: Final = frozenset(
 
 
 class Reason(StrEnum):
-    """Why something is left out."""
+    """The reason a path is excluded from a code package."""
 
     GIT = "ignored by git"
     IGNORE_FILE = f"ignored by {IGNORE_FILE}"
@@ -65,29 +65,29 @@ _MARKS: Final = {
 
 
 class Selection(NamedTuple):
-    """What was found in a directory."""
+    """The result of walking a code directory: the entries to upload and the paths excluded."""
 
     files: list[Entry]
-    """With their sizes, and without blobs yet."""
+    """The regular files, with their sizes but not yet hashed."""
     others: list[Entry]
     """Links and empty directories."""
     left_out: dict[str, Reason]
-    """By path; that of a directory ends in ``/`` and stands for all in it."""
+    """The reason for each excluded path. A directory's path ends in ``/`` and covers its contents."""
     repositories: list[str]
-    """The directories below the top that have a ``.git`` and something that is shipped."""
+    """The subdirectories that contain a ``.git`` and at least one uploaded entry."""
     patterns: Patterns | None
-    """Those of the ``.distromlignore``."""
+    """The patterns of the ``.distromlignore``, if there is one."""
 
     def rules_out(self, path: str) -> bool:
-        """Whether a file that does not exist would be left out, by its path alone and apart from git's rules."""
+        """Return whether a file at ``path`` would be excluded if it existed, disregarding git's rules."""
         names = path.split("/")
         if not (_ENVIRONMENTS | _CACHES).isdisjoint(names):
             return True
         above = ["/".join(names[:count]) + "/" for count in range(len(names) - 1, 0, -1)]
-        for one in (path, *above):
-            if self.patterns and (verdict := self.patterns.ignores(one)) is not None:
+        for candidate in (path, *above):
+            if self.patterns and (verdict := self.patterns.ignores(candidate)) is not None:
                 return verdict
-            if one in self.left_out:
+            if candidate in self.left_out:
                 return True
         return False
 
@@ -97,18 +97,18 @@ class Selection(NamedTuple):
 
 
 class _Scope(NamedTuple):
-    """What a directory's subdirectories inherit."""
+    """The ignore rules and walk state that a directory passes on to its subdirectories."""
 
     ignored: Ignored = lambda _: False
     has_git: bool = False
     excluded: Reason | None = None
-    """It is left out, and only searched for what a ``!`` brings back."""
+    """The reason the directory is excluded. If set, it is searched only for paths that a ``!`` line re-includes."""
     ancestors: tuple[Path, ...] = ()
-    """The real paths of itself and of those above it."""
+    """The real paths of the directory and its ancestors, for detecting symlink cycles."""
 
 
 def select(root: Path, max_entries: int) -> Selection:
-    """Walk ``root``, a resolved path, until all is seen or more than ``max_entries`` were found.
+    """Select the files to upload from the resolved path ``root``, stopping once ``max_entries`` is exceeded.
 
     Raises:
         OSError: something in it cannot be read.
@@ -119,6 +119,8 @@ def select(root: Path, max_entries: int) -> Selection:
 
 
 class _Walk:
+    """A recursive walk of a code directory that builds a ``Selection``."""
+
     def __init__(self, root: Path, max_entries: int) -> None:
         self._root = root
         self._max_entries = max_entries
@@ -149,12 +151,12 @@ class _Walk:
             self.found.others.append(Entry(path=prefix.rstrip("/")))  # a script may write there
 
     def _with_rules_of(self, prefix: str, scope: _Scope, names: set[str]) -> _Scope:
-        """A submodule, like any repository within another, has rules of its own."""
+        """Return ``scope`` with a directory's own ignore rules. A nested repository replaces the inherited rules."""
         directory = self._root / prefix
         if not prefix or ".git" in names:
-            asked = asked_of_git(directory, prefix)
-            scope = scope._replace(ignored=asked or scope.ignored, has_git=asked is not None)
-            if asked is None and not prefix:
+            from_git = asked_of_git(directory, prefix)
+            scope = scope._replace(ignored=from_git or scope.ignored, has_git=from_git is not None)
+            if from_git is None and not prefix:
                 scope = scope._replace(ignored=ignored_from_above(directory))
         if not scope.has_git and ".gitignore" in names:
             ignored = read_from_gitignore(directory / ".gitignore", prefix, scope.ignored)
@@ -193,8 +195,7 @@ class _Walk:
         return scope.excluded or (Reason.GIT if scope.ignored(path) else None)
 
     def _link(self, path: str, scope: _Scope) -> None:
-        """Keep a link that stays inside the code. Replace any other with its target, which the
-        nodes do not have."""
+        """Add a symlink as a link if it stays inside the code, or else add its target, which the nodes do not have."""
         link = self._root / path
         target = Path(os.path.realpath(link))
         if not os.path.exists(link):
@@ -230,5 +231,5 @@ class _Walk:
             )
 
     def _is_stray_credential(self, path: str) -> bool:
-        asked_for = self._patterns is not None and self._patterns.ignores(path) is False
-        return not asked_for and is_credential(self._root / path)
+        is_reincluded = self._patterns is not None and self._patterns.ignores(path) is False
+        return not is_reincluded and is_credential(self._root / path)

@@ -1,4 +1,4 @@
-"""Uploads a package to a cluster: a node is shown the list of files, and is sent those that it is missing."""
+"""Upload of a code package. The client sends the file list first, then only the files that the node is missing."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ if TYPE_CHECKING:
 ATTEMPTS_PER_NODE: Final = 3
 SHORTEST_WAIT_S: Final = 1.0
 SLOWEST_BYTES_PER_S: Final = 1024**2
-"""Nodes may copy the code among themselves before they offered; they get time for that at this pace."""
+"""The assumed rate at which nodes copy code among themselves before responding, used to extend the timeout."""
 
 
 async def upload(transport: Transport, package: Package) -> str:
-    """Upload a package and return its name. If a node fails midway, the next one is sent what it
-    lacks."""
+    """Upload a package and return its name. If a node fails midway, continue with the next one."""
     trouble = ""
     for _ in range(ATTEMPTS_PER_NODE * len(transport.urls)):
-        offered = await _announce(transport, package)
+        response = await _announce(transport, package)
         try:
-            if offered["missing"]:
-                offered = await _send(transport, package, offered)
+            if response["missing"]:
+                response = await _send(transport, package, response)
         except (CodeMissing, Unavailable) as error:
             trouble = error.detail
             continue
-        if not offered["missing"]:
-            return offered["name"]
+        if not response["missing"]:
+            return response["name"]
         trouble = "the node was still missing some files"
     raise Unavailable(
         f"The code could not be sent to any node; last error: {trouble.rstrip('.')}. Submit again."
@@ -42,6 +41,7 @@ async def upload(transport: Transport, package: Package) -> str:
 
 
 async def _announce(transport: Transport, package: Package) -> types.Upload:
+    """Send a package's file list to a node, which responds with the blobs that it is missing."""
     timeout_s = transport.timeout_s + package.tree.size_bytes / SLOWEST_BYTES_PER_S
     try:
         response = await transport.call(
@@ -72,7 +72,7 @@ async def _send(transport: Transport, package: Package, wanted: types.Upload) ->
 
 
 def _blobs(package: Package, names: Sequence[str]) -> Iterator[bytes]:
-    """The body of an upload, with many small files in one chunk."""
+    """Yield the request body for the named blobs, combining small files into larger chunks."""
     entries = {entry.blob: entry for entry in package.tree.entries}
     pending = bytearray()
     for name in names:

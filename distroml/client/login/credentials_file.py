@@ -1,4 +1,4 @@
-"""The credentials file: what ``distroml login`` remembers of each cluster, the latest first."""
+"""The credentials file, in which ``distroml login`` stores one login per cluster, most recent first."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ LOCK_TIMEOUT_S: Final = 30.0
 LOCK_POLL_S: Final = 0.05
 
 Token = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._~+/=-]+\Z")]
-"""What can follow ``Bearer`` (RFC 6750)."""
+"""A string with the syntax of a bearer token (RFC 6750)."""
 
 
 class Renewal(Struct, frozen=True, kw_only=True):
-    """How an identity provider's token is replaced before it expires."""
+    """The client settings, refresh token and schedule for renewing an identity provider's token."""
 
     client_id: str
     audience: str
@@ -40,31 +40,34 @@ class Renewal(Struct, frozen=True, kw_only=True):
     refresh_token: str = ""
     due_at: float = 0.0
     expires_at: float = 0.0
-    """Both by this machine's clock."""
+    """The token's expiry time. Like ``due_at``, it is a Unix time by this machine's clock."""
 
     def __repr__(self) -> str:
         return f"Renewal({self.token_endpoint})"
 
     @property
     def client(self) -> dict[str, str]:
-        """The fields by which a form names the client."""
+        """The form fields that identify the OAuth client."""
         secret = {"client_secret": self.client_secret} if self.client_secret else {}
         return {"client_id": self.client_id, **secret}
 
     @property
     def wants_id_token(self) -> bool:
-        """An ID token is always addressed to the client, so any other audience means the access token."""
+        """Whether the cluster expects the ID token rather than the access token.
+
+        An ID token's audience is always the client, so any other audience implies the access token.
+        """
         return self.audience == self.client_id
 
 
 class Login(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One cluster. Its token is sent to these URLs and no others."""
+    """The saved credentials for one cluster. The token is sent only to ``urls``."""
 
     urls: Annotated[tuple[str, ...], Meta(min_length=1)]
     token: Token | None = None
-    """None where the cluster has no accounts."""
+    """The bearer token, or ``None`` if the cluster has no accounts."""
     authorities: str = ""
-    """PEM; a copy, so that the file that was named may go away."""
+    """The trusted CA certificates as PEM, copied so that the original file may be deleted."""
     allow_http: bool = False
     renewal: Renewal | None = None
 
@@ -73,11 +76,11 @@ class Login(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def is_due(self) -> bool:
-        """Whether its token should be renewed before the next request."""
+        """Whether the token should be renewed before the next request."""
         return self.renewal is not None and self.renewal.due_at <= time.time()
 
     def overlaps(self, urls: Sequence[str]) -> bool:
-        """Whether one of ``urls`` is a node of this cluster."""
+        """Return whether any of ``urls`` is a node of this cluster."""
         return not set(urls).isdisjoint(self.urls)
 
 
@@ -86,23 +89,23 @@ class _Document(Struct):
 
 
 class CredentialsFile(Struct, frozen=True):
-    """Readers need no lock, since it is replaced atomically.
+    """A file of saved logins. It is replaced atomically, so readers need no lock.
 
     Raises (all methods):
-        ConfigError: it is damaged, open to other users, or cannot be read or written.
+        ConfigError: the file is damaged, accessible to other users, or cannot be read or written.
     """
 
     path: Path
 
     @classmethod
     def of_user(cls, environ: Mapping[str, str] = os.environ) -> CredentialsFile:
-        """The one that ``DISTROML_CREDENTIALS_FILE`` names, or that in the user's configuration directory."""
+        """Return the file named by ``DISTROML_CREDENTIALS_FILE``, or the one in the user's configuration directory."""
         usual = f"{environ.get('XDG_CONFIG_HOME') or '~/.config'}/distroml/credentials.json"
         named = unwrapped(environ.get(FILE_VARIABLE, ""))
         return cls(Path(os.path.realpath(os.path.expanduser(named or usual))))
 
     def read(self) -> list[Login]:
-        """All logins; none without a file."""
+        """Return all saved logins, or an empty list if the file does not exist."""
         if not os.path.exists(self.path):
             return []
         raw = read_private(
@@ -117,7 +120,7 @@ class CredentialsFile(Struct, frozen=True):
 
     @asynccontextmanager
     async def editing(self) -> AsyncIterator[list[Login]]:
-        """The logins, to be changed in place. Other processes that edit wait meanwhile."""
+        """Lock the file against other writers, yield its logins as a mutable list, and save any changes."""
         try:
             make_directory(self.path.parent, 0o700)
             lock = os.open(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -151,5 +154,5 @@ class CredentialsFile(Struct, frozen=True):
 
 
 def login_for(logins: Sequence[Login], urls: Sequence[str]) -> Login | None:
-    """The login that covers all of ``urls``."""
+    """Return the first login that covers all of ``urls``, or ``None``."""
     return next((login for login in logins if set(urls) <= set(login.urls)), None)

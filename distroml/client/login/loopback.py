@@ -1,4 +1,4 @@
-"""Where a browser on this machine brings the identity provider's response (RFC 8252)."""
+"""The loopback server that receives the identity provider's redirect from a local browser (RFC 8252)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ STOP_LIMIT_S: Final = 1.0
 async def listening(
     port: int, state: str
 ) -> AsyncIterator[tuple[str, asyncio.Future[Mapping[str, str]]]]:
-    """The redirect URI, and the query of the first request there that has this ``state``.
+    """Run the redirect server, and yield its URI and a future for the provider's response.
 
-    Args:
-        port: 0 for any that is free.
+    The future resolves to the query of the first request with the expected ``state``. Port 0 picks a free port.
     """
     response: asyncio.Future[Mapping[str, str]] = asyncio.get_running_loop().create_future()
 
@@ -40,7 +39,7 @@ async def listening(
         except OSError as error:
             why = os.strerror(error.errno or 0)
             raise ConfigError(f"Port {port} cannot be used: {why}. Give --port another.") from None
-        # By name: Entra ID's portal does not register an address without TLS.
+        # Use "localhost": Entra ID's portal does not accept an IP address without TLS.
         yield f"http://localhost:{runner.addresses[0][1]}", response
     finally:
         await runner.cleanup()

@@ -28,13 +28,13 @@ MAX_WAIT_S: Final = 1800.0
 MIN_INTERVAL_S: Final = 1.0
 SLOW_DOWN_S: Final = 5.0
 RENEW_AT: Final = 0.75
-"""The part of its lifetime after which a token is renewed."""
+"""The fraction of its lifetime after which a token is renewed."""
 RETRY_RENEWAL_S: Final = 15.0
 VERIFIER_BYTES: Final = 48
 _IF_BLOCKED: Final = "If your organisation blocks the device flow, add --browser."
 
 Show = Callable[[str, str], None]
-"""Tells the user which URL to open, and the code to confirm there; without a code, the browser must be on this machine."""
+"""A callback that shows the user a URL to open and a code to confirm. An empty code requires a local browser."""
 
 
 class _DeviceCode(Struct):
@@ -43,7 +43,7 @@ class _DeviceCode(Struct):
     expires_in: float
     verification_uri: str = ""
     verification_url: str = ""
-    """Google's name for it."""
+    """Google's name for ``verification_uri``."""
     verification_uri_complete: str | None = None
     interval: float = 5.0
 
@@ -56,15 +56,15 @@ class _Times(Struct):
 async def sign_in(
     login: Login, provider: Mapping[str, Any], show: Show, *, browser: bool = False, port: int = 0
 ) -> Login:
-    """``login`` with a token, once the user has agreed in a browser.
+    """Sign the user in at the identity provider, and return ``login`` with the new token.
 
     Args:
-        provider: the member ``oidc`` of ``GET /api/sign-in``.
-        browser: take the browser flow even if the provider lets the device flow begin.
-        port: to which that flow comes back; 0 for any.
+        provider: the ``oidc`` member of the response to ``GET /api/sign-in``.
+        browser: use the browser flow even if the provider offers the device flow.
+        port: the local port for the browser flow's redirect; 0 picks a free one.
 
     Raises:
-        Unauthorized: the user or the provider refused, or time ran out.
+        Unauthorized: the user or the provider refused, or the sign-in timed out.
         Unavailable: the provider cannot be reached.
     """
     endpoints = await discover(provider["issuer"])
@@ -75,26 +75,29 @@ async def sign_in(
         token_endpoint=endpoints.token_endpoint or "",
         revocation_endpoint=endpoints.revocation_endpoint or "",
     )
-    wish = {"client_id": renewal.client_id, "scope": _scopes(provider["scopes"], endpoints)}
+    params = {"client_id": renewal.client_id, "scope": _scopes(provider["scopes"], endpoints)}
     if not renewal.wants_id_token:
-        wish["audience"] = renewal.audience
-    tokens = None if browser else await _by_device(endpoints, renewal, wish, show)
-    tokens = tokens or await _by_browser(endpoints, renewal, wish, show, port)
+        params["audience"] = renewal.audience
+    tokens = None if browser else await _by_device(endpoints, renewal, params, show)
+    tokens = tokens or await _by_browser(endpoints, renewal, params, show, port)
     if renewal.wants_id_token and not tokens.id_token and tokens.refresh_token:
-        # RFC 8628 knows no ID tokens, and some providers (those built on OAuthLib) give the first with a refresh.
+        # RFC 8628 does not cover ID tokens. Providers built on OAuthLib issue the first one only on a refresh.
         renewal = replace(renewal, refresh_token=tokens.refresh_token)
         tokens = await _refresh(renewal)
     return _with_tokens(login, renewal, tokens)
 
 
 def missing_roles_hint(token: str, provider: Mapping[str, Any]) -> str:
-    """Why a token that nodes have accepted gives no role; empty where they are too old to name their claim."""
+    """Explain why an accepted token grants no role. Empty if the nodes are too old to report their roles claim."""
     path = provider.get("roles_claim")
     return why_no_roles(msgspec.json.decode(_payload(token)), path) if path else ""
 
 
 async def renewed(login: Login) -> Login:
-    """``login`` with a new token, or with the old one for as long as that is valid and no new one can be had."""
+    """Return ``login`` with a renewed token.
+
+    If renewal fails while the old token is still valid, that token is kept and a retry is scheduled.
+    """
     renewal = login.renewal
     assert renewal is not None
     try:
@@ -129,14 +132,17 @@ async def _grant(renewal: Renewal, **form: str) -> Tokens:
 
 
 def _scopes(wanted: str, endpoints: Endpoints) -> str:
-    """Google refuses ``offline_access``, and gives a refresh token without it."""
+    """Return the scopes to request, without ``offline_access`` if the provider does not support it.
+
+    Google rejects that scope, and issues a refresh token without it.
+    """
     if endpoints.scopes_supported and "offline_access" not in endpoints.scopes_supported:
         return " ".join(scope for scope in wanted.split() if scope != "offline_access")
     return wanted
 
 
 async def _by_browser(
-    endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show, port: int
+    endpoints: Endpoints, renewal: Renewal, params: dict[str, str], show: Show, port: int
 ) -> Tokens:
     from distroml.client.login import (
         loopback,  # aiohttp costs more than the rest of the command line
@@ -149,10 +155,10 @@ async def _by_browser(
         )
     verifier, state = secrets.token_urlsafe(VERIFIER_BYTES), secrets.token_urlsafe()
     challenge = code_flow.challenge_of(verifier)
-    async with loopback.listening(port, state) as (redirect_uri, coming):
-        show(code_flow.page_of(endpoints, wish | challenge, redirect_uri, state), "")
+    async with loopback.listening(port, state) as (redirect_uri, redirect):
+        show(code_flow.page_of(endpoints, params | challenge, redirect_uri, state), "")
         try:
-            response = await wait_for(coming, MAX_WAIT_S)
+            response = await wait_for(redirect, MAX_WAIT_S)
         except TimeoutError:
             raise Unauthorized(
                 f"No browser came back to {redirect_uri} in time. Over SSH, give --port and forward that port."
@@ -163,22 +169,22 @@ async def _by_browser(
 
 
 async def _by_device(
-    endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show
+    endpoints: Endpoints, renewal: Renewal, params: dict[str, str], show: Show
 ) -> Tokens | None:
-    """None: the provider does not offer it to this client."""
+    """Run the device flow and return the tokens, or ``None`` if the provider does not offer it to this client."""
     if not (url := endpoints.device_authorization_endpoint) or not renewal.token_endpoint:
         return None
     proof: dict[str, str] = {}
     try:
         try:
-            code = await ask(url, _DeviceCode, form=wish)
+            code = await ask(url, _DeviceCode, form=params)
         except ProviderRefused as refusal:
             if refusal.code != "invalid_request":
                 raise
-            # RFC 8628 has no PKCE, so only a provider that misses it gets it: Keycloak, where a client enforces it.
+            # RFC 8628 has no PKCE, so send it only after a rejection. Keycloak requires it if the client enforces it.
             proof = {"code_verifier": secrets.token_urlsafe(VERIFIER_BYTES)}
             challenge = code_flow.challenge_of(proof["code_verifier"])
-            code = await ask(url, _DeviceCode, form=wish | challenge)
+            code = await ask(url, _DeviceCode, form=params | challenge)
     except ProviderRefused as refusal:
         if refusal.code == "unauthorized_client" and endpoints.authorization_endpoint:
             return None
@@ -235,7 +241,7 @@ def _payload(token: str) -> bytes:
 
 
 def _lifetime_s(token: str, now: float) -> float:
-    """By the provider's clock alone where possible: that of a laptop may be far off."""
+    """Return a JWT's lifetime, using only the provider's timestamps if possible, as the local clock may be off."""
     try:
         times = msgspec.json.decode(_payload(token), type=_Times)
     except UNDECODABLE:

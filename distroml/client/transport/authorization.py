@@ -1,4 +1,4 @@
-"""What every request of a client passes, be it a call, a stream or a file: token and trace go out, refusals come back."""
+"""The middleware that adds the token and trace headers to every request, and raises on refusals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _REFUSALS = frozenset({401, 403, 429})
 
 
 class Throttled(Exception):
-    """Refused for now, as with a 429: the request may be repeated after a wait. Whoever gives up raises ``refusal``."""
+    """A temporary refusal, such as HTTP 429, after which the request may be retried.
+
+    A caller that gives up raises ``refusal`` instead.
+    """
 
     def __init__(self, refusal: DistroMLError, retry_after_s: float) -> None:
         super().__init__(refusal.detail)
@@ -28,7 +31,10 @@ class Throttled(Exception):
 
 
 def authorizing(target: Target) -> ClientMiddlewareType:
-    """A middleware, because only there can a WebSocket's redirect be stopped and its refusal be read."""
+    """Return a middleware that authorizes requests, and raises on redirects and on 401, 403 and 429.
+
+    Only a middleware can stop a WebSocket's redirect and read the body of its refusal.
+    """
 
     async def authorize(request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
         token = await target.token.current() if target.token else None
@@ -49,7 +55,7 @@ def authorizing(target: Target) -> ClientMiddlewareType:
             if target.token and await target.token.current() not in (None, token):
                 raise Throttled(
                     error, 0.0
-                )  # it expired during a long request, and there is a new one
+                )  # the token expired during a long request, and a new one is available
         raise error
 
     return authorize
@@ -69,7 +75,7 @@ async def _refusal(response: ClientResponse) -> DistroMLError:
 
 
 def _explained(error: Unauthorized, target: Target, *, sent: bool) -> str:
-    """A 401 with what only the client knows: which token it sent, or why it had none."""
+    """Return the message for a 401, adding where the token came from or why none was sent."""
     if sent and target.token:
         return f"{error.detail} The token was from {target.token.origin}."
     text = f"This cluster needs a token: run 'distroml login {','.join(target.urls)}', or set DISTROML_TOKEN."

@@ -1,4 +1,4 @@
-"""Why an address did not respond as a node does, in words that say what to do about it."""
+"""Actionable explanations of connection failures and of responses that did not come from a node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HINTS = {
     503: "it has no node to forward this to",
     504: "the node behind it exceeded its timeout (nginx: proxy_read_timeout)",
 }
-"""What the status of a proxy means for a node."""
+"""The likely cause of each HTTP status when a proxy returns it."""
 _UNKNOWN_AUTHORITY = "name the certificate of its authority (ca.crt) with 'distroml login --ca-file' or DISTROML_CA_FILE"
 _OTHER_HOST = "use a name that is in it, or make one with 'distroml certs node --host'"
 _CERTIFICATE_ADVICE = {
@@ -32,11 +32,11 @@ _CERTIFICATE_ADVICE = {
     62: _OTHER_HOST,
     64: _OTHER_HOST,
 }
-"""By OpenSSL's X509_V_ERR number: not yet valid, expired, for another name, for another address."""
+"""Advice by OpenSSL's X509_V_ERR code: not yet valid, expired, host name mismatch, IP address mismatch."""
 
 
 def of_error(error: BaseException, url: str) -> str:
-    """A few words on a connection that failed."""
+    """Briefly explain a failed connection to ``url``."""
     if isinstance(error, TimeoutError):
         return "no response in time"
     cause = getattr(error, "certificate_error", None) or getattr(error, "os_error", error)
@@ -86,22 +86,22 @@ def of_busy(
     status: int, headers: Mapping[str, str], response: Mapping[str, object], body: bytes
 ) -> str:
     """Explain a status that makes the client try another node."""
-    said = response.get("detail") or response.get("title")
-    if said or NODE_HEADER in headers or not body:
-        return f"HTTP {status}: {said or 'not now'}"
+    detail = response.get("detail") or response.get("title")
+    if detail or NODE_HEADER in headers or not body:
+        return f"HTTP {status}: {detail or 'not now'}"
     return f"HTTP {status}, {_who(headers, body)}: {_HINTS.get(status, 'not now')}"
 
 
 def _who(headers: Mapping[str, str], body: bytes) -> str:
-    """Who seems to have responded instead of a node."""
+    """Describe the server that responded instead of a node, from its ``Server`` header and page title."""
     server = headers.get("Server", "")[:MAX_SAID_CHARS]
     title = _TITLE.search(body[:4096])
-    said = title.group(1).decode(errors="replace")[:MAX_SAID_CHARS] if title else ""
+    page_title = title.group(1).decode(errors="replace")[:MAX_SAID_CHARS] if title else ""
     who = f"from {server!r}" if server else "from a proxy or gateway"
-    return f"{who} ({said!r})" if said else who
+    return f"{who} ({page_title!r})" if page_title else who
 
 
 def _other_scheme(url: str) -> str:
-    """The address with TLS instead of without, or the other way round."""
+    """Return the origin of ``url`` with http and https swapped."""
     scheme, _, rest = url.partition("://")
     return f"{'http' if scheme == 'https' else 'https'}://{rest.partition('/')[0]}"

@@ -1,8 +1,8 @@
-"""Which node to ask next, how long to wait before, and when to give up: the client's retry policy.
+"""The client's retry policy: which node to try next, how long to wait, and when to give up.
 
-Pure: the time and the random numbers come from the caller. ``client`` asks ``next`` for an attempt, makes it, and
-tells ``failed`` what came of it. Nodes are tried in turn, beginning with the one that responded last; only after a
-full round does the client wait (exponential back-off with jitter), so one dead node costs no delay.
+The policy does no I/O; the caller supplies the time and random numbers. ``Transport`` gets an attempt from
+``Failover.next`` and reports a failure to ``Failover.failed``. Nodes are tried in turn, starting with the last one that
+responded. The client backs off (exponentially, with jitter) only after a full round, so one dead node adds no wait.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ DEFAULT_URL = f"http://127.0.0.1:{DEFAULT_PORT}"
 UNTRUSTED = "its certificate is not trusted"
 MAX_URLS = 64
 MAX_ATTEMPTS = 512
-"""Hard bound on one call, whatever its deadline is."""
+"""Maximum number of attempts per call, regardless of its deadline."""
 MAX_THROTTLED = 10
-"""How often one call waits after a 429. Some limits, such as that of stored jobs, do not pass with time."""
+"""Maximum retries per call after a 429. Some limits, such as the one on stored jobs, do not clear with time."""
 BACKOFF_BASE_S = 0.1
 BACKOFF_CAP_S = 2.0
 _URL = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]@?#]+)(:\d{1,5})?(/[^\s?#]*)?\Z")
 UNREACHED_ROUNDS = 4
-"""Rounds after which a call ends early if not one node could even be connected to (about a second)."""
+"""Number of rounds (about a second) after which a call fails early if no node accepted a connection."""
 
 
 def parse_urls(text: str) -> tuple[str, ...]:
-    """Base URLs of a comma-separated list; ``host:port`` means ``http://host:port``.
+    """Parse a comma-separated list of base URLs. ``host:port`` means ``http://host:port``.
 
     Raises:
-        ConfigError: nothing is named, a scheme other than http(s), or no host.
+        ConfigError: the list is empty or too long, or an entry is not an HTTP or HTTPS URL.
     """
     urls: list[str] = []
     for part in text.split(","):
@@ -59,7 +59,7 @@ def parse_urls(text: str) -> tuple[str, ...]:
 
 
 class Attempt(Struct, frozen=True):
-    """One try: sleep ``wait_s``, then ask ``url`` and take at most ``timeout_s`` for it."""
+    """A planned request: sleep for ``wait_s``, then contact ``url`` with a timeout of ``timeout_s``."""
 
     url: str
     wait_s: float
@@ -67,14 +67,14 @@ class Attempt(Struct, frozen=True):
 
 
 class Failover:
-    """The attempts of one call.
+    """The retry state of one call, which schedules its attempts across the nodes.
 
     Args:
-        urls: the nodes, each once.
-        start: index of the node to begin with.
-        deadline: when the call must be over, on the caller's clock.
-        random: uniform numbers in [0, 1).
-        persist: retry until the deadline even while no node can be reached (a cluster that restarts).
+        urls: the nodes' URLs, without duplicates.
+        start: the index of the node to try first.
+        deadline: the time by which the call must finish, on the caller's clock.
+        random: a source of uniform random numbers in [0, 1).
+        persist: retry until the deadline even if no node is reachable, as during a cluster restart.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Failover:
         return (self._start + max(0, self._attempts - 1)) % len(self._urls)
 
     def next(self, now: float) -> Attempt | None:
-        """The next attempt, or None when it is time to give up."""
+        """Return the next attempt, or ``None`` if the call should give up."""
         if self._refusal is not None:
             return self._again(now)
         round_number, position = divmod(self._attempts, len(self._urls))
@@ -126,13 +126,13 @@ class Failover:
     def failed(
         self, why: str, *, reached: bool, maybe_done: bool = False, retry_after_s: float = 0.0
     ) -> None:
-        """Note why the latest attempt failed.
+        """Record that the latest attempt failed.
 
         Args:
-            why: a few words, shown to people beside the URL.
-            reached: a connection was made, so there is a living host.
-            maybe_done: the node may have taken the request before it failed.
-            retry_after_s: what the node asked for.
+            why: a short explanation, shown to the user next to the URL.
+            reached: whether a connection was established.
+            maybe_done: whether the node may have processed the request.
+            retry_after_s: the delay that the node requested.
         """
         self._failures[self._urls[self.index]] = why
         self._reached = self._reached or reached
@@ -140,20 +140,19 @@ class Failover:
         self._retry_after_s = max(self._retry_after_s, min(retry_after_s, BACKOFF_CAP_S))
 
     def throttled(self, refusal: DistroMLError, retry_after_s: float) -> None:
-        """Note a 429: the same node is asked again after the whole wait, if there is time for that."""
+        """Record a 429, so that the same node is retried after the full delay if the deadline allows."""
         self.failed(refusal.detail, reached=True)
         self._refusal, self._retry_after_s = refusal, retry_after_s
         self._throttled += 1
 
     def renew(self, deadline: float) -> None:
-        """Record that the latest attempt works (a stream delivers): retries start at the next node,
-        with a new deadline."""
+        """Reset the retry state with a new deadline after a stream has worked. Retries start at the next node."""
         self._start, self._attempts, self._deadline = self.index, 1, deadline
         self._failures.clear()
         self._retry_after_s, self._throttled = 0.0, 0
 
     def error(self, what: str, key: str | None = None) -> DistroMLError:
-        """The exception for a call that was given up; names every URL tried and why it failed.
+        """Return the exception for a call that gave up, listing every URL tried and why it failed.
 
         Args:
             what: the request, such as ``GET /api/jobs``.
@@ -175,7 +174,7 @@ class Failover:
 
     def _advice(self) -> str:
         if any(why.startswith(UNTRUSTED) for why in self._failures.values()):
-            return ""  # something runs there, and the cause says what to do
+            return ""  # a server is running, and the failure already includes advice
         advice = (
             " Check that distroml-node runs there, or name other nodes with --url or DISTROML_URL."
         )
@@ -185,7 +184,7 @@ class Failover:
         return advice
 
     def _again(self, now: float) -> Attempt | None:
-        # Jitter, or all who were refused together come back together.
+        # Add jitter, so that clients that were throttled together do not retry together.
         wait_s = self._backoff_s(self._throttled - 1) + BACKOFF_BASE_S * self._random()
         if self._throttled > MAX_THROTTLED or now + wait_s >= self._deadline:
             return None

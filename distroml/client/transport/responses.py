@@ -1,4 +1,4 @@
-"""What a node's response means: a document, or one of the exceptions of ``distroml.errors``."""
+"""Conversion of a node's responses to JSON documents or to the exceptions of ``distroml.errors``."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ TRY_ELSEWHERE = frozenset({502, 503, 504})
 
 
 def accepted(status: int, reply: Json) -> Json:
-    """The response, unless it is a problem document."""
+    """Return ``reply``, or raise the matching exception if it is a problem document."""
     if status >= 400:
         raise error_from_problem(status, reply)
     if str(reply.get("type", "")).startswith(PROBLEM_PREFIX):
-        # The node had to send its status before it knew how this ends.
+        # The node had to send the status line before it knew the outcome.
         raise error_from_problem(int(reply.get("status", 500)), reply)
     return reply
 
 
 def error_from_problem(status: int, document: Json) -> DistroMLError:
-    """The exception for a problem document: by the last part of its ``type``, else by the status."""
+    """Return the exception for a problem document, chosen by the last part of its ``type`` or else by status."""
     slug = str(document.get("type", "")).rstrip("/").replace(":", "/").rpartition("/")[2]
     kind = _BY_SLUG.get(slug) or _BY_STATUS.get(status, DistroMLError)
     detail = document.get("detail") or document.get("title") or f"HTTP {status}"
@@ -48,11 +48,11 @@ _BY_STATUS: dict[int, type[DistroMLError]] = {
 
 
 def document_of(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: str) -> Json:
-    """The JSON object that a node responded with; empty for an empty body.
+    """Parse a response body as a JSON object. An empty body yields an empty dictionary.
 
     Raises:
-        aiohttp.ClientPayloadError: a node began to respond, and the rest is missing.
-        DistroMLError: no node responded.
+        aiohttp.ClientPayloadError: a node's response was truncated.
+        DistroMLError: the response did not come from a node.
     """
     if not raw:
         return {}
@@ -65,12 +65,12 @@ def document_of(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: s
     if response.status in TRY_ELSEWHERE:
         return {}
     if causes.NODE_HEADER in response.headers:
-        # Through a proxy that speaks HTTP/1.0 with the node, nothing else tells a broken response from a complete one.
+        # Behind a proxy that uses HTTP/1.0 upstream, invalid JSON is the only sign of truncation.
         raise library().ClientPayloadError("the response was cut off")
     raise DistroMLError(causes.of_response(url, response.status, response.headers, bytes(raw)))
 
 
 def retry_after_s_of(headers: Mapping[str, str]) -> float:
-    """How long a response asks to wait; 0 if it does not say."""
+    """Return the ``Retry-After`` header in seconds, or 0 if it is missing or not an integer."""
     text = headers.get("Retry-After", "")
     return float(text) if text.isdecimal() else 0.0

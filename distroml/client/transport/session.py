@@ -1,7 +1,7 @@
-"""One call to a cluster: an HTTP request or a stream that moves from node to node until one responds.
+"""HTTP requests, transfers and streams that fail over between the nodes of a cluster.
 
-``client`` gives the calls their names; ``failover`` decides which node is next; here is the I/O between them, with
-bounded times and sizes. aiohttp is imported with the first call: it costs more than the rest of the command line.
+``calls`` defines the API methods and ``failover`` chooses the next node. This module does the I/O, with bounded times
+and sizes. aiohttp is imported on the first call, since it takes longer to load than the rest of the CLI.
 """
 
 from __future__ import annotations
@@ -52,25 +52,28 @@ _Query = dict[str, str | list[str]]
 
 DEFAULT_TIMEOUT_S = 30.0
 IDLE_TIMEOUT_S = 6.0
-"""A node that sends nothing for this long is passed over; the call continues elsewhere."""
+"""Read timeout after which a call abandons a silent node and tries another."""
 RESUME_PAUSE_S = 0.05
 """Minimum time between two connections of a stream, so that a node which drops it at once is not
 flooded."""
 STREAM_HELD_S = 2.0
-"""A stream that was open this long has worked, even without an event. Nodes end it when its token expires."""
+"""Time after which an open stream counts as having worked, even without an event.
+
+Nodes close a stream when its token expires.
+"""
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 END_EVENT = "end"
 UPLOAD_TIMEOUT_S = 4 * 3600.0
 DOWNLOAD_IDLE_S = 600.0
-"""A node verifies a whole export before it sends the first byte."""
+"""Read timeout for downloads. It is long because a node verifies a whole export before sending the first byte."""
 
 
 class Transport:
-    """Connections to the nodes of one cluster.
+    """An HTTP session for one cluster, with failover between its nodes.
 
     Args:
         target: the cluster, or the base URLs of its nodes.
-        timeout_s: bound of each call, all retries included.
+        timeout_s: the timeout of each call, including all retries.
 
     Raises (all calls):
         Unavailable: no node responded in time; names all URLs tried. OutcomeUnknown where a write may have happened.
@@ -109,12 +112,12 @@ class Transport:
         key: str | None = None,
         timeout_s: float | None = None,
     ) -> Json:
-        """One request, served by some node.
+        """Send a request, failing over between nodes, and return the response document.
 
         Args:
-            params: query parameters; those that are None are left out.
-            key: Idempotency-Key, the same for all retries; required for a write.
-            timeout_s: in place of the client's own bound, for what takes long.
+            params: query parameters; those that are None are omitted.
+            key: the ``Idempotency-Key`` to send with every attempt; required for a write.
+            timeout_s: overrides the client's timeout, for slow operations.
         """
         headers = {} if key is None else {"Idempotency-Key": key}
         if body is not None:
@@ -154,8 +157,11 @@ class Transport:
         raise failover.error(f"{method} {path}", key)
 
     async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
-        """PUT bytes to the node that responded last. If that one is Unavailable, the next call
-        begins with another. The chunks can be sent only once, so ``Throttled`` is left to the caller."""
+        """Stream ``chunks`` in a PUT request to the last node that responded, without retrying.
+
+        If that node is unavailable, the next call starts with another. The chunks can be consumed only once, so the
+        caller must handle ``Throttled``.
+        """
         index = self._preferred
         attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
         headers = {"Content-Type": "application/octet-stream"}
@@ -210,7 +216,7 @@ class Transport:
                     failover.failed(error.detail, reached=True)
                     continue
                 self._preferred = failover.index
-                # The cluster's copy may be removed next.
+                # Sync to disk, since the user may delete the cluster's copy next.
                 await asyncio.to_thread(replace_durably, part, target)
                 return size
             raise failover.error(f"GET {path}")
@@ -218,7 +224,7 @@ class Transport:
             part.unlink(missing_ok=True)
 
     async def _fetch(self, attempt: Attempt, path: str, part: Path, query: _Query) -> int:
-        """The file from one node, whole. Raises what its problem document says."""
+        """Download a whole file from one node to ``part`` and return its size. An error response is raised."""
         aiohttp = library()
         timeout = aiohttp.ClientTimeout(
             total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=DOWNLOAD_IDLE_S
@@ -240,7 +246,10 @@ class Transport:
     async def _ask(
         self, attempt: Attempt, method: str, path: str, **request: Any
     ) -> tuple[int, float, Json, str]:
-        """One request to one node: status, Retry-After in seconds, document, and why another node is to be asked."""
+        """Send one request to one node.
+
+        Returns the status, ``Retry-After`` in seconds, the document, and the reason to try another node (if any).
+        """
         aiohttp = library()
         timeout = aiohttp.ClientTimeout(
             total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=IDLE_TIMEOUT_S
@@ -264,7 +273,7 @@ class Transport:
     async def stream(
         self, job_path: str, cursor: str | None, types: Sequence[str]
     ) -> AsyncGenerator[StreamMessage, None]:
-        """The events of a job after ``cursor``, through the end event, from one node or several in turn."""
+        """Yield a job's events from ``cursor`` to the end event, resuming on another node after a failure."""
         aiohttp = library()
         failover = self._failover(persist=True)
         while (attempt := failover.next(_now())) is not None:
@@ -304,7 +313,7 @@ class Transport:
     def _events(
         self, attempt: Attempt, job_path: str, cursor: str | None, types: Sequence[str]
     ) -> AsyncGenerator[Json, None]:
-        """What one node says until it closes the stream."""
+        """Open the event stream on one node, over a WebSocket if possible and otherwise as Server-Sent Events."""
         query = {} if cursor is None else {"cursor": cursor}
         if types:
             query["types"] = ",".join(types)
@@ -312,7 +321,7 @@ class Transport:
         return read(self._open(), f"{attempt.url}{job_path}/stream", query)
 
     async def _explain_refusal(self, job_path: str, status: int) -> DistroMLError:
-        """A refused WebSocket carries no document: ask for the job to learn what is wrong."""
+        """Return the error behind a refused stream by fetching the job, since a refused WebSocket has no body."""
         try:
             await self.call("GET", job_path)
         except DistroMLError as error:
@@ -343,7 +352,7 @@ class Transport:
 
 
 def note_sent() -> aiohttp.TraceConfig:
-    """Has each request add its method to its ``trace_request_ctx``, a set, once it was sent to anybody.
+    """Return a trace config that adds a request's method to its ``trace_request_ctx`` set once it is sent.
 
     aiohttp resends an idempotent request if a keep-alive connection turns out to be closed. So a
     refused connection does not mean that nothing happened: the node may have died after receiving
@@ -360,7 +369,10 @@ def note_sent() -> aiohttp.TraceConfig:
 
 
 def _without_retry() -> aiohttp.ClientMiddlewareType:
-    """Return a middleware for one request. Before 3.14, aiohttp repeats a failed PUT with what is left of its body."""
+    """Return a single-use middleware that prevents aiohttp from retrying a request.
+
+    Before version 3.14, aiohttp retries a failed PUT with only the remainder of its body.
+    """
     failures: list[Exception] = []
 
     async def send_once(
@@ -380,7 +392,10 @@ def _without_retry() -> aiohttp.ClientMiddlewareType:
 async def _watched(
     chunks: Iterator[bytes], stall: asyncio.Timeout, limit_s: float
 ) -> AsyncIterator[bytes]:
-    """Each chunk has to be taken within ``limit_s``: aiohttp has no limit for a node that has stopped reading."""
+    """Yield ``chunks``, letting ``stall`` expire if one is not consumed within ``limit_s``.
+
+    aiohttp has no timeout for a node that has stopped reading.
+    """
     while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
         stall.reschedule(asyncio.get_running_loop().time() + limit_s)
         yield chunk
@@ -388,9 +403,11 @@ async def _watched(
 
 
 def _query(params: Params | None) -> _Query:
-    """A list becomes a repeated parameter."""
-    given = {name: value for name, value in (params or {}).items() if value is not None}
-    return {name: one if isinstance(one, list) else str(one) for name, one in given.items()}
+    """Convert query parameters to strings, dropping ``None``. A list becomes a repeated parameter."""
+    present = {name: value for name, value in (params or {}).items() if value is not None}
+    return {
+        name: value if isinstance(value, list) else str(value) for name, value in present.items()
+    }
 
 
 def _now() -> float:

@@ -23,15 +23,15 @@ CONNECT_TIMEOUT_S = 3.0
 PING_S = 5.0
 """Ping interval of a WebSocket; a node that does not respond within half of it counts as dead."""
 SILENCE_S = 50.0
-"""Nodes send something every 20 s, and proxies give up after 60 s."""
+"""Read timeout for Server-Sent Events. Nodes send something every 20 s, and proxies give up after 60 s."""
 MAX_EVENT_BYTES = 4 * 1024 * 1024
 EVENT_STREAM_TYPE = "text/event-stream"
 OPENED: dict[str, Any] = {}
-"""Comes before the events, as soon as the node has accepted the stream."""
+"""A sentinel that is yielded before any event, as soon as the node has accepted the stream."""
 
 
 def library() -> ModuleType:
-    """aiohttp, loaded when it is first needed: a command that asks no node does without it."""
+    """Import and return aiohttp. It is loaded lazily, since commands that contact no node do not need it."""
     return importlib.import_module("aiohttp")
 
 
@@ -42,7 +42,7 @@ class NoWebSocket(Exception):
 async def websocket_events(
     session: aiohttp.ClientSession, url: str, query: Mapping[str, str]
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """Events until the node closes the stream.
+    """Yield ``OPENED`` and then the events of a WebSocket stream, until the node closes it.
 
     Raises:
         NoWebSocket: the response is neither a WebSocket upgrade nor an error.
@@ -67,7 +67,7 @@ async def websocket_events(
 async def plain_events(
     session: aiohttp.ClientSession, url: str, query: Mapping[str, str]
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """The same as ``websocket_events``, by a request that every proxy passes on."""
+    """Yield ``OPENED`` and then the events of a Server-Sent Events stream, which any proxy forwards."""
     aiohttp = library()
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S)
     headers = {"Accept": EVENT_STREAM_TYPE}
@@ -87,7 +87,7 @@ async def plain_events(
 
 
 async def data_of_events(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    """The data of each complete event; comments, names and what is cut off at the end are left out.
+    """Parse Server-Sent Events and yield the data of each, skipping comments, names and an incomplete last event.
 
     Raises:
         ValueError: an event is larger than ``MAX_EVENT_BYTES``.

@@ -1,4 +1,4 @@
-"""Which cluster a client talks to, and as whom: arguments win over variables, variables over the saved login."""
+"""Resolution of a client's cluster and credentials from arguments, then the environment, then the saved login."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class GivenToken(Struct, frozen=True):
 
 
 class TokenFile(Struct, frozen=True):
-    """Read for each request: schedulers replace such a file while a program runs."""
+    """A token that is read from a file for each request, since schedulers may rotate it while a program runs."""
 
     path: Path
 
@@ -46,7 +46,7 @@ class TokenFile(Struct, frozen=True):
 
 
 class SavedToken(Struct, frozen=True):
-    """Read for each request, so that a program which runs for days follows ``login`` and ``logout``."""
+    """The token of a saved login, reread for each request so that long-running programs see logins and logouts."""
 
     file: CredentialsFile
     urls: tuple[str, ...]
@@ -62,8 +62,11 @@ class SavedToken(Struct, frozen=True):
         return login.token if login else None
 
     async def _renew(self) -> Login | None:
-        """Under the file's lock: many providers end the sign-in if a refresh token is used twice."""
-        from distroml.client.login import oidc  # few commands need it, and all would load it
+        """Renew the saved token if it is still due, and return the login.
+
+        This holds the file's lock, because many providers revoke the sign-in if a refresh token is used twice.
+        """
+        from distroml.client.login import oidc  # imported late: rarely needed
 
         async with self.file.editing() as logins:
             login = login_for(logins, self.urls)
@@ -76,16 +79,16 @@ TokenSource = GivenToken | TokenFile | SavedToken
 
 
 class Target(Struct, frozen=True, kw_only=True):
-    """The nodes of one cluster, how they prove who they are, and how the client does."""
+    """The connection settings for one cluster: node URLs, token source and trusted CAs."""
 
     urls: tuple[str, ...]
     token: TokenSource | None = None
     authorities: str = ""
-    """PEM; empty: those of the system."""
+    """The trusted CA certificates as PEM. If empty, the system's are used."""
     allow_http: bool = False
 
     def check_confidential(self) -> None:
-        """Raises ConfigError if a token would cross the network in clear text, unless that is allowed."""
+        """Raise ``ConfigError`` if a token would cross the network unencrypted, unless ``allow_http`` is set."""
         exposed = [url for url in self.urls if not is_confidential(url)]
         if exposed and not self.allow_http:
             raise ConfigError(
@@ -102,7 +105,9 @@ def find_target(
     allow_http: bool = False,
     environ: Mapping[str, str] = os.environ,
 ) -> Target:
-    """Fill in what the arguments leave open. An empty ``token`` means that none is sent.
+    """Build a ``Target`` from the arguments, with defaults from the environment and the saved login.
+
+    An empty ``token`` means that none is sent.
 
     Raises:
         ConfigError: a URL, token or file cannot be used.
@@ -122,10 +127,10 @@ def find_target(
 
 
 def token_in(raw: bytes, origin: str) -> str:
-    """The token in what was pasted or saved; ``#`` begins a comment line.
+    """Extract a token from pasted input or a file's contents, ignoring lines that start with ``#``.
 
     Raises:
-        ConfigError: it is none; the text itself is not quoted.
+        ConfigError: the input is not a token. The message does not quote it.
     """
     lines = recoded(raw).decode(errors="replace").splitlines()
     text = unwrapped("\n".join(line for line in lines if not line.startswith("#")))
@@ -165,5 +170,5 @@ def _path(path: str | os.PathLike[str]) -> Path:
 
 
 def default_project() -> str | None:
-    """The project that ``DISTROML_PROJECT`` names, if any."""
+    """Return the project named by ``DISTROML_PROJECT``, if any."""
     return unwrapped(os.environ.get("DISTROML_PROJECT", "")) or None

@@ -1,4 +1,4 @@
-"""Passes on the trace that this process runs in, such as that of a CI pipeline or of another job."""
+"""Propagation of the trace that this process runs in, such as that of a CI pipeline or another job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_STATE_CHARACTERS: Final = 512
 
 
 def trace_headers(environ: Mapping[str, str]) -> dict[str, str]:
-    """The W3C headers for ``TRACEPARENT`` and ``TRACESTATE``. What is malformed is left out."""
+    """Return W3C trace headers from ``TRACEPARENT`` and ``TRACESTATE``, omitting malformed values."""
     parent = parse_traceparent(unwrapped(environ.get(TRACEPARENT, "")))
     if parent is None:
         return {}

@@ -1,1 +1,1 @@
-"""The node that a launcher starts for itself, and the removal of all that it leaves."""
+"""The private node that a launcher starts for itself, and the cleanup of its processes and files."""

@@ -1,4 +1,4 @@
-"""Makes and removes a launcher's private directory, which holds its node's data, sockets and token."""
+"""Creation and removal of a launcher's private directory, which holds its node's data, sockets and token."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distroml.runtime.script.inside.line import LAUNCHER
 
 PREFIX: Final = "distroml-launcher-"
 MAX_PARENT_BYTES: Final = 40
-"""Below a longer path, those of the Unix sockets would be too long."""
+"""Maximum length of the parent path. A longer one would make the Unix socket paths too long."""
 ENOUGH_BYTES: Final = 64 * 2**20
 OTHER_PARENTS: Final = ("/tmp", "/var/tmp", "/dev/shm")
 TIMEOUT_S: Final = 10.0
@@ -24,7 +24,7 @@ POLL_S: Final = 0.01
 
 
 def make() -> tuple[Path, int]:
-    """Make the directory. Return it with a descriptor that marks it as being in use while it is open."""
+    """Create a private directory, and return it with a locked descriptor that marks it as in use until closed."""
     parent = choose_parent(os.path.realpath(tempfile.gettempdir()))
     directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
     lock = os.open(directory, os.O_RDONLY)  # systemd-tmpfiles, too, spares a locked directory
@@ -35,14 +35,17 @@ def make() -> tuple[Path, int]:
 
 
 def choose_parent(wanted: str) -> str:
-    """Return the first temporary directory with enough room, or else that with the most. A node on a full disk starts no ranks."""
+    """Return the first temporary directory with enough free space, or else the one with the most.
+
+    A node on a full disk starts no ranks.
+    """
     usable = [
-        one
-        for one in (wanted, *OTHER_PARENTS)
-        if len(os.fsencode(one)) <= MAX_PARENT_BYTES and os.access(one, os.W_OK)
+        parent
+        for parent in (wanted, *OTHER_PARENTS)
+        if len(os.fsencode(parent)) <= MAX_PARENT_BYTES and os.access(parent, os.W_OK)
     ]
     return max(
-        usable, key=lambda one: min(shutil.disk_usage(one).free, ENOUGH_BYTES), default=wanted
+        usable, key=lambda parent: min(shutil.disk_usage(parent).free, ENOUGH_BYTES), default=wanted
     )
 
 
@@ -68,5 +71,8 @@ def remove_abandoned(parent: Path) -> None:
 
 
 def _mark_name() -> str:
-    """Name the file that says which kernel has the lock: hosts may share a temporary directory without sharing its locks."""
+    """Return the name of the marker file that identifies the kernel holding a directory's lock.
+
+    Hosts may share a temporary directory without sharing its locks.
+    """
     return f"locked-by-{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}"

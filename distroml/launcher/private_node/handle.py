@@ -1,4 +1,4 @@
-"""Starts a launcher's node, and ends it with everything that it has started."""
+"""The launcher's handle for starting its node, and for stopping it with all its descendants."""
 
 from __future__ import annotations
 
@@ -19,20 +19,23 @@ from distroml.launcher.private_node import directory
 
 LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 600.0
-"""Imports from a busy network file system can take minutes."""
+"""Timeout for the node to start. Imports from a busy network file system can take minutes."""
 STOP_TIMEOUT_S: Final = 45.0
 POLL_S: Final = 0.01
 LAST_WORDS_BYTES: Final = 2000
 
 
 class PrivateNode:
-    """A node that only this user can use. It imports its modules from construction on, and runs from ``start`` on."""
+    """A node subprocess that only the current user can access.
+
+    Construction spawns the process so that it can import its modules early. The node runs once ``start`` is called.
+    """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self.directory, self._lock = directory.make()
         self.token_file = self.directory / "token"
         self._log = (self.directory / "node.log").open("a+b")
-        # Bound but not listening: the kernel gives the port to nobody else who asks for a free one.
+        # Bound but not listening, which keeps the kernel from handing the port out as a free one.
         self._port = socket.socket()
         self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._supervisor = subprocess.Popen(
@@ -65,7 +68,7 @@ class PrivateNode:
             ) from None
         self.token_file.touch(0o600)
         self.token_file.write_text(f"{token}\n")
-        own = {
+        defaults = {
             "data_dir": self.directory / "node",
             "http": self.url.removeprefix("http://"),
             "admin_token_file": self.token_file,
@@ -73,7 +76,7 @@ class PrivateNode:
         }
         arguments = [
             f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}")
-            for name, value in {**own, **settings}.items()
+            for name, value in {**defaults, **settings}.items()
             if value is not False
         ]
         assert self._supervisor.stdin is not None
@@ -94,11 +97,11 @@ class PrivateNode:
         raise Unavailable(f"this host's node has not started within {START_TIMEOUT_S:.0f} s.")
 
     def check(self) -> None:
-        """Raise ``Unavailable`` if the node has ended for good."""
+        """Raise ``Unavailable``, quoting the node's log, if the node has exited and will not be restarted."""
         if self._supervisor.poll() is not None:
             self._log.seek(max(0, self._log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES))
-            last_words = self._log.read().decode(errors="replace").strip()
-            raise Unavailable(f"this host's node has ended: {last_words or 'it was killed'}")
+            log_tail = self._log.read().decode(errors="replace").strip()
+            raise Unavailable(f"this host's node has ended: {log_tail or 'it was killed'}")
 
     def close(self) -> None:
         """Kill the node, its workers and their scripts, and remove the directory."""
@@ -114,8 +117,12 @@ class PrivateNode:
 
 def _environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the node's variables, without the settings of any other node on this host."""
-    kept = {name: value for name, value in environ.items() if not name.startswith("DISTROML_")}
-    path = [os.path.abspath(one) for one in kept.get("PYTHONPATH", "").split(os.pathsep) if one]
+    inherited = {name: value for name, value in environ.items() if not name.startswith("DISTROML_")}
+    path = [
+        os.path.abspath(entry)
+        for entry in inherited.get("PYTHONPATH", "").split(os.pathsep)
+        if entry
+    ]
     if Path(distroml.__file__).parent.parent == Path.cwd():  # a clone that may not be installed
         path.append(os.getcwd())
-    return kept | {"PYTHONPATH": os.pathsep.join(path)}
+    return inherited | {"PYTHONPATH": os.pathsep.join(path)}

@@ -33,7 +33,10 @@ _FOR_RANKS: Final = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP),
     *(signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2),
 )
-"""Slurm and systemd signal every process of a job. The node and its workers must stay while the ranks save."""
+"""The signals that the supervisor and its node block, because they are meant for the ranks.
+
+Slurm and systemd signal every process of a job, but the node and its workers must survive while the ranks save.
+"""
 
 
 def main(private: Path) -> None:
@@ -50,7 +53,7 @@ def main(private: Path) -> None:
 
 
 def _keep_running(arguments: list[str]) -> None:
-    """Return when the launcher is gone, or the node cannot run."""
+    """Run the node and restart it after crashes, until the launcher exits or the node cannot run."""
     launcher = select.poll()
     launcher.register(sys.stdin, select.POLLHUP)
     node, crashes_s = _fork_node(arguments), list[float]()

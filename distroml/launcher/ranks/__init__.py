@@ -1,1 +1,1 @@
-"""The launcher's side of the ranks of its host: how many there are, how they start, where they write and how they stop."""
+"""Management of the local ranks: their number, commands, log files and shutdown."""

@@ -1,4 +1,4 @@
-"""Works out the command and variables of each rank of this host, as torchrun does. Pure."""
+"""Pure functions that compute each local rank's command and environment as torchrun does."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from distroml.spec.gpus import VISIBLE_GPUS
 
 
 def greeting_for(line: Line, host: Host, cluster: Cluster, python: str) -> Greeting:
-    """Return what the workers need in order to start this host's ranks.
+    """Return the commands and environment with which the workers start this host's ranks.
 
     Raises:
         InvalidSpec: ``--virtual-local-rank`` lacks a GPU for a rank.

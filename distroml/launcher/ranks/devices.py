@@ -1,4 +1,4 @@
-"""Finds the number of ranks that ``--nproc-per-node`` asks for."""
+"""Resolution of ``--nproc-per-node`` to a number of ranks."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ os._exit(0)
 
 
 def count_ranks(wanted: int | str) -> int:
-    """Return the number itself, or that of the named devices.
+    """Return the number of ranks for ``--nproc-per-node``, which is a number or a device type such as "gpu".
 
-    The user's torch counts them, since each release and vendor does so differently. It runs in a process of its own, so that
-    the launcher keeps neither its memory nor a device.
+    The user's torch counts the devices, since each release and vendor does so differently. It runs in a subprocess, so
+    that the launcher holds neither its memory nor a device.
 
     Raises:
         InvalidSpec: there are no such devices.
     """
     if isinstance(wanted, int):
         return wanted
-    asked = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", "-c", _ASK_TORCH, wanted],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         check=False,
     )
-    if asked.returncode != 0:
-        why = os.fsdecode(asked.stderr).strip().rpartition("\n")[2].rstrip(".")
+    if result.returncode != 0:
+        why = os.fsdecode(result.stderr).strip().rpartition("\n")[2].rstrip(".")
         raise InvalidSpec(f"--nproc-per-node {wanted}: {why}. Give a number instead.")
-    return int(asked.stdout.split()[-1])
+    return int(result.stdout.split()[-1])

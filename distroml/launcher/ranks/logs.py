@@ -18,7 +18,7 @@ from distroml.spec.frameworks.torchrun import STDERR, STDOUT, Line
 
 DEFAULT_PREFIX: Final = "[${role_name}${local_rank}]:"
 _NAMES: Final = {STDOUT: "stdout.log", STDERR: "stderr.log"}
-"""By the bit that selects a stream, which is also its descriptor."""
+"""The log file name of each stream, keyed by its selection bit, which is also its file descriptor."""
 
 
 class Logs:
@@ -47,7 +47,7 @@ class Logs:
         return LogFiles(stdout, stderr, str(folder / "error.json"))
 
     def close(self) -> None:
-        """Print the rest of the files that are followed."""
+        """Print the remaining output of all ``--tee`` files, and stop following them."""
         for tee in list(self._tees.values()):
             tee.finish()
 
@@ -85,7 +85,10 @@ def _followed(line: Line, local_rank: int) -> int:
 
 
 def _make_root(line: Line, host: Host, run_id: str) -> Path:
-    """Make the folder of this run. Without ``--log-dir``, it is kept only if it gets what the console does not show."""
+    """Return the run's log folder, creating it if it must outlive the launcher.
+
+    Without ``--log-dir``, the logs are preserved only if they contain something that the console does not show.
+    """
     if line.log_dir:
         try:
             os.makedirs(line.log_dir, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Answers the workers of this host, and signals their scripts when the launcher shuts down."""
+"""The launcher's server for its local workers, which also signals their scripts at shutdown."""
 
 from __future__ import annotations
 
@@ -29,10 +29,12 @@ POLL_S: Final = 0.02
 
 
 class RankServer:
-    """Serves each worker in a thread of its own.
+    """A Unix socket server that sends workers their commands and log files, and tracks their scripts' pids.
+
+    Each worker is served in its own thread.
 
     Args:
-        are_wrapped: whether a rank may be a shell, which a signal ends while the script below it is still saving.
+        are_wrapped: whether a rank may be a shell, which a signal kills while its child script is still saving.
     """
 
     def __init__(
@@ -43,7 +45,7 @@ class RankServer:
         self._pids: set[int] = set()
         self._signal: signal.Signals | None = None
         self.has_news = threading.Event()
-        """Set when a script ends."""
+        """An event that is set when a script exits or a worker disconnects."""
         self._listener = socket.create_server(str(directory / SOCKET), family=socket.AF_UNIX)
         threading.Thread(target=self._accept, name="workers", daemon=True).start()
 
@@ -54,7 +56,10 @@ class RankServer:
             return sorted(self._pids)
 
     def shut_down(self, number: signal.Signals, timeout_s: float) -> None:
-        """Signal the process group of each script, and kill those that outlast the timeout. None starts from now on."""
+        """Signal each script's process group, and kill those still running after the timeout.
+
+        No new script starts after this call.
+        """
         self._send(number)
         deadline_s = time.monotonic() + timeout_s
         while pids := self.running():
@@ -110,6 +115,7 @@ class RankServer:
                 _signal_group(pid, self._signal)
 
     def _await_shutdown(self, pid: int) -> bool:
+        """If the launcher is shutting down, wait for the script ``pid`` to exit and return ``True``."""
         self.has_news.set()
         while self._signal is not None and pid in self._pids:
             time.sleep(POLL_S)

@@ -18,7 +18,7 @@ _printing = threading.Lock()
 
 
 class Tee:
-    """Follows one file in a thread, so that a slow console holds up nothing else.
+    """A thread that copies a growing log file to the console, so that a slow console blocks nothing else.
 
     Args:
         filters: a line that contains one of them is also appended to ``filtered``.
@@ -36,7 +36,7 @@ class Tee:
         self._thread.start()
 
     def finish(self) -> None:
-        """Return once all that the file has by now is printed."""
+        """Print the rest of the file, and wait for the thread to exit."""
         self._finished.set()
         self._thread.join()
 
@@ -55,6 +55,6 @@ class Tee:
         data = os.fsencode(self._prefix + text)
         with _printing:
             console.write(self._descriptor, data)
-            if any(one in text for one in self._filters):
+            if any(word in text for word in self._filters):
                 with contextlib.suppress(OSError), self._filtered.open("ab") as file:
                     file.write(data)

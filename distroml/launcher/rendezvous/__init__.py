@@ -1,4 +1,4 @@
-"""Lets the copies of ``distroml-run`` on several hosts meet, form a cluster, and end together."""
+"""The rendezvous, through which ``distroml-run`` processes on several hosts form a cluster and exit together."""
 
 from distroml.launcher.rendezvous.meeting import meet
 

@@ -1,4 +1,4 @@
-"""Makes and answers the calls between launchers, in a thread that lasts as long as this host takes part."""
+"""The background thread that exchanges status messages with other launchers while this host takes part."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ from distroml.launcher.rendezvous.wire import Channel, OtherKey
 
 TICK_S: Final = 0.1
 VOTER_PAUSE_S: Final = 0.25
-"""Between a voter's calls to the endpoint; well below ``gathering.QUIET_S``."""
+"""Interval between a voter's calls to the endpoint. It must stay well below ``gathering.QUIET_S``."""
 MAX_CALLERS: Final = 256
 MAX_WARNINGS: Final = 16
 STOP_LIMIT_S: Final = 2.0
 
 
 class Calls:
-    """Keeps a launcher's ``Knowledge`` up to date. It takes over ``contact``, the launcher's own bound socket."""
+    """A background thread that exchanges statuses with other launchers to keep ``Knowledge`` up to date.
+
+    It takes ownership of ``contact``, the launcher's bound socket.
+    """
 
     def __init__(
         self,
@@ -43,7 +46,7 @@ class Calls:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.has_told_end = threading.Event()
-        """Set once the endpoint was called with the end, so that it admits nobody to the ended run."""
+        """An event that is set once the run's end was reported to the endpoint, which then admits nobody to it."""
         self._servers: list[asyncio.Server] = []
         self._callers = 0
         self._warnings: set[str] = set()
@@ -55,7 +58,7 @@ class Calls:
 
     @contextlib.contextmanager
     def knowledge(self) -> Iterator[Knowledge]:
-        """Lend the knowledge to one thread at a time."""
+        """Acquire the lock and yield the shared ``Knowledge``."""
         with self._lock:
             yield self._knowledge
 
@@ -68,11 +71,11 @@ class Calls:
         tasks = {"": asyncio.create_task(self._attend_endpoint())}
         try:
             while not self._stop.is_set():
-                with self.knowledge() as known:
-                    known.try_to_found(f"run-{secrets.token_hex(8)}", time.monotonic())
-                    peers = known.contacts
-                    if known.status.end:
-                        peers += map(known.peer, known.uninformed(time.monotonic())[:MAX_CALLERS])
+                with self.knowledge() as state:
+                    state.try_to_found(f"run-{secrets.token_hex(8)}", time.monotonic())
+                    peers = state.contacts
+                    if state.status.end:
+                        peers += map(state.peer, state.uninformed(time.monotonic())[:MAX_CALLERS])
                 for name in [name for name, task in tasks.items() if task.done()]:
                     tasks.pop(name).result()
                 for peer in peers:
@@ -84,11 +87,11 @@ class Calls:
                 server.close()
 
     async def _attend_endpoint(self) -> None:
-        """Listen at the endpoint if that falls to this launcher, and otherwise keep calling it."""
+        """Listen at the rendezvous endpoint if this launcher hosts it, and otherwise poll it."""
         while not self.has_told_end.is_set():
-            with self.knowledge() as known:
-                status, listens, votes = known.status, known.gathering is not None, known.votes
-            # Voters go on calling, which is how a first host that was started again learns of the run.
+            with self.knowledge() as state:
+                status, listens, votes = state.status, state.gathering is not None, state.votes
+            # Voters keep calling, so that a restarted endpoint host learns about the run.
             if not listens and (votes or status.end or not status.run):
                 await self._call_endpoint(may_listen=not status.end)
             if status.end:
@@ -100,23 +103,23 @@ class Calls:
         try:
             if may_listen and await self._is_host():
                 await self._serve(network.bound(self._access.only_at, endpoint.port))
-                with self.knowledge() as known:
-                    known.gathering = Gathering(self._options, time.monotonic())
+                with self.knowledge() as state:
+                    state.gathering = Gathering(self._options, time.monotonic())
                 return
         except OSError as error:  # usually another launcher on this machine was faster
             cannot_listen = f"; this host cannot listen there: {network.described(error)}"
         try:
             reply = await self._call(endpoint)
         except OtherKey as error:
-            with self.knowledge() as known:
-                known.error = f"The rendezvous at {endpoint} {error}: {HOW_TO_GIVE}."
+            with self.knowledge() as state:
+                state.error = f"The rendezvous at {endpoint} {error}: {HOW_TO_GIVE}."
         except (OSError, EOFError) as error:
             why = network.described(error) + cannot_listen
-            with self.knowledge() as known:
-                known.waits_for = f"the rendezvous at {endpoint} ({why})"
+            with self.knowledge() as state:
+                state.waits_for = f"the rendezvous at {endpoint} ({why})"
         else:
-            with self.knowledge() as known:
-                known.endpoint_replied(reply, time.monotonic())
+            with self.knowledge() as state:
+                state.endpoint_replied(reply, time.monotonic())
 
     async def _is_host(self) -> bool:
         if self._options.is_host is not None:
@@ -129,13 +132,13 @@ class Calls:
             with contextlib.suppress(ConnectionRefusedError):
                 reply = await self._call(peer.contact)
         except OtherKey as error:
-            with self.knowledge() as known:
-                known.error = f"The run on {peer.host} {error}: {HOW_TO_GIVE}."
+            with self.knowledge() as state:
+                state.error = f"The run on {peer.host} {error}: {HOW_TO_GIVE}."
         except (OSError, EOFError):
-            pass  # silence proves nothing
+            pass  # a timeout does not prove that the peer has left
         else:
-            with self.knowledge() as known:
-                known.peer_replied(peer, reply, time.monotonic())
+            with self.knowledge() as state:
+                state.peer_replied(peer, reply, time.monotonic())
         await asyncio.sleep(2 * self._options.pause_s)
 
     async def _call(self, address: Address) -> Status:
@@ -144,9 +147,9 @@ class Calls:
             async with asyncio.timeout(self._options.exchange_timeout_s):
                 channel = Channel(reader, writer)
                 await channel.authenticate(self._access.key, is_caller=True)
-                with self.knowledge() as known:
-                    known.reached_at(channel.local_address)
-                    status = known.status
+                with self.knowledge() as state:
+                    state.reached_at(channel.local_address)
+                    status = state.status
                 await channel.send(status)
                 return await channel.receive()
 
@@ -176,9 +179,9 @@ class Calls:
     async def _answer(self, channel: Channel) -> None:
         await channel.authenticate(self._access.key, is_caller=False)
         caller = await channel.receive()
-        with self.knowledge() as known:
-            known.reached_at(channel.local_address)
-            reply = known.answer(caller, time.monotonic())
+        with self.knowledge() as state:
+            state.reached_at(channel.local_address)
+            reply = state.answer(caller, time.monotonic())
         why = reply.refusal or difference(reply.terms, caller.terms)
         if why and not (reply.end or caller.run):
             self._warn(f"turned away {caller.peer.host}: {why}")

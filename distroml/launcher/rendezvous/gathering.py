@@ -1,4 +1,4 @@
-"""Decides when the launchers that have called the endpoint found a run, and what that run is. Pure."""
+"""Pure logic that decides when the launchers at the endpoint can form a run, and with which members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from distroml.launcher.rendezvous.options import Options
 
 FOUNDERS: Final = 3
 QUIET_S: Final = 1.25
-"""How long an endpoint listens before it founds a run. The voters of a living run call it within this time."""
+"""Time that an endpoint listens before it creates a run. The voters of a live run call it within this time."""
 MAX_NAMED: Final = 8
 
 
@@ -34,7 +34,7 @@ class Gathering:
         self._callers: dict[str, _Caller] = {}
 
     def hear(self, status: Status, now_s: float) -> str:
-        """Record a call. Returns why the caller is refused, or an empty string."""
+        """Record a launcher's call, and return the reason if it is refused, or else an empty string."""
         peer = status.peer
         caller = self._callers.setdefault(peer.name, _Caller(status, now_s, now_s))
         caller.status, caller.last_s = status, now_s
@@ -52,32 +52,36 @@ class Gathering:
         return ""
 
     def waits_for(self, now_s: float) -> str:
-        """Forget the callers that are gone, and say why no run can be founded now; empty if one can."""
+        """Drop expired callers, and return what a new run is waiting for, or an empty string if it can be created."""
         options = self._options
         self._callers = {
-            name: one
-            for name, one in self._callers.items()
-            if now_s - one.last_s < options.expiry_s and not one.status.end
+            name: caller
+            for name, caller in self._callers.items()
+            if now_s - caller.last_s < options.expiry_s and not caller.status.end
         }
-        here = [one.status for one in self._callers.values()]
-        if members := [one.peer.host for one in here if one.run]:
+        statuses = [caller.status for caller in self._callers.values()]
+        if members := [status.peer.host for status in statuses if status.run]:
             return f"the run on {named(members)} to regain its quorum or to end"
-        if reason := _missing([one.peer for one in here], options) or _doubted(here, options):
+        if reason := _missing([status.peer for status in statuses], options) or _doubted(
+            statuses, options
+        ):
             return reason
-        enough_s = sorted(one.first_s for one in self._callers.values())[options.fewest - 1]
-        if len(here) < options.most and now_s < enough_s + options.last_call_s:
+        enough_s = sorted(caller.first_s for caller in self._callers.values())[options.fewest - 1]
+        if len(statuses) < options.most and now_s < enough_s + options.last_call_s:
             return (
                 f"more hosts, for {options.last_call_s:g} s (--rdzv-conf last_call_timeout): "
-                f"{len(here)} of at most {options.most} are here"
+                f"{len(statuses)} of at most {options.most} are here"
             )
         return "word of a run that has already begun" if now_s < self._opened_s + QUIET_S else ""
 
     def found(self, cluster_id: str, address: str) -> Run:
-        """Make a run of the callers. Those that called over loopback get the ``address`` of the endpoint's host."""
+        """Create a run from the waiting launchers. Those that called over loopback get the endpoint's ``address``."""
         peers = [self._callers[name].status.peer for name in sorted(self._callers)]
-        founders = tuple(replace(one, address=one.address or address) for one in peers[:FOUNDERS])
+        founders = tuple(
+            replace(peer, address=peer.address or address) for peer in peers[:FOUNDERS]
+        )
         working = peers[: self._options.most]
-        ranks = sorted(one.ranks for one in working)
+        ranks = sorted(peer.ranks for peer in working)
         return Run(
             cluster_id=cluster_id,
             founders=founders,
@@ -91,33 +95,34 @@ class Gathering:
 
 
 def named(names: Sequence[str]) -> str:
-    """List the first few names, and count the rest."""
+    """Join the first few names with commas, followed by a count of the rest."""
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more
 
 
 def _missing(peers: Sequence[Peer], options: Options) -> str:
+    """Describe the hosts that are missing or share a node rank, or return an empty string."""
     if options.node_rank is None:
         if len(peers) >= options.fewest:
             return ""
-        hosts = named(sorted(one.host for one in peers))
+        hosts = named(sorted(peer.host for peer in peers))
         return f"more hosts: {len(peers)} of {options.fewest} have come ({hosts})"
-    counts = Counter(one.node_rank for one in peers)
+    counts = Counter(peer.node_rank for peer in peers)
     if absent := [str(rank) for rank in range(options.most) if not counts[rank]]:
         return f"the hosts with --node-rank {named(absent)}"
     twice = [str(rank) for rank, count in counts.items() if count > 1]
     return f"all but one host with --node-rank {named(twice)} to leave" if twice else ""
 
 
-def _doubted(here: Sequence[Status], options: Options) -> str:
-    """Say why a new run could stand beside a living one, or repeat one that has ended."""
-    started_anew = Counter(one.peer.host for one in here if not one.has_lost_run)
-    if not started_anew:
+def _doubted(statuses: Sequence[Status], options: Options) -> str:
+    """Return what to wait for if a new run could duplicate a live or finished one, or else an empty string."""
+    fresh_hosts = Counter(status.peer.host for status in statuses if not status.has_lost_run)
+    if not fresh_hosts:
         return "a lost host to return, or to be started again"
-    for one in here:
-        # A note on disk may be of a cancelled job whose hosts are gone, so a complete set of hosts overrules it.
-        if one.doubt and (one.has_lost_run or len(here) < options.most):
-            silent = Counter(one.doubt.hosts) - started_anew
-            if silent.total() >= one.doubt.majority:
+    for status in statuses:
+        # A saved note may be from a cancelled job whose hosts are gone, so a complete set of hosts overrides it.
+        if status.doubt and (status.has_lost_run or len(statuses) < options.most):
+            silent = Counter(status.doubt.hosts) - fresh_hosts
+            if silent.total() >= status.doubt.majority:
                 return f"an answer from {named(sorted(silent))}, where this run may still be going on (another --rdzv-id begins a new one)"
     return ""

@@ -1,4 +1,4 @@
-"""Finds the key by which launchers and their nodes recognize each other."""
+"""Lookup of the shared key with which launchers and their nodes authenticate each other."""
 
 from __future__ import annotations
 
@@ -25,20 +25,22 @@ HOW_TO_GIVE: Final = (
 
 @dataclass(frozen=True)
 class Access:
-    """Who may take part in a run."""
+    """The shared key and listen address that control who may join a run."""
 
     key: bytes = field(repr=False)
-    """Empty with ``--insecure``."""
+    """The shared key, which is empty with ``--insecure``."""
     only_at: str = ""
     """The loopback address to listen on, if other machines are kept out."""
 
     def admin_token(self, cluster_id: str) -> str:
-        """Derive a run's token. All hosts need the same one, since idempotency keys count for each caller apart."""
+        """Derive a run's admin token. All hosts need the same one, since idempotency keys are scoped per caller."""
         return token_from(hmac.digest(self.key, f"admin token of {cluster_id}".encode(), "sha256"))
 
 
 def access_of(line: Line, host: Host, endpoint_host: str) -> Access:
-    """Read the key that was given. Launchers that meet at a loopback address need none, and share one of their user's.
+    """Load the shared key from ``--key-file`` or the environment.
+
+    Launchers with a loopback endpoint need no explicit key, and share a generated per-user key instead.
 
     Raises:
         ConfigError: there is neither a usable key nor ``--insecure``.

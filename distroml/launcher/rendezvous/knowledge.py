@@ -1,4 +1,4 @@
-"""Holds what one launcher knows about the others, and draws the conclusions from each call. It does no I/O."""
+"""The rendezvous state machine of one launcher, updated by each status exchange. It does no I/O."""
 
 from __future__ import annotations
 
@@ -27,33 +27,33 @@ class Knowledge:
         self.options = options
         self.status = status
         self.gathering: Gathering | None = None
-        """Set while this launcher listens at the endpoint."""
+        """The waiting launchers if this launcher listens at the endpoint, otherwise ``None``."""
         self.waits_for = f"the rendezvous at {options.endpoint}"
         self.error = ""
-        """Why this launcher cannot take part."""
+        """The reason this launcher cannot join, or an empty string."""
         self._former = former
         self._peers: dict[str, tuple[Peer, float]] = {}
         self._gone: set[str] = set()
-        """The voters that are known to have left the run, or while there is none, the former run."""
+        """The voters known to have left the current run or, if there is none yet, the former run."""
         self._uninformed: dict[str, float] = {}
-        """When each member that does not know of the end was last heard."""
+        """The time of last contact with each member that does not know that the run has finished."""
         self._renew_doubt()
 
     @property
     def contacts(self) -> list[Peer]:
-        """The other launchers that this one keeps calling."""
+        """The other voters of the current or former run, which this launcher polls."""
         run = self.status.run or self._former
-        return [one for one in run.voters if one.name != self.status.peer.name] if run else []
+        return [peer for peer in run.voters if peer.name != self.status.peer.name] if run else []
 
     @property
     def gone(self) -> list[str]:
         """The hosts of those contacts that are known to have left."""
-        return [one.host for one in self.contacts if one.name in self._gone]
+        return [peer.host for peer in self.contacts if peer.name in self._gone]
 
     @property
     def votes(self) -> bool:
         run = self.status.run
-        return run is not None and any(one.name == self.status.peer.name for one in run.voters)
+        return run is not None and any(voter.name == self.status.peer.name for voter in run.voters)
 
     @property
     def is_majority_gone(self) -> bool:
@@ -62,20 +62,23 @@ class Knowledge:
         return run is not None and run.voter_count - len(self.gone) < run.majority
 
     def uninformed(self, now_s: float) -> list[str]:
-        """Return the living members that have yet to learn of the end."""
-        patience_s = max(self.options.node_timeout_s, self.options.expiry_s)
-        return sorted(name for name, at in self._uninformed.items() if now_s - at < patience_s)
+        """Return the names of the live members that do not yet know that the run has finished."""
+        timeout_s = max(self.options.node_timeout_s, self.options.expiry_s)
+        return sorted(name for name, at in self._uninformed.items() if now_s - at < timeout_s)
 
     def peer(self, name: str) -> Peer:
         return self._peers[name][0]
 
     def reached_at(self, address: str) -> None:
-        """Take this end of a connection as the host's address. Its name may be unknown elsewhere, or mean 127.0.1.1."""
+        """Adopt a connection's local address as this host's address, unless it has one or this is loopback.
+
+        The host name is not used, since it may be unknown elsewhere or resolve to 127.0.1.1.
+        """
         if not self.status.peer.address and not is_loopback(address):
             self._update(peer=replace(self.status.peer, address=address))
 
     def answer(self, caller: Status, now_s: float) -> Status:
-        """Take in a call, and return the reply."""
+        """Process the status of a calling launcher, and return the reply."""
         self._hear(caller, now_s)
         if self.gathering is None or self.status.run or caller.terms != self.status.terms:
             return self.status
@@ -94,7 +97,7 @@ class Knowledge:
             self.waits_for = reply.waits_for or f"the run at {endpoint} to have a quorum"
 
     def peer_replied(self, peer: Peer, reply: Status | None, now_s: float) -> None:
-        """Take in the outcome of a call. ``reply`` is None if the peer's host says that nobody listens."""
+        """Process the result of calling a peer. ``reply`` is ``None`` if the connection was refused."""
         if reply is not None:
             self._hear(reply, now_s)
         if reply is None or reply.peer.name != peer.name or reply.end:
@@ -105,7 +108,7 @@ class Knowledge:
         self._renew_doubt()
 
     def try_to_found(self, cluster_id: str, now_s: float) -> None:
-        """Found the run if this launcher listens at the endpoint and all is ready."""
+        """Create the run if this launcher listens at the endpoint and nothing remains to wait for."""
         if self.gathering is None or self.status.run or self.status.end or self.error:
             return
         self.gathering.hear(self.status, now_s)
@@ -118,9 +121,9 @@ class Knowledge:
             self._update(has_quorum=True)
 
     def observe(self, voters: Collection[str] | None, now_s: float) -> None:
-        """Take in the voters that this host's node knows; None if it has no leader."""
+        """Update the run's voters and quorum from the local node. ``voters`` is ``None`` if it has no leader."""
         if (run := self.status.run) and voters:
-            known = {one.name: one for one in (*run.voters, self.status.peer)}
+            known = {peer.name: peer for peer in (*run.voters, self.status.peer)}
             known |= {name: self.peer(name) for name in voters if name in self._peers}
             listed = tuple(known[name] for name in sorted(voters) if name in known)
             self._update(run=replace(run, voters=listed, voter_count=len(voters)))
@@ -141,7 +144,7 @@ class Knowledge:
         elif _same(own.run, other.run):
             self._hear_member(other, now_s)
         elif other.run is None and own.has_quorum and not own.end and other.terms == own.terms:
-            # It joins on reading this launcher's status.
+            # The other launcher will join when it receives this launcher's status.
             peer = replace(other.peer, address=other.peer.address or own.peer.address)
             self._hear_member(replace(other, peer=peer), now_s)
 
@@ -166,19 +169,19 @@ class Knowledge:
             self._uninformed[other.peer.name] = now_s
 
     def _join(self, run: Run, neighbour: str) -> None:
-        """Become a member. A launcher that has only talked over loopback has the address of its ``neighbour``."""
+        """Join ``run``. A launcher that has communicated only over loopback adopts the address ``neighbour``."""
         peer = replace(self.status.peer, address=self.status.peer.address or neighbour)
-        peer = next((one for one in run.founders if one.name == peer.name), peer)
+        peer = next((founder for founder in run.founders if founder.name == peer.name), peer)
         self._update(run=run, peer=peer, doubt=None)
 
     def _renew_doubt(self) -> None:
         if self._former and not self.status.run:
-            hosts = tuple(one.host for one in self.contacts if one.name not in self._gone)
+            hosts = tuple(peer.host for peer in self.contacts if peer.name not in self._gone)
             self._update(doubt=Doubt(hosts, self._former.majority))
 
     def _update(self, **changes: Any) -> None:
         self.status = replace(self.status, **changes)
 
 
-def _same(one: Run | None, other: Run | None) -> bool:
-    return one is not None and other is not None and one.cluster_id == other.cluster_id
+def _same(run: Run | None, other: Run | None) -> bool:
+    return run is not None and other is not None and run.cluster_id == other.cluster_id

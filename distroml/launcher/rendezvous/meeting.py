@@ -1,4 +1,4 @@
-"""Waits until this launcher belongs to a run, and derives the settings of its node from that."""
+"""The rendezvous entry point, which waits to join a run and derives the local node's settings from it."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from distroml.node.config.own_name import host_name
 from distroml.spec.frameworks.torchrun import Line
 
 NODE_TIMEOUTS_MS: Final = (3000, 600_000)
-"""The range in which a node's silence can be judged."""
+"""The range to which the timeout for an unresponsive node is clamped."""
 
 
 def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
-    """Found a run with the other hosts, or join the one that they have.
+    """Create a run with the other hosts or join their existing one, and return its cluster.
 
     Args:
-        after: why this launcher has left its previous cluster.
+        after: the reason this launcher left its previous cluster, if any.
 
     Raises:
-        ConfigError: the key or the options are wrong, or differ from those of the others.
-        Unavailable: the others did not come in time.
-        Ended: the run that this launcher was cut off from has ended.
+        ConfigError: the key or the options are invalid, or differ from those of the other hosts.
+        Unavailable: the other hosts did not arrive in time.
+        Ended: the run that this launcher was cut off from has finished.
     """
     options = options_of(line)
     access = access_of(line, host, options.endpoint.host)
@@ -46,8 +46,10 @@ def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
     note = Note(cache_directory(host.environ), options)
     lost = after if isinstance(after, QuorumLost) else None
-    with contextlib.ExitStack() as held:
-        contact, for_node = (held.enter_context(network.bound(access.only_at, 0)) for _ in range(2))
+    with contextlib.ExitStack() as stack:
+        contact, for_node = (
+            stack.enter_context(network.bound(access.only_at, 0)) for _ in range(2)
+        )
         peer = Peer(
             name=_node_name(options.node_rank),
             host=host_name(),
@@ -59,19 +61,20 @@ def meet(line: Line, host: Host, after: MeetAgain | None = None) -> Cluster:
         )
         status = Status(peer=peer, terms=options.terms, has_lost_run=bool(lost and lost.had_job))
         knowledge = Knowledge(options, status, lost.run if lost else note.read())
-        calls = held.enter_context(contextlib.closing(Calls(knowledge, access, contact, say)))
+        calls = stack.enter_context(contextlib.closing(Calls(knowledge, access, contact, say)))
         peer, run = _admitted(calls, options)
         settings = _node_settings(peer, run, options, access) | _link_security(access, host)
         return Member(
-            settings, access.admin_token(run.cluster_id), options, calls, note, held.pop_all()
+            settings, access.admin_token(run.cluster_id), options, calls, note, stack.pop_all()
         )
 
 
 def _admitted(calls: Calls, options: Options) -> tuple[Peer, Run]:
+    """Wait until this launcher has joined a run, and return its own ``Peer`` and the run."""
     wait = Wait(options.join_timeout_s, "join_timeout")
     while True:
-        with calls.knowledge() as known:
-            status, error, what = known.status, known.error, known.waits_for
+        with calls.knowledge() as state:
+            status, error, what = state.status, state.error, state.waits_for
         if status.run:
             return status.peer, status.run
         if status.end:
@@ -84,7 +87,7 @@ def _admitted(calls: Calls, options: Options) -> tuple[Peer, Run]:
 
 
 def _node_name(node_rank: int | None) -> str:
-    """Make a name that sorts as torchrun orders hosts. It is new at each start, as the node's data directory is."""
+    """Generate a node name that sorts in torchrun's host order. Like the data directory, it is new at each start."""
     host = re.sub(r"[^A-Za-z0-9]+", "-", host_name())[-48:].strip("-") or "host"
     prefix = "" if node_rank is None else f"{node_rank:04}-"
     return f"{prefix}{host}-{secrets.token_hex(3)}"
@@ -108,7 +111,7 @@ def _node_settings(peer: Peer, run: Run, options: Options, access: Access) -> di
 
 
 def _listed(peers: tuple[Peer, ...]) -> str:
-    return ",".join(f"{one.name}={one.link}" for one in peers)
+    return ",".join(f"{peer.name}={peer.link}" for peer in peers)
 
 
 def _link_security(access: Access, host: Host) -> dict[str, Any]:

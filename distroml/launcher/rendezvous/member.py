@@ -1,4 +1,4 @@
-"""Does a launcher's part in a cluster of several hosts: submits the job once, keeps a quorum, and leaves without harm."""
+"""A launcher's duties in a multi-host cluster: submitting the job once, maintaining a quorum and leaving safely."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.05
 CATCH_UP_S: Final = 3.0
-"""How long this host's node gets to confirm what other launchers have told: that the job has ended, or who has left."""
+"""Time for the local node to confirm other launchers' reports that the job has finished or voters have left."""
 HAND_OVER_S: Final = 5.0
 
 
@@ -38,7 +38,7 @@ class QuorumLost(MeetAgain):
 
 
 class Member(Cluster):
-    """The cluster of several hosts, as one of its launchers sees it. ``held`` has what ``close`` releases."""
+    """One launcher's membership in a multi-host cluster. ``close`` releases the resources in ``held``."""
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class Member(Cluster):
         self._name: str = settings["name"]
         self._options, self._calls, self._note, self._held = options, calls, note, held
         self._nodes: list[NodeView] = []
-        """Empty while this host's node has no leader."""
+        """The cluster's nodes, or an empty list while the local node has no leader."""
         self._voters: set[str] = set()
         self._may_fail = 0
         self._next_look_s = 0.0
         self._had_quorum = self._is_spare = self._is_safe = False
-        with calls.knowledge() as known:
-            self._had_job = known.status.has_lost_run
-            address = known.status.peer.address
+        with calls.knowledge() as state:
+            self._had_job = state.status.has_lost_run
+            address = state.status.peer.address
         self.variables = gloo_variables(address)
         if options.node_rank is not None:
             self.variables[ENDPOINT_PORT] = str(options.endpoint.port)
@@ -69,7 +69,10 @@ class Member(Cluster):
         self._for_node = Wait(CATCH_UP_S)
 
     def submit(self, client: Client, document: dict[str, Any]) -> str:
-        """Find the job, or submit it once the hosts that it begins on are up. Each launcher may; the log takes one."""
+        """Return the id of the run's job, submitting it once its initial hosts are up if it does not exist.
+
+        Every launcher may submit it. They share an idempotency key, so only one job is created.
+        """
         run = self._run()
         resources = document.get("resources", {}) | {
             "workers": run.workers,
@@ -91,7 +94,7 @@ class Member(Cluster):
             time.sleep(self._options.pause_s / 2)
 
     def check(self, client: Client, job: JobView | None) -> None:
-        """Look after the voters, and bound the waits for a quorum and for hosts."""
+        """Maintain the set of voters, and enforce the timeouts for a missing quorum and missing hosts."""
         self._had_job |= job is not None
         if time.monotonic() < self._next_look_s:
             return
@@ -105,15 +108,15 @@ class Member(Cluster):
         self._note.keep(self._run())
         if job is not None:
             self._check_hosts(job)
-            if any(one["leader"] and one["self"] for one in self._nodes):
+            if any(node["leader"] and node["self"] for node in self._nodes):
                 _apply(client, next_change(self._voters, self._alive(), self._name))
 
     def leave(self, client: Client, job: JobView | None, exit_code: int) -> None:
-        """Tell the others of the job's end or, if this host leaves early, see that they keep a quorum."""
-        with self._calls.knowledge() as known:
+        """Notify the other launchers that the job has finished or, if leaving early, ensure that they keep a quorum."""
+        with self._calls.knowledge() as state:
             if job is not None:
-                known.end(End(exit_code, job["reason"]))
-            has_ended = known.status.end is not None
+                state.end(End(exit_code, job["reason"]))
+            has_ended = state.status.end is not None
         if has_ended:
             self._spread_end()
         else:
@@ -123,29 +126,29 @@ class Member(Cluster):
         self._held.close()
 
     def _run(self) -> Run:
-        with self._calls.knowledge() as known:
-            assert known.status.run is not None  # it was admitted
-            return known.status.run
+        with self._calls.knowledge() as state:
+            assert state.status.run is not None  # it was admitted
+            return state.status.run
 
     def _alive(self) -> set[str]:
-        return {one["name"] for one in self._nodes if one["status"] in ("ALIVE", "DRAINING")}
+        return {node["name"] for node in self._nodes if node["status"] in ("ALIVE", "DRAINING")}
 
     def _look(self, client: Client) -> None:
-        """Ask this host's node about the cluster, and pass that on to the other launchers."""
+        """Query the local node for voters and nodes, and update the status that other launchers receive."""
         self._nodes = []
         with contextlib.suppress(DistroMLError):
             listed = client.voters()
             voters, self._may_fail = listed["voters"], listed["may_fail"]
-            if any(one["leads"] for one in voters):
-                self._voters = {one["name"] for one in voters}
+            if any(voter["leads"] for voter in voters):
+                self._voters = {voter["name"] for voter in voters}
                 self._nodes, self._had_quorum = client.nodes()["nodes"], True
         if self._had_quorum:
-            with self._calls.knowledge() as known:
-                known.observe(self._voters if self._nodes else None, time.monotonic())
+            with self._calls.knowledge() as state:
+                state.observe(self._voters if self._nodes else None, time.monotonic())
 
     def _check_other_launchers(self) -> None:
-        with self._calls.knowledge() as known:
-            end, is_majority_gone, gone = known.status.end, known.is_majority_gone, known.gone
+        with self._calls.knowledge() as state:
+            end, is_majority_gone, gone = state.status.end, state.is_majority_gone, state.gone
         if not (end or is_majority_gone):
             self._for_node.reset()
         elif self._for_node.overdue("this host's node"):
@@ -157,11 +160,11 @@ class Member(Cluster):
 
     def _wait_for_quorum(self) -> None:
         run = self._run()
-        voters = named([f"{one.host} at {one.link}" for one in run.voters])
+        voters = named([f"{voter.host} at {voter.link}" for voter in run.voters])
         if not (why := self._for_quorum.overdue(f"a quorum of {voters}")):
             return
-        with self._calls.knowledge() as known:
-            lacks_founder = bool(known.gone) and known.status.peer in run.founders
+        with self._calls.knowledge() as state:
+            lacks_founder = bool(state.gone) and state.status.peer in run.founders
         if self._had_quorum or lacks_founder:
             self._give_up_cluster(why)
         raise Unavailable(
@@ -183,20 +186,20 @@ class Member(Cluster):
         if alive < fewest:
             what = f"another host: {alive} of the {fewest} needed are left, and there is no spare"
         if why := self._for_hosts.overdue(what, quietly=alive >= fewest):
-            with self._calls.knowledge() as known:
-                known.end(End(FAILED_EXIT, why))
+            with self._calls.knowledge() as state:
+                state.end(End(FAILED_EXIT, why))
             self._spread_end()
             raise Ended(FAILED_EXIT, why)
 
     def _announce_role(self, job: JobView) -> None:
         if job["status"] != "RUNNING" or not job["workers"]:
             return
-        is_spare = all(one["node"] != self._name for one in job["workers"])
+        is_spare = all(worker["node"] != self._name for worker in job["workers"])
         if is_spare and not self._is_spare:
             say("this host is a spare: it gets ranks when another is lost")
         alive = self._alive()
-        are_alike = len({one["slots"] for one in self._nodes if one["name"] in alive}) == 1
-        has_reserve = are_alike and len(alive) > self._options.fewest
+        same_slots = len({node["slots"] for node in self._nodes if node["name"] in alive}) == 1
+        has_reserve = same_slots and len(alive) > self._options.fewest
         run = self._run()
         # Launchers learn each other's addresses through the first voters, and need them once these are lost.
         can_lose_voter = self._may_fail > 0 and len(run.voters) == run.voter_count
@@ -206,12 +209,12 @@ class Member(Cluster):
         self._is_spare, self._is_safe = is_spare, is_safe
 
     def _spread_end(self) -> None:
-        """Stay until each launcher that relies on this one knows of the end."""
+        """Wait, up to ``close_timeout``, until the launchers that rely on this one know that the run has finished."""
         self._note.remove()
         wait = Wait(self._options.close_timeout_s, "close_timeout")
         while True:
-            with self._calls.knowledge() as known:
-                hosts = [known.peer(name).host for name in known.uninformed(time.monotonic())]
+            with self._calls.knowledge() as state:
+                hosts = [state.peer(name).host for name in state.uninformed(time.monotonic())]
             if not hosts and self._calls.has_told_end.is_set():
                 return
             if why := wait.overdue(f"{named(hosts) or 'the rendezvous'} to learn of the job's end"):
@@ -220,11 +223,12 @@ class Member(Cluster):
             time.sleep(POLL_S)
 
     def _hand_over(self, client: Client) -> None:
+        """Change the voters so that the other hosts keep a quorum after this one leaves."""
         deadline_s = time.monotonic() + HAND_OVER_S
         while self._had_quorum and time.monotonic() < deadline_s:
             self._look(client)
-            with self._calls.knowledge() as known:
-                if known.is_majority_gone:
+            with self._calls.knowledge() as state:
+                if state.is_majority_gone:
                     return
             if self._nodes:
                 if not (change := before_leaving(self._voters, self._alive(), self._name)):
@@ -234,7 +238,7 @@ class Member(Cluster):
 
 
 def _apply(client: Client, change: Change | None) -> None:
-    """Try a change of voters. If it fails, the next look at the cluster leads to it again."""
+    """Apply a voter change, ignoring errors, since the next check of the cluster retries it."""
     if change is not None:
         with contextlib.suppress(DistroMLError):
             (client.add_voter if change.votes else client.remove_voter)(change.node)

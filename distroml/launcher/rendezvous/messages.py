@@ -1,4 +1,4 @@
-"""Defines what launchers tell each other. Caller and callee each send one ``Status``, which may be lost or repeated."""
+"""The rendezvous messages. Caller and callee each send one ``Status``, which may be lost or repeated."""
 
 from __future__ import annotations
 
@@ -8,42 +8,42 @@ from distroml.consensus.transport.frames import Address
 
 
 class Peer(Struct, frozen=True, kw_only=True):
-    """One start of ``distroml-run``."""
+    """The identity, addresses and rank count of one ``distroml-run`` process."""
 
     name: str
-    """The name of its node. No other start has it, and hosts get their ranks in the order of these names."""
+    """The name of the launcher's node, unique to each start. Hosts get their ranks in the order of these names."""
     host: str
     ranks: int
     node_rank: int | None = None
     address: str = ""
-    """Where other hosts reach it; empty until a connection has shown that."""
+    """The address at which other hosts reach the launcher; empty until a connection reveals it."""
     port: int = 0
     node_port: int = 0
 
     @property
     def contact(self) -> Address:
-        """Where the launcher answers calls."""
+        """The address at which the launcher accepts rendezvous calls."""
         return Address(self.address, self.port)
 
     @property
     def link(self) -> Address:
-        """Where its node listens for other nodes."""
+        """The address at which the launcher's node listens for other nodes."""
         return Address(self.address, self.node_port)
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """A cluster that launchers have founded for their job."""
+    """The membership and size of the cluster that launchers have formed for their job."""
 
     cluster_id: str
     founders: tuple[Peer, ...]
     voters: tuple[Peer, ...]
-    """The present voters, as far as the sender knows their addresses."""
+    """The current voters whose addresses the sender knows."""
     voter_count: int
-    """The number of voters, with those whose addresses the sender does not know."""
+    """The total number of voters, including those whose addresses the sender does not know."""
     hosts: int
-    """The number of hosts on which the job begins."""
+    """The number of hosts on which the job starts."""
     last_name: str
-    """The last of those hosts. Any with a later name began as a spare."""
+    """The greatest node name among the initial hosts. A host with a later name started as a spare."""
     workers: int
     min_workers: int
 
@@ -53,14 +53,14 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 class End(Struct, frozen=True):
-    """How a run has ended."""
+    """The exit code and reason of a finished run."""
 
     exit_code: int
     reason: str
 
 
 class Doubt(Struct, frozen=True):
-    """What a launcher cannot rule out about an earlier run at the same endpoint."""
+    """The voters of an earlier run at the same endpoint that may still be alive, and that run's quorum size."""
 
     hosts: tuple[str, ...]
     """The hosts of the voters that may still run."""
@@ -68,7 +68,7 @@ class Doubt(Struct, frozen=True):
 
 
 class Status(Struct, frozen=True, kw_only=True):
-    """All that a launcher says about itself."""
+    """A launcher's rendezvous state, which it sends in every call and reply."""
 
     peer: Peer
     terms: dict[str, str]
@@ -76,9 +76,9 @@ class Status(Struct, frozen=True, kw_only=True):
     has_quorum: bool = False
     end: End | None = None
     has_lost_run: bool = False
-    """This process took part in a job, and was cut off from it or saw it lose its quorum."""
+    """Whether this process took part in a job, and was cut off from it or saw it lose its quorum."""
     doubt: Doubt | None = None
     waits_for: str = ""
-    """From the endpoint: why no run is founded yet."""
+    """The reason no run has been created yet. Only the endpoint sets it."""
     refusal: str = ""
-    """From the endpoint: why the caller cannot take part."""
+    """The reason the caller may not join. Only the endpoint sets it."""

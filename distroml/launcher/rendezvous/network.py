@@ -1,4 +1,4 @@
-"""Opens a launcher's sockets, and finds out whether the endpoint is on this host."""
+"""Socket and address helpers for the rendezvous."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from distroml.runtime.script.processes.addresses import interface_of
 from distroml.security.trust import is_loopback
 
 CONNECT_TIMEOUT_S: Final = 1.0
-"""Short, since the kernel repeats an unanswered attempt ever more rarely, and would miss a host that has come back."""
+"""Timeout of one connection attempt. It is short, since the kernel's backoff would miss a host that returns."""
 
 
 def is_this_host(host: str) -> bool:
-    """Return whether a name or address stands for this machine. A name may begin to do so later."""
+    """Return whether a name or address refers to this machine. For a name, the result may change over time."""
     # A pod's name resolves to its service, if there is one, and not to the pod.
     if is_wildcard(host) or host.partition(".")[0] == socket.gethostname():
         return True
@@ -27,11 +27,11 @@ def is_this_host(host: str) -> bool:
 def is_ipv6(host: str) -> bool:
     """Return whether a name or address can be reached only over IPv6."""
     addresses = addresses_of(host)
-    return bool(addresses) and all(":" in one for one in addresses)
+    return bool(addresses) and all(":" in address for address in addresses)
 
 
 def gloo_variables(address: str) -> dict[str, str]:
-    """Point Gloo to the interface of ``address`` if it would listen on loopback, as it goes by the host's name."""
+    """Return variables that point Gloo at the interface of ``address`` if the host name resolves to loopback."""
     if is_loopback(address) or not all(map(is_loopback, addresses_of(socket.gethostname()))):
         return {}
     interface = interface_of(address)
@@ -41,23 +41,23 @@ def gloo_variables(address: str) -> dict[str, str]:
 def bound(host: str, port: int) -> socket.socket:
     """Bind a socket, on all addresses if ``host`` is empty. Until it listens it only reserves the port."""
     is_dual = not host and socket.has_dualstack_ipv6()
-    made = socket.socket(socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET)
+    sock = socket.socket(socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if is_dual:
-            made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        made.bind((host, port))
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind((host, port))
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 async def connect(to: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to the first address of a name that answers, IPv4 first. Raises the OSError of the first."""
+    """Try each address of a host, IPv4 first, and return the first connection. If all fail, raise the first error."""
     errors: list[OSError] = []
     addresses = await asyncio.to_thread(addresses_of, to.host)
-    for address in sorted(addresses, key=lambda one: (":" in one, one)):
+    for address in sorted(addresses, key=lambda ip: (":" in ip, ip)):
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 return await asyncio.open_connection(address, to.port)
@@ -67,7 +67,7 @@ async def connect(to: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
 
 
 def described(error: OSError | EOFError) -> str:
-    """Say in a few words why a call has failed."""
+    """Briefly describe why a rendezvous call failed."""
     if isinstance(error, EOFError):
         return "it hangs up; another program may have that port"
     return os.strerror(error.errno).lower() if error.errno else str(error) or "no answer"

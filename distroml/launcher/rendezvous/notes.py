@@ -1,6 +1,6 @@
-"""Keeps the addresses of a run's voters on disk, so that a launcher finds the run while the endpoint's host is gone.
+"""An on-disk cache of a run's voter addresses, so that a launcher can find the run while the endpoint is down.
 
-A note only says whom to ask. A run does without it if the disk refuses.
+The cache is only a hint about whom to contact, so disk errors are ignored.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ KEEP_S: Final = 24 * RENEW_S
 
 
 def cache_directory(environ: Mapping[str, str]) -> Path:
-    """Return the folder for what this user's launchers keep between their starts."""
+    """Return the folder in which the user's launchers store state between starts."""
     return Path(os.path.expanduser(environ.get("XDG_CACHE_HOME") or "~/.cache"), "distroml", "run")
 
 
 class Note:
-    """The note for one endpoint and ``--rdzv-id``."""
+    """The file that caches the latest run, with its voters, for one endpoint and ``--rdzv-id``."""
 
     def __init__(self, directory: Path, options: Options) -> None:
         # Hosts may share the directory, and localhost is another endpoint on each.
@@ -45,7 +45,7 @@ class Note:
         self._written_s = 0.0
 
     def read(self) -> Run | None:
-        """Return the run that was noted last, after deleting the old notes that killed runs have left."""
+        """Return the cached run or ``None``, after deleting stale files left by killed runs."""
         with contextlib.suppress(OSError):
             for path in self._path.parent.glob("*.voters"):
                 if time.time() - path.stat().st_mtime > KEEP_S:
@@ -56,7 +56,7 @@ class Note:
             return None
 
     def keep(self, run: Run) -> None:
-        """Write the note if it has changed or is getting old."""
+        """Write ``run`` to the cache if it has changed or the file is due for renewal."""
         if run == self._written and time.monotonic() < self._written_s + RENEW_S:
             return
         self._written, self._written_s = run, time.monotonic()

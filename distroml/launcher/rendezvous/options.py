@@ -1,4 +1,4 @@
-"""Reads from torchrun's options where the launchers meet, how many they are, and how long they wait. Pure."""
+"""Parsing of torchrun's rendezvous options: the endpoint, the number of hosts and the timeouts."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ _NO: Final = ("0", "false", "f", "no", "n")
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What one launcher was told about the rendezvous."""
+    """The validated rendezvous options of one launcher."""
 
     endpoint: Address
     fewest: int
     most: int
     node_rank: int | None
-    """None with c10d, which ignores it."""
+    """The value of ``--node-rank``, or ``None`` with the c10d backend, which ignores it."""
     is_host: bool | None
     """Whether this launcher listens at the endpoint; None if the address decides."""
     local_addr: str
     may_restart: bool
     terms: dict[str, str]
-    """What must be the same on all hosts, by the name under which a user knows it."""
+    """The settings that must match on all hosts, keyed by their user-facing names."""
     join_timeout_s: float
     last_call_s: float
     close_timeout_s: float
@@ -41,11 +41,11 @@ class Options:
     exchange_timeout_s: float
     node_timeout_s: float
     unknown: tuple[str, ...]
-    """Keys of ``--rdzv-conf`` that have no meaning. torchrun accepts any."""
+    """Unrecognized keys of ``--rdzv-conf``. They are not errors, since torchrun accepts any key."""
 
     @property
     def pause_s(self) -> float:
-        """The time between two calls of a launcher, so that none gets over 100 calls a second."""
+        """The interval between a launcher's calls, chosen so that none receives over 100 calls per second."""
         return max(0.25, self.most / 100)
 
     @property
@@ -99,7 +99,7 @@ def options_of(line: Line) -> Options:
 
 
 def difference(here: dict[str, str], there: dict[str, str]) -> str:
-    """Name the terms in which two launchers differ; empty if they agree."""
+    """Describe the settings in which two launchers differ, or return an empty string if they agree."""
     return ", and ".join(
         f"{name} is {value} here but {there.get(name, 'unknown')} there"
         for name, value in here.items()

@@ -1,4 +1,4 @@
-"""Decides which hosts of a run vote, as hosts come and go. Pure."""
+"""Pure functions that choose a run's voters as hosts join and leave."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections.abc import Set
 from typing import Final, NamedTuple
 
 SIZES: Final = (1, 3, 5)
-"""An even number of voters tolerates no more failures than one fewer."""
+"""The useful numbers of voters. An even number tolerates no more failures than one fewer."""
 
 
 class Change(NamedTuple):
-    """A node that is to get a vote, or to lose it."""
+    """A promotion of a node to voter if ``votes`` is true, or else a demotion."""
 
     node: str
     votes: bool
 
 
 def next_change(voters: Set[str], alive: Set[str], leader: str) -> Change | None:
-    """Return the next step towards as many living voters as are useful, or None."""
+    """Return the next change towards the largest useful number of live voters, or ``None``."""
     wanted = max((size for size in SIZES if size <= len(alive)), default=1)
     lost, learners = sorted(voters - alive), sorted(alive - voters)
     if lost:
-        # It may come back, so it keeps its vote until another host can take it.
+        # A lost voter may return, so it keeps its vote until a learner can replace it.
         return Change(lost[0], votes=False) if learners else None
     if len(voters) < wanted:
         return Change(learners[0], votes=True)

@@ -1,4 +1,4 @@
-"""Bounds a launcher's waits, and says what each is for."""
+"""Timeouts and progress messages for a launcher's waits."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 from distroml.launcher.console import say
 
 SILENT_S: Final = 5.0
-"""A shorter wait is not mentioned, and a changed reason not sooner."""
+"""Minimum time before a wait, or a change in its reason, is reported."""
 REPEAT_S: Final = 60.0
 
 
 class Wait:
-    """One kind of wait, whose limit is the ``key`` of ``--rdzv-conf``."""
+    """A timer that bounds a wait and periodically reports it. ``key`` names its limit in ``--rdzv-conf``."""
 
     def __init__(self, limit_s: float, key: str = "") -> None:
         self._limit_s, self._key = limit_s, key
@@ -25,7 +25,7 @@ class Wait:
         self._since_s, self._said = math.inf, ""
 
     def overdue(self, what: str, *, quietly: bool = False) -> str:
-        """Begin or continue to wait for ``what``. Returns a sentence for the user once the time is up, else nothing."""
+        """Start or continue waiting for ``what``. Returns an error message after the timeout, else an empty string."""
         now_s = time.monotonic()
         if self._since_s == math.inf:
             self._since_s = self._said_s = now_s

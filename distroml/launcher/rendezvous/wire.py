@@ -31,11 +31,14 @@ _LENGTH: Final = struct.Struct(">I")
 
 
 class OtherKey(Exception):
-    """The other end does not have this launcher's key. The text continues a sentence about that end."""
+    """The peer does not share this launcher's key. The message completes a sentence whose subject is the peer."""
 
 
 class Channel:
-    """One connection between two launchers. Its methods raise OSError or EOFError if that breaks or carries something else."""
+    """An authenticated connection between two launchers.
+
+    Its methods raise ``OSError`` or ``EOFError`` if the connection breaks or the peer uses another protocol.
+    """
 
     _sent: FrameTags
     _received: FrameTags
@@ -45,19 +48,21 @@ class Channel:
         self.local_address: str = writer.get_extra_info("sockname")[0].removeprefix("::ffff:")
 
     async def authenticate(self, key: bytes, *, is_caller: bool) -> None:
-        """Prove the key, which is empty with ``--insecure``, and check the other end's proof. Raises OtherKey."""
-        ours = _GREETING.pack(_MAGIC, bool(key), secrets.token_bytes(_NONCE_BYTES))
-        self._writer.write(ours)
-        theirs = await self._reader.readexactly(_GREETING.size)
-        magic, has_key, _ = _GREETING.unpack(theirs)
+        """Authenticate both ends with the shared key (empty with ``--insecure``). Raises ``OtherKey`` on a mismatch."""
+        greeting = _GREETING.pack(_MAGIC, bool(key), secrets.token_bytes(_NONCE_BYTES))
+        self._writer.write(greeting)
+        peer_greeting = await self._reader.readexactly(_GREETING.size)
+        magic, has_key, _ = _GREETING.unpack(peer_greeting)
         # A call to a local port at which nobody listens can be connected to itself.
-        if magic != _MAGIC or theirs == ours:
+        if magic != _MAGIC or peer_greeting == greeting:
             raise ConnectionError("another program answers there")
         if has_key and not key:
             raise OtherKey("has a key, while this host has --insecure")
         if key and not has_key:
             raise OtherKey("has --insecure, while this host has a key")
-        derived = derive_secrets(key, ours + theirs if is_caller else theirs + ours)
+        derived = derive_secrets(
+            key, greeting + peer_greeting if is_caller else peer_greeting + greeting
+        )
         caller = derived.dialer_proof, FrameTags(derived.dialer_tag_key)
         callee = derived.acceptor_proof, FrameTags(derived.acceptor_tag_key)
         proof, self._sent = caller if is_caller else callee

@@ -1,6 +1,5 @@
-"""``python -m distroml.demo``: three nodes on this machine train on real data, survive two faults,
-and finish.
+"""``python -m distroml.demo``: three local nodes train on real data, survive two faults, and finish.
 
-``story`` is what happens in which order, ``progress_timeout`` how long it waits, ``report`` what is printed
-and judged, ``leftovers`` the cleanup.
+``story`` runs the scenario, ``progress_timeout`` bounds its waits, ``report`` checks and prints the results, and
+``leftovers`` cleans up.
 """

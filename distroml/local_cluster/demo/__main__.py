@@ -43,7 +43,7 @@ MAX_LINES = 12
 
 
 class Screen:
-    """Shows the story's lines and the job: a live picture on a terminal, lines elsewhere."""
+    """The display of the demo's narration and job progress: live on a terminal, and plain lines otherwise."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._begun = time.monotonic()
@@ -63,7 +63,7 @@ class Screen:
             )
 
     def say(self, text: str) -> None:
-        """One line of the story."""
+        """Show one line of narration."""
         self._said.append(f"{self._stamp()} {printable(text)}")
         if not self._live:
             self._plain.say(text)
@@ -72,7 +72,7 @@ class Screen:
         return f"{time.monotonic() - self._begun:6.1f} s "
 
     def watch(self, progress: JobProgress, event: types.StreamMessage) -> None:
-        """Something happened to the job."""
+        """Update the display after an event of the job."""
         self._progress = progress
         if not self._live:
             self._plain.show(progress, event)
@@ -81,12 +81,12 @@ class Screen:
         from rich.console import Group
         from rich.text import Text
 
-        said = [Text(line) for line in tuple(self._said)]
-        return Group(*said, Text(), render(self._progress)) if self._progress else Group(*said)
+        lines = [Text(line) for line in tuple(self._said)]
+        return Group(*lines, Text(), render(self._progress)) if self._progress else Group(*lines)
 
 
 async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Screen) -> str:
-    """Run the story for as long as it makes progress; return what went wrong, or empty."""
+    """Run the demo for as long as it makes progress, and return an error message or an empty string."""
     deadline = asyncio.timeout(NO_PROGRESS_S)
     story = Story(cluster, mark, facts, screen.say, screen.watch, ProgressTimeout(deadline))
     task = asyncio.current_task()
@@ -125,7 +125,7 @@ def main() -> int:
             screen = Screen(stack)
             trouble = asyncio.run(perform(cluster, mark, facts, screen))
         verdicts = report.judge(facts, cluster.copies)
-        held = not trouble and all(one.held for one in verdicts)
+        held = not trouble and all(verdict.held for verdict in verdicts)
         report.show(facts, verdicts)
         if options.json is not None:
             report.write_json(options.json, facts, verdicts)
@@ -147,7 +147,7 @@ def main() -> int:
 
 
 def _end(cluster: LocalCluster, mark: Mark) -> None:
-    """Whatever still runs (after a second Ctrl-C, say) ends here."""
+    """Kill any of the demo's processes that are still running, for example after a second Ctrl-C."""
     for node in cluster.nodes.values():
         node.kill()
     if left := mark.kill_all():

@@ -1,4 +1,4 @@
-"""Makes sure that nothing of the demo outlives it: its processes are recognised by a mark in their environment.
+"""Cleanup of the demo's processes, which are recognized by a mark in their environment.
 
 Run as a program it is the sentry: it waits until its standard input closes, which happens however
 the demo ends, and then kills whatever still carries the mark.
@@ -19,7 +19,7 @@ _PROC = Path("/proc")
 
 
 class Mark:
-    """A mark that every descendant inherits, whatever process group or parent it ends up with.
+    """An environment variable that marks all descendant processes, whatever their process group or parent.
 
     Where there is no /proc (macOS) nothing is recognised: nodes end their own workers there.
     """
@@ -30,11 +30,11 @@ class Mark:
 
     @property
     def environ(self) -> dict[str, str]:
-        """What to add to the environment of the processes."""
+        """The environment variables that mark a process."""
         return {VARIABLE: self._value}
 
     def on(self, pid: int) -> bool:
-        """Whether a running process carries the mark; true if that cannot be determined."""
+        """Return whether a running process carries the mark. Without /proc, always return ``True``."""
         if not _has_proc():
             return True
         wanted = f"{VARIABLE}={self._value}".encode()
@@ -67,7 +67,7 @@ class Mark:
 
 
 def kill(pid: int) -> bool:
-    """SIGKILL a process; false if it is gone already."""
+    """Send SIGKILL to a process, and return whether it still existed."""
     try:
         os.kill(pid, signal.SIGKILL)
     except ProcessLookupError:

@@ -1,4 +1,4 @@
-"""How long the demo waits: a machine may be slow, but it must make progress."""
+"""The demo's timeout, which tolerates a slow machine as long as it makes progress."""
 
 from __future__ import annotations
 
@@ -9,15 +9,14 @@ NO_PROGRESS_S = 120.0
 
 
 class Deadline(Protocol):
-    """What ``asyncio.timeout`` gives."""
+    """A deadline that can be moved, such as the result of ``asyncio.timeout``."""
 
     def reschedule(self, when: float | None) -> None:
         """Move the deadline."""
 
 
 class ProgressTimeout:
-    """Extends a deadline whenever a new part of the story begins or the job reaches a new highest
-    step.
+    """A timeout that restarts whenever the demo enters a new phase or the job reaches a new highest step.
 
     Both are finite, so a job that keeps restarting at the same step times out too.
     """
@@ -27,11 +26,11 @@ class ProgressTimeout:
         self._step = 0
 
     def renew(self) -> None:
-        """Another part of the story begins."""
+        """Restart the timeout."""
         self._deadline.reschedule(asyncio.get_running_loop().time() + NO_PROGRESS_S)
 
     def reached(self, step: int) -> None:
-        """The job is at this step."""
+        """Record the job's current step, and restart the timeout if it is the highest so far."""
         if step > self._step:
             self._step = step
             self.renew()

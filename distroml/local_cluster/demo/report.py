@@ -1,4 +1,4 @@
-"""What the demo found, for people and as JSON, and whether every expectation held."""
+"""Checking of the demo's results against its expectations, and their output as tables and JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LEAST_ACCURACY = 0.85
 
 
 class Verdict(Struct, frozen=True):
-    """One expectation and what became of it."""
+    """One expectation of the demo, whether it held, and what was observed."""
 
     expected: str
     held: bool
@@ -30,16 +30,18 @@ class Verdict(Struct, frozen=True):
 
 
 Copies = Callable[[str], Sequence[Path]]
-"""Where a file of the store is on the nodes' disks."""
+"""A function that returns the copies of a store file on the nodes' disks."""
 
 
 def judge(facts: Facts, copies: Copies) -> list[Verdict]:
-    """All expectations of the demo against what it saw and what is on disk."""
+    """Check each of the demo's expectations against its observations and the files on disk."""
     job, reached = facts.job, accuracy(facts.job)
-    recovered = [one for one in facts.incidents if one["recovered_at"] is not None]
+    recovered = [incident for incident in facts.incidents if incident["recovered_at"] is not None]
     by_worker, by_leader = _caused_by_worker(facts), _caused_by_leader(facts)
-    whole = [one for one in facts.checkpoints if _manifest_is_intact(copies, one)]
-    restarts = sum(one["steps_lost"] or 0 for one in recovered)
+    intact = [
+        checkpoint for checkpoint in facts.checkpoints if _manifest_is_intact(copies, checkpoint)
+    ]
+    repeated_steps = sum(incident["steps_lost"] or 0 for incident in recovered)
     return [
         Verdict("the job is COMPLETED", job.get("status") == "COMPLETED", _status(job)),
         Verdict("the worker's death was recovered from", _over(by_worker), _told(by_worker)),
@@ -57,29 +59,29 @@ def judge(facts: Facts, copies: Copies) -> list[Verdict]:
         ),
         Verdict(
             "checkpoints are committed, their manifests intact on disk",
-            0 < len(whole) == len(facts.checkpoints),
-            f"{len(whole)} of {len(facts.checkpoints)}",
+            0 < len(intact) == len(facts.checkpoints),
+            f"{len(intact)} of {len(facts.checkpoints)}",
         ),
         Verdict(
             "every step was done",
             job.get("step") == facts.steps,
-            f"{job.get('step')} of {facts.steps}, {restarts} of them twice",
+            f"{job.get('step')} of {facts.steps}, {repeated_steps} of them twice",
         ),
     ]
 
 
 def show(facts: Facts, verdicts: list[Verdict]) -> None:
-    """Checkpoints, incidents, numbers and verdicts as tables."""
+    """Print the demo's checkpoints, incidents, measurements and verdicts as tables."""
     _heading("Committed checkpoints")
     print_table(
         ("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "MANIFEST"),
         (
             (
-                *(one[name] for name in ("step", "epoch", "generation", "shards")),
-                size(one["size_bytes"]),
-                f"{one['directory'].rpartition('/')[2]}/{one['manifest']}",
+                *(checkpoint[name] for name in ("step", "epoch", "generation", "shards")),
+                size(checkpoint["size_bytes"]),
+                f"{checkpoint['directory'].rpartition('/')[2]}/{checkpoint['manifest']}",
             )
-            for one in facts.checkpoints
+            for checkpoint in facts.checkpoints
         ),
         empty="none",
         right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE"),
@@ -99,15 +101,15 @@ def show(facts: Facts, verdicts: list[Verdict]) -> None:
     _heading("Verdict")
     print_table(
         ("", "EXPECTED", "FOUND"),
-        (("✓" if one.held else "✗", one.expected, one.found) for one in verdicts),
+        (("✓" if verdict.held else "✗", verdict.expected, verdict.found) for verdict in verdicts),
         empty="",
     )
 
 
 def write_json(file: Path, facts: Facts, verdicts: list[Verdict]) -> None:
-    """Everything that was found, for programs."""
+    """Write the demo's observations and verdicts to a JSON file."""
     document: dict[str, Any] = {
-        "held": bool(verdicts) and all(one.held for one in verdicts),
+        "held": bool(verdicts) and all(verdict.held for verdict in verdicts),
         "accuracy": accuracy(facts.job),
         "verdicts": verdicts,
         **msgspec.to_builtins(facts),
@@ -116,7 +118,7 @@ def write_json(file: Path, facts: Facts, verdicts: list[Verdict]) -> None:
 
 
 def accuracy(job: Mapping[str, Any]) -> float | None:
-    """The final accuracy on held-out data, None where the job left none."""
+    """Return a job's final accuracy on held-out data, or ``None`` if it reported none."""
     metrics = (job.get("result") or {}).get("metrics", {})
     return next((float(v) for name, v in metrics.items() if "accuracy" in name), None)
 
@@ -124,19 +126,27 @@ def accuracy(job: Mapping[str, Any]) -> float | None:
 def _caused_by_worker(facts: Facts) -> types.IncidentView | None:
     victim = facts.killed_worker or {}
     return next(
-        (one for one in facts.incidents if one["cause"].get("pid") == victim.get("pid", -1)), None
+        (
+            incident
+            for incident in facts.incidents
+            if incident["cause"].get("pid") == victim.get("pid", -1)
+        ),
+        None,
     )
 
 
 def _caused_by_leader(facts: Facts) -> types.IncidentView | None:
-    # the first sign of it may be the node's silence or its worker's end
+    # The failure may first be detected as the node's silence or as its worker's exit.
     worker = _caused_by_worker(facts)
-    others = [one for one in facts.incidents if one is not worker]
-    return next((one for one in others if one["cause"].get("node") == facts.killed_leader), None)
+    others = [incident for incident in facts.incidents if incident is not worker]
+    return next(
+        (incident for incident in others if incident["cause"].get("node") == facts.killed_leader),
+        None,
+    )
 
 
 def _manifest_is_intact(copies: Copies, checkpoint: types.CheckpointView) -> bool:
-    """Whether at least one node has the manifest, and every copy is intact."""
+    """Return whether at least one node has a checkpoint's manifest, and every copy is intact."""
     files = copies(f"{checkpoint['directory']}/{checkpoint['manifest']}")
     try:
         hashes = {_sha256(file) for file in files}

@@ -1,4 +1,4 @@
-"""What happens in the demo, in order; every wait has a name, and times out without progress."""
+"""The demo's scenario. Every wait has a name, and times out if there is no progress."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class DemoFailed(Exception):
 
 
 class Facts(Struct):
-    """Everything that the demo saw; ``report`` prints and judges it."""
+    """The observations of one demo run, which ``report`` checks and prints."""
 
     started_at: float
     seed: int
@@ -55,15 +55,15 @@ class Facts(Struct):
 
 
 class Story:
-    """One run of the demo.
+    """The demo's scenario: submit a job, kill a worker and then the leader, and wait for the job to finish.
 
     Args:
-        cluster: not yet started.
-        mark: on all its processes.
-        facts: filled in on the way, so that a failure leaves what was known.
-        say: shows one line to the person who watches.
-        watch: is given the job's progress when there is one, and draws it from then on.
-        timeout: is notified of progress.
+        cluster: a cluster that has not been started yet.
+        mark: the mark that all the cluster's processes carry.
+        facts: filled in as the demo runs, so that a failure leaves partial results.
+        say: a callback that shows one line of narration.
+        watch: a callback that receives the job's progress after each event.
+        timeout: the timeout to restart on progress.
     """
 
     def __init__(
@@ -86,15 +86,15 @@ class Story:
         self.awaited = "all nodes to be ready"
 
     async def run(self) -> None:
-        """Start to finish.
+        """Start the cluster, run the whole scenario, and stop the cluster.
 
         Raises:
             DemoFailed: an expected event did not happen. The caller handles timeouts; ``awaited``
                 names the wait.
         """
-        begun = time.monotonic()
+        start_s = time.monotonic()
         async with self._cluster, self._client:
-            await self._greet(begun)
+            await self._greet(start_s)
             job = await self._submit()
             progress = JobProgress(job)
             following = asyncio.create_task(self._follow(progress))
@@ -110,13 +110,13 @@ class Story:
                     await following
             await self._collect()
 
-    async def _greet(self, begun: float) -> None:
+    async def _greet(self, start_s: float) -> None:
         leader = await self._until("a leader", self._leader)
-        self._took("nodes_ready", begun)
+        self._took("nodes_ready", start_s)
         self._say(f"Three nodes serve at {', '.join(self._cluster.urls)}; {leader} leads")
 
     async def _submit(self) -> types.JobView:
-        begun = time.monotonic()
+        start_s = time.monotonic()
         job = await self._client.submit(spec(self._facts.steps, self._facts.seed))
         self._facts.job = job
         self._say(f"Submitted job {job['job_id']}: {WORKERS} workers, {self._facts.steps} steps")
@@ -127,7 +127,7 @@ class Story:
             return now if now["step"] > 0 else None
 
         running: types.JobView = await self._until("the first step", training)
-        self._took("submit_to_first_step", begun)
+        self._took("submit_to_first_step", start_s)
         return running
 
     async def _kill_worker(self, progress: JobProgress) -> None:
@@ -144,12 +144,12 @@ class Story:
         self._say(
             f"Kill 1: SIGKILL to worker {victim['rank']} (pid {victim['pid']}) on {victim['node']}"
         )
-        begun = time.monotonic()
+        start_s = time.monotonic()
         kill(victim["pid"])
         await self._until(
             "the recovery from the worker's death", lambda: self._recovered(1, progress)
         )
-        self._took("worker_recovered", begun)
+        self._took("worker_recovered", start_s)
 
     async def _kill_leader(self, progress: JobProgress) -> None:
         newest = (await self._client.job(progress.job["job_id"]))["checkpoints"]["newest_step"]
@@ -162,7 +162,7 @@ class Story:
             f"Kill 2: SIGKILL to the leader, node {leader}, with its workers "
             f"({', '.join(str(w['rank']) for w in ranks) or 'none'})"
         )
-        begun = time.monotonic()
+        start_s = time.monotonic()
         # at once, as if the host lost power
         self._killed.add(leader)
         self._cluster.nodes[leader].kill()
@@ -174,17 +174,17 @@ class Story:
             return name if name != leader else None
 
         self._facts.new_leader = await self._until("a new leader", another)
-        self._took("new_leader", begun)
+        self._took("new_leader", start_s)
         self._say(f"Node {self._facts.new_leader} leads now")
         await self._until(
             "the recovery from the leader's death", lambda: self._recovered(2, progress)
         )
-        self._took("leader_recovered", begun)
+        self._took("leader_recovered", start_s)
         await self._restart(leader)
 
     async def _restart(self, name: str) -> None:
         before = (await self._node(name))["incarnation"]
-        begun = time.monotonic()
+        start_s = time.monotonic()
         self._cluster.nodes[name].start()
         self._killed.discard(name)
         self._say(f"Started node {name} again")
@@ -198,7 +198,7 @@ class Story:
 
         await self._until(f"node {name} to come back", back)
         self._facts.node_back = True
-        self._took("node_back", begun)
+        self._took("node_back", start_s)
         self._say(f"Node {name} is back")
 
     async def _collect(self) -> None:
@@ -207,7 +207,7 @@ class Story:
         self._facts.checkpoints = (await self._client.checkpoints(job_id))["checkpoints"]
         self._facts.incidents = (await self._client.incidents(job_id))["incidents"]
 
-    # -- what is waited for; each returns something true once it has happened
+    # Wait conditions. Each returns a true value once it is met.
 
     async def _leader(self) -> str | None:
         response = await self._client.leader()
@@ -220,7 +220,9 @@ class Story:
     async def _recovered(self, count: int, progress: JobProgress) -> bool:
         response = await self._client.incidents(progress.job["job_id"])
         self._facts.incidents = response["incidents"]
-        done = [one for one in self._facts.incidents if one["recovered_at"] is not None]
+        done = [
+            incident for incident in self._facts.incidents if incident["recovered_at"] is not None
+        ]
         if len(done) < count:
             await self._still_active(progress)
         return len(done) >= count
@@ -264,7 +266,7 @@ class Story:
                     raise DemoFailed(
                         f"Node {node.name} exited unexpectedly, exit code {node.exit_code}"
                     )
-            # an election may be on: the client has then tried all nodes already
+            # An election may be in progress; the client has then already tried all nodes.
             with suppress(Unavailable):
                 if response := await condition():
                     return response
@@ -273,15 +275,15 @@ class Story:
     async def _follow(self, progress: JobProgress) -> None:
         await follow(self._client, progress, self._watch)
 
-    def _took(self, name: str, begun: float) -> None:
-        self._facts.timings_s[name] = round(time.monotonic() - begun, 3)
+    def _took(self, name: str, start_s: float) -> None:
+        self._facts.timings_s[name] = round(time.monotonic() - start_s, 3)
 
 
 def spec(steps: int, seed: int) -> Json:
-    """The demo's job: a small convolutional network on real handwritten digits, trained as people do it.
+    """Return the specification of the demo's job, a small convolutional network on handwritten digits.
 
-    BatchNorm, samples augmented at random, bfloat16 and gradient accumulation: a failure must not
-    change the result of any of them.
+    It uses BatchNorm, random augmentation, bfloat16 and gradient accumulation, to show that a failure changes the
+    result of none of them.
     """
     return {
         "name": "digits-demo",

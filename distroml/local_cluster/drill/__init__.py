@@ -1,1 +1,1 @@
-"""``distroml drill``: runs a user's program on private nodes, calm and with a kill, and compares the two runs."""
+"""``distroml drill``: run a user's program on private nodes with and without a kill, and compare the runs."""

@@ -1,4 +1,4 @@
-"""The process that carries a drill out. ``distroml drill`` starts it with a scratch folder, and sends a request as one line.
+"""The subprocess that runs a drill. It takes a scratch folder as its argument, and one line of JSON on stdin.
 
 It stops when its standard input closes. Both processes clean up, so nothing is left if either is killed.
 """
@@ -33,13 +33,13 @@ async def _drill(request: Request, folder: Path) -> verdicts.Report:
     _cancel_when_input_closes()
     discovery = GpuDiscovery(os.environ)
     await discovery.refresh()
-    planned = plan(request, [one.uuid for one in discovery.devices or ()])
+    planned = plan(request, [device.uuid for device in discovery.devices or ()])
     submission = prepare(planned.document)
     for line in (*planned.notes, *submission.notes):
         terminal.note(line)
     os.chdir(folder)  # the nodes must not import the user's files in place of modules
     cluster = _cluster(planned, folder)
-    # They are killed in the end, which is faster than a shutdown, and nothing of theirs is kept.
+    # The nodes are killed at the end, which is faster than a shutdown; none of their data is needed.
     for node in cluster.nodes.values():
         node.start(cluster.environ)
     await cluster.wait_ready()
@@ -82,7 +82,7 @@ def _cluster(planned: Plan, folder: Path) -> LocalCluster:
 
 
 def _hints(submission: Submission) -> list[str]:
-    """Say how a job differs from the program as its user runs it."""
+    """Return hints on why a program may fail in a drill although it works when run directly."""
     hints = []
     left_out = submission.package.left_out if submission.package else {}
     if {Reason.GIT, Reason.IGNORE_FILE} & set(left_out.values()):

@@ -1,4 +1,4 @@
-"""Turns the options of a drill into its job and its nodes, or refuses them. Pure."""
+"""Pure functions that validate a drill's options and derive its job and nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_SEED: Final = 2**31
 
 
 class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the command line asks for; ``cli.commands.drill`` describes the options."""
+    """The options of a drill, as sent by the command line. ``cli.commands.drill`` documents them."""
 
     document: dict[str, Any]
     steps: int
@@ -38,14 +38,14 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     document: dict[str, Any]
     slots: int
-    """Of each node."""
+    """The number of slots of each node."""
     gpus: list[Sequence[str]]
-    """Has an entry for each node, which is empty on CPUs."""
+    """The GPU UUIDs of each node. The entries are empty if the drill runs on CPUs."""
     notes: list[str]
 
 
 def plan(request: Request, gpus: Sequence[str]) -> Plan:
-    """Lay a drill out on a host with these GPUs.
+    """Plan a drill's job and nodes for a host with the given GPUs.
 
     Raises:
         InvalidRequest: an option is out of range, or the host lacks the GPUs that were asked for.

@@ -1,4 +1,4 @@
-"""What a drill observes: the records that ranks write (``runtime.script.inside.drill``), and the runs that they make up."""
+"""A drill's observations: the records that ranks write (``runtime.script.inside.drill``), grouped into runs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from msgspec import Struct
 
 
 class Record(Struct, frozen=True, kw_only=True):
-    """A process has made a step, reached the point of the kill, made the drill's last step, or exits."""
+    """An event reported by a rank: a step, the kill point, the drill's last step, or the process's exit."""
 
     kind: Literal["step", "kill", "end", "exit"]
     step: int
-    """Counted from 1 in each run, also if the program begins with a checkpoint."""
+    """The step number, counted from 1 in each run even if the program starts from a checkpoint."""
     rank: int
     ranks: int
     pid: int
@@ -20,19 +20,19 @@ class Record(Struct, frozen=True, kw_only=True):
     sample: str = ""
     """A hash of some elements of each weight before the step. It can show a difference, but never equality."""
     optimizer_step: int = 0
-    """The optimizers' own count before the step. SGD has none."""
+    """The optimizers' own step count before this step. SGD has none."""
     loop_step: int | None = None
     """The step's number in a loop that recovers in place."""
     digest: str = ""
     """A hash of all trained weights, at an end or exit; empty if they could not be read."""
     saves: dict[str, int] = {}
-    """At the kill: the saves in the working directory, with the times of their last changes."""
+    """The saves in the working directory with their modification times. Set only at the kill."""
     missing: tuple[str, ...] = ()
-    """In a process's first step: the saves that existed at the kill, but not when it started."""
+    """The saves that existed at the kill but not when this process started. Set only in its first step."""
 
 
 class Kill(Struct, frozen=True, kw_only=True):
-    """Whom a drill kills, and in which step."""
+    """The rank that a drill kills, the step in which it does, and whether the rank's whole node is killed."""
 
     rank: int
     step: int
@@ -40,7 +40,7 @@ class Kill(Struct, frozen=True, kw_only=True):
 
 
 class Protection(Struct, frozen=True, kw_only=True):
-    """What a job says that a failure would cost."""
+    """A job's own forecast of what a failure would cost, with the reason and advice."""
 
     loses: str
     save_step: int | None = None
@@ -49,33 +49,35 @@ class Protection(Struct, frozen=True, kw_only=True):
 
 
 class Run(Struct, kw_only=True):
-    """What was seen of one job."""
+    """The observations from one job of a drill."""
 
     records: list[Record] = []
     finals: list[Record] = []
-    """The last record of each rank, by rank, if all of them came to the end."""
+    """The last record of each rank in rank order, or an empty list unless all ranks finished."""
     problem: str = ""
-    """Why the job did not come to its end."""
+    """The reason the job did not finish, or an empty string."""
     log: list[str] = []
     protection: Protection | None = None
-    """As last announced before any kill."""
+    """The last protection that the job reported before any kill."""
     kill: Kill | None = None
     killed_at_ns: int | None = None
 
     @property
     def steps(self) -> int:
-        return max((one.step for one in self.records if one.kind == "step"), default=0)
+        return max((record.step for record in self.records if record.kind == "step"), default=0)
 
     @property
     def digests(self) -> list[str]:
         """The final digest of each rank; empty unless all ranks have one."""
-        each = [one.digest for one in self.finals]
-        return each if all(each) else []
+        digests = [record.digest for record in self.finals]
+        return digests if all(digests) else []
 
     @property
     def undisturbed(self) -> list[Record]:
         """The records of the steps that began before any kill."""
         until_ns = self.killed_at_ns or float("inf")
         return [
-            one for one in self.records if one.kind in ("step", "kill") and one.at_ns < until_ns
+            record
+            for record in self.records
+            if record.kind in ("step", "kill") and record.at_ns < until_ns
         ]

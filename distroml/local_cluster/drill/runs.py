@@ -1,4 +1,4 @@
-"""Runs one job of a drill: submits it, makes the kill, ends it after its last step, and collects what was seen."""
+"""Execution of one job of a drill: submit it, inject the kill, stop it after its last step, and collect records."""
 
 from __future__ import annotations
 
@@ -28,15 +28,18 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.25
 SETTLE_S: Final = 2.0
-"""How long all ranks stand before the kill. A drill's steps may be faster than the job's reports and the copying of its saves."""
+"""Time that all ranks wait before the kill, since steps may outpace the job's reports and the copying of saves."""
 ARRIVAL_S: Final = 20.0
-"""How long the kill waits for the other ranks to reach its step, and for a save to count. Neither is sure to happen."""
+"""Maximum wait before the kill for the other ranks to reach its step and for a save to count.
+
+Neither is guaranteed to happen.
+"""
 STANDBY_S: Final = 120.0
-"""How long it waits for standby processes."""
+"""Maximum wait before the kill for standby processes to become ready."""
 LAST_LINES_S: Final = 10.0
 MAX_LOG_LINES: Final = 10_000
 MAX_RESTARTS: Final = 3
-"""Enough for the kill, and for a recovery in place that is given up."""
+"""The job's restart limit, which covers the kill and an abandoned in-place recovery."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,7 @@ class Runner:
                 async for _ in self.client.stream(job_id, "now", types=("state",)):
                     pass
         lines = (await self.client.logs(job_id, tail=MAX_LOG_LINES))["lines"]
-        run.log = [f"[{one['rank']}] {one['line']}" for one in lines]
+        run.log = [f"[{entry['rank']}] {entry['line']}" for entry in lines]
         file.with_suffix(".log").write_text("\n".join([*run.log, ""]), encoding="utf-8")
         return run
 
@@ -84,7 +87,7 @@ class Runner:
         return replace(self.submission, document=document)
 
     async def _follow(self, job_id: str, file: Path, run: Run) -> None:
-        """Fill ``run`` in until its ranks have made the last step, its job has ended, or the time is up."""
+        """Record observations in ``run`` and inject the kill, until the last step, the job's end or the time limit."""
         deadline_s = time.monotonic() + self.request.time_limit_s
         while True:
             job = await self.client.job(job_id)
@@ -115,7 +118,9 @@ class Runner:
             await asyncio.sleep(POLL_S)
 
     async def _check_nodes(self) -> None:
-        """Fail at once if a node cannot start workers: the job would wait in vain, and the program be blamed."""
+        """Raise ``ConfigError`` if a node cannot start workers, so that the resulting wait is not blamed on the
+        program.
+        """
         for node in (await self.client.nodes())["nodes"]:
             if unfit := node.get("unfit"):
                 raise ConfigError(
@@ -123,21 +128,23 @@ class Runner:
                 )
 
     def _kill_if_due(self, job: types.JobView, run: Run) -> None:
-        arrived = {one.rank: one for one in run.records if one.kind == "kill"}
+        arrived = {record.rank: record for record in run.records if record.kind == "kill"}
         if run.kill is None or (victim := arrived.get(run.kill.rank)) is None:
             return
-        has_saved = any(one.saves for one in arrived.values())
+        has_saved = any(record.saves for record in arrived.values())
         is_announced = run.protection and not (has_saved and run.protection.loses == "everything")
-        patience_s = SETTLE_S if is_announced and len(arrived) == victim.ranks else ARRIVAL_S
-        standbys = (one.get("standby") for one in job["workers"])
-        if self.request.standby and not all(one and one["ready"] for one in standbys):
-            patience_s = STANDBY_S
-        waited_s = (time.time_ns() - max(one.at_ns for one in arrived.values())) / 1e9
-        if waited_s < patience_s or not _is_alive(victim.pid):
+        delay_s = SETTLE_S if is_announced and len(arrived) == victim.ranks else ARRIVAL_S
+        standbys = (worker.get("standby") for worker in job["workers"])
+        if self.request.standby and not all(standby and standby["ready"] for standby in standbys):
+            delay_s = STANDBY_S
+        waited_s = (time.time_ns() - max(record.at_ns for record in arrived.values())) / 1e9
+        if waited_s < delay_s or not _is_alive(victim.pid):
             return
         run.killed_at_ns = time.time_ns()
         if run.kill.node:
-            node = next(one["node"] for one in job["workers"] if one["rank"] == victim.rank)
+            node = next(
+                worker["node"] for worker in job["workers"] if worker["rank"] == victim.rank
+            )
             self.cluster.nodes[node].power_off()
         with contextlib.suppress(ProcessLookupError):  # it went with its node
             os.kill(victim.pid, signal.SIGKILL)
@@ -149,12 +156,14 @@ def _read(file: Path, *, skip: int) -> list[Record]:
 
 
 def _finals(records: list[Record], *, is_completed: bool) -> list[Record]:
-    """Return the last record of each rank once all have come to the end, and until then none."""
+    """Return the last record of each rank if all ranks have finished, or else an empty list."""
     if is_completed:
-        last = list({one.rank: one for one in records}.values())
+        last = list({record.rank: record for record in records}.values())
     else:  # a process that came to the end before a restart does not count
-        last = [one for one in records if one.kind == "end" and _is_alive(one.pid)]
-    return sorted(last, key=lambda one: one.rank) if last and len(last) >= last[0].ranks else []
+        last = [record for record in records if record.kind == "end" and _is_alive(record.pid)]
+    return (
+        sorted(last, key=lambda record: record.rank) if last and len(last) >= last[0].ranks else []
+    )
 
 
 def _is_alive(pid: int) -> bool:

@@ -1,4 +1,4 @@
-"""Words a drill's report for a terminal. Pure."""
+"""Formatting of a drill's report for a terminal."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from distroml.local_cluster.drill.verdicts import Recovery, Report
 
 
 def lines_of(report: Report) -> list[str]:
-    """Return the program's last lines if it failed, then the findings, then the verdict."""
+    """Format a report as lines: the program's last output if it failed, the findings, and the verdict."""
     rows = []
     announced = report.protection
     if announced:
@@ -33,7 +33,7 @@ def lines_of(report: Report) -> list[str]:
         False: f"not those of the calm run after step {report.steps}",
         None: "not compared",
     }
-    rows += [("Weights", weights[report.same_weights]), *(("Note", one) for one in report.notes)]
+    rows += [("Weights", weights[report.same_weights]), *(("Note", note) for note in report.notes)]
     return [
         *(["", "The program's last lines:"] if report.last_lines else []),
         *(f"  {line}" for line in report.last_lines),

@@ -1,4 +1,4 @@
-"""Decides what the runs of a drill prove. Pure."""
+"""Pure functions that derive a drill's verdict from its runs. A ``calm`` run is one without a kill."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from msgspec import Struct
 from distroml.local_cluster.drill.records import Kill, Protection, Record, Run
 
 FEWEST_STEPS: Final = 3
-"""One before the kill, the one that it interrupts, and one after it."""
+"""Minimum number of steps in a drill: one before the kill, the interrupted one, and one after it."""
 LAST_LINES: Final = 30
 _FROM_MEMORY: Final = " comes from memory"
-"""How a rank's line ends when it has loaded a snapshot."""
+"""The suffix of the log line that a rank prints when it has loaded a memory snapshot."""
 _RESTART_REASON: Final = re.compile(
     r"distroml: .*?(?:all ranks restart|does not recover in place|takes no snapshots)[^:]*: (.+)"
 )
 
 
 class Verdict(StrEnum):
+    """The outcome of a drill, which determines its exit code."""
+
     RECOVERED = "recovered"
     FAULT = "fault"
     NOT_RECOVERED = "not_recovered"
@@ -44,15 +46,15 @@ EXIT_CODES: Final = {
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
-    """How a job went on after the kill."""
+    """The way a job resumed after the kill, and the steps and time that this cost."""
 
     kind: Literal["in_place", "from_memory", "from_save", "started_over"]
     resume_step: int
     steps_lost: int
     seconds: float
-    """From the kill until all ranks had made the step that it interrupted."""
+    """The time from the kill until all ranks had completed the interrupted step."""
     reason: str
-    """Why it was not in place."""
+    """The reason the job did not recover in place."""
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -65,25 +67,31 @@ class Report(Struct, frozen=True, kw_only=True):
     protection: Protection | None
     recovery: Recovery | None
     same_weights: bool | None
-    """None: they were not compared."""
+    """Whether the final weights match those of the undisturbed run, or ``None`` if they were not compared."""
     digests: dict[str, list[str]]
     notes: list[str]
     last_lines: list[str]
 
 
 def kill_step(calm: Run, wanted: int | None) -> int | None:
-    """Choose the step of the kill, by default just past the middle. None if the calm run allows no drill."""
+    """Choose the step to interrupt, by default just past the middle.
+
+    Returns ``None`` if the undisturbed run failed or was too short.
+    """
     step = wanted or calm.steps // 2 + 1
     return step if not calm.problem and 1 < step < calm.steps else None
 
 
 def needs_second_calm_run(calm: Run, killed: Run) -> bool:
-    """Whether the weights differ, and the steps before the kill do not already show that any two runs do."""
+    """Return whether a second undisturbed run is needed to tell if the program is deterministic.
+
+    That is the case if the final weights differ although the steps before the kill matched.
+    """
     return _same_weights(calm, killed) is False and not _why_apart(calm, killed)
 
 
 def judge(calm: Run, killed: Run | None = None, again: Run | None = None) -> Report:
-    """Report on a calm run, the run with the kill, and the second calm run, as far as they took place."""
+    """Build a drill's report from the undisturbed run and, if they took place, the killed and repeated runs."""
     named = {"calm": calm, "killed": killed, "calm_again": again}
     runs = {name: run for name, run in named.items() if run is not None}
     last = again or killed or calm
@@ -147,21 +155,24 @@ def _verdict(
 
 
 def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tuple[Verdict, str]:
-    """Say why the weights differ."""
+    """Return the verdict and explanation for a drill whose final weights differ."""
     if apart := _why_apart(calm, killed) or (_why_apart(calm, again) if again else None):
         return apart
     if again is None or not again.digests:
         return Verdict.INCONCLUSIVE, "The weights differ, and a second calm run did not finish."
     if not _same_weights(calm, again):
         return _not_repeatable(calm.steps)
-    ours = "This is a fault of DistroML; please report it with the files of --logs."
+    report_bug = "This is a fault of DistroML; please report it with the files of --logs."
     if recovery.kind in ("in_place", "from_memory"):
-        return Verdict.FAULT, f"Two calm runs agree, but the recovery changed the weights. {ours}"
-    if missing := sorted({path for one in killed.records for path in one.missing}):
+        return (
+            Verdict.FAULT,
+            f"Two calm runs agree, but the recovery changed the weights. {report_bug}",
+        )
+    if missing := sorted({path for record in killed.records for path in record.missing}):
         lacked = f"The weights differ, and the restart lacked {missing[0]} as it was at the kill."
         if killed.kill and killed.kill.node:
             return Verdict.INCONCLUSIVE, f"{lacked} Drill without --lose-node to test the resume."
-        return Verdict.FAULT, f"{lacked} {ours}"
+        return Verdict.FAULT, f"{lacked} {report_bug}"
     return Verdict.INEXACT_RESUME, (
         "Two calm runs agree, and the restart had the saves as the program left them, so its own resume is inexact: "
         f"{_not_restored(killed)}."
@@ -169,19 +180,21 @@ def _blame(calm: Run, killed: Run, again: Run | None, recovery: Recovery) -> tup
 
 
 def _why_apart(calm: Run, other: Run) -> tuple[Verdict, str] | None:
-    """Explain a difference that two runs show before any kill."""
-    known = {(one.rank, one.step): one for one in calm.undisturbed}
-    for one in sorted(other.undisturbed, key=lambda one: one.step):
-        twin = known.get((one.rank, one.step))
-        if one.kind != "step" or twin is None or twin.sample == one.sample:
+    """Return a verdict and explanation if two runs already differ before any kill, or else ``None``."""
+    known = {(record.rank, record.step): record for record in calm.undisturbed}
+    for record in sorted(other.undisturbed, key=lambda record: record.step):
+        twin = known.get((record.rank, record.step))
+        if record.kind != "step" or twin is None or twin.sample == record.sample:
             continue
-        is_ahead = one.optimizer_step > twin.optimizer_step
-        if one.step == 1 and (is_ahead or one.sample in {each.sample for each in known.values()}):
+        is_ahead = record.optimizer_step > twin.optimizer_step
+        if record.step == 1 and (
+            is_ahead or record.sample in {seen.sample for seen in known.values()}
+        ):
             return Verdict.INCONCLUSIVE, (
                 "A run resumed from what an earlier one had saved outside its working directory. Delete that save, and give "
                 "the program a relative output path."
             )
-        return _not_repeatable(one.step - 1)
+        return _not_repeatable(record.step - 1)
     return None
 
 
@@ -195,22 +208,26 @@ def _not_repeatable(step: int) -> tuple[Verdict, str]:
 
 def _not_restored(killed: Run) -> str:
     first = _last_processes(killed)[0][0]
-    then = [one for one in killed.undisturbed if (one.rank, one.step) == (first.rank, first.step)]
-    if not any(one.sample == first.sample for one in then):
+    then = [
+        record
+        for record in killed.undisturbed
+        if (record.rank, record.step) == (first.rank, first.step)
+    ]
+    if not any(record.sample == first.sample for record in then):
         return "it begins with weights that it had at no step before"
-    if not any(one.optimizer_step == first.optimizer_step for one in then):
+    if not any(record.optimizer_step == first.optimizer_step for record in then):
         return "it restores the weights, but not the optimizer's state"
     return "check that it restores optimizer, scheduler, random generators and its position in the data"
 
 
-def _same_weights(one: Run, other: Run) -> bool | None:
-    return one.digests == other.digests if one.digests and other.digests else None
+def _same_weights(run: Run, other: Run) -> bool | None:
+    return run.digests == other.digests if run.digests and other.digests else None
 
 
 def _last_processes(run: Run) -> list[list[Record]]:
     """Return the steps of each process that finished the run."""
-    steps = [one for one in run.records if one.kind == "step"]
-    return [[one for one in steps if one.pid == final.pid] for final in run.finals]
+    steps = [record for record in run.records if record.kind == "step"]
+    return [[record for record in steps if record.pid == final.pid] for final in run.finals]
 
 
 def _recovery(run: Run) -> Recovery | None:
@@ -220,21 +237,23 @@ def _recovery(run: Run) -> Recovery | None:
     new = [steps for steps in processes if steps[0].at_ns > run.killed_at_ns]
     if not new:
         return None
-    back = [next((one for one in steps if one.step > done), steps[-1]) for steps in processes]
-    seconds = round((max(one.at_ns for one in back) - run.killed_at_ns) / 1e9, 2)
+    back = [
+        next((record for record in steps if record.step > done), steps[-1]) for steps in processes
+    ]
+    seconds = round((max(record.at_ns for record in back) - run.killed_at_ns) / 1e9, 2)
     if len(new) < len(processes):
         return Recovery(kind="in_place", resume_step=done, steps_lost=0, seconds=seconds, reason="")
     resume_step = min(steps[0].step for steps in new) - 1
     protection = run.protection
     announced = protection.reason if protection and protection.loses != "no_step" else ""
-    said = (found[1] for line in run.log if (found := _RESTART_REASON.search(line)))
+    logged_reasons = (match[1] for line in run.log if (match := _RESTART_REASON.search(line)))
     is_from_memory = any(line.endswith(_FROM_MEMORY) for line in run.log)
     return Recovery(
         kind="from_memory" if is_from_memory else "from_save" if resume_step else "started_over",
         resume_step=resume_step,
         steps_lost=max(0, done - resume_step),
         seconds=seconds,
-        reason=announced or next(said, ""),
+        reason=announced or next(logged_reasons, ""),
     )
 
 
@@ -244,7 +263,7 @@ def _notes(calm: Run, protection: Protection | None, recovery: Recovery | None) 
         notes.append(
             "The ranks of the calm run have different weights. Unless the model is sharded, they do not train together."
         )
-    if calm.steps > 1 and len({one.sample for one in calm.undisturbed} - {""}) == 1:
+    if calm.steps > 1 and len({record.sample for record in calm.undisturbed} - {""}) == 1:
         notes.append("The weights were not seen to change in these steps; give more --steps.")
     if protection and recovery and protection.loses == "no_step" and recovery.steps_lost:
         notes.append("The job lost steps although it had announced that it would lose none.")

@@ -1,4 +1,4 @@
-"""``distroml dataset``: register files as a dataset, inspect it, check it, and make another of it."""
+"""``distroml dataset``: register, inspect, verify and derive datasets."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ NoWait = Annotated[Switch, Parameter(help="return once the job is submitted")]
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
 class Reading:
-    """How files are read.
+    """Options that control how the files of a dataset are parsed.
 
     Args:
         format: file format; default: detected from the files, like all of the following.
@@ -108,10 +108,10 @@ class Reading:
     filter: str | None = None
 
     def keywords(self) -> Json:
-        """As the client's method takes them."""
-        given = asdict(self)
-        del given["cast"]
-        return given | {
+        """Return the options as keyword arguments for ``AsyncClient.add_dataset``."""
+        options = asdict(self)
+        del options["cast"]
+        return options | {
             "columns": _names(self.columns) if self.columns else None,
             "casts": _casts(self.cast) if self.cast else None,
             "delimiter": "\t" if self.delimiter in ("tab", "\\t") else self.delimiter,
@@ -120,7 +120,10 @@ class Reading:
 
 
 def _names(lists: Sequence[str]) -> list[str]:
-    """Each is read as a line of CSV, so a name with a comma goes in double quotes."""
+    """Split comma-separated lists into names.
+
+    Each list is parsed as a line of CSV, so a name that contains a comma goes in double quotes.
+    """
     return [name for line in csv.reader(lists, skipinitialspace=True) for name in line]
 
 
@@ -373,15 +376,16 @@ def placement(
     elif host is None:
         shards = ("SHARDS",) if job else ()
         rows = (
-            (one["node"], f"{one['files']:,}", size(one["size_bytes"]))
-            + ((",".join(map(str, one["shards"])),) if job else ())
-            for one in page["hosts"]
+            (share["node"], f"{share['files']:,}", size(share["size_bytes"]))
+            + ((",".join(map(str, share["shards"])),) if job else ())
+            for share in page["hosts"]
         )
         columns = ("NODE", "FILES", "SIZE", *shards)
         print_table(columns, rows, empty="No node has slots.", right=columns[1:3])
     else:
         files = (
-            (one["name"], f"{one['samples']:,}", size(one["size_bytes"])) for one in page["files"]
+            (file["name"], f"{file['samples']:,}", size(file["size_bytes"]))
+            for file in page["files"]
         )
         columns = ("FILE", "SAMPLES", "SIZE")
         print_table(columns, files, empty=f"{host} has no files.", right=columns[1:])

@@ -1,4 +1,4 @@
-"""A preview of samples for a terminal: text that cannot control it, and images as small pictures."""
+"""Terminal preview of dataset samples, with sanitized text and thumbnails of images."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 THUMBNAIL_PIXELS = 24
-"""Of its longer side. A character cell shows two pixels, one above the other."""
+"""Length of a thumbnail's longer side. A character cell shows two pixels, one above the other."""
 MAX_NAME_COLUMN = 24
 _UPPER_HALF = "\u2580"
 
@@ -23,8 +23,8 @@ _UPPER_HALF = "\u2580"
 def print_samples(page: types.Preview) -> None:
     """Print the response of ``GET /api/datasets/{name}/samples``."""
     draws = has_colours() and (sys.stdout.encoding or "").lower().startswith("utf")
-    for place, sample in enumerate(page["samples"]):
-        if place:
+    for index, sample in enumerate(page["samples"]):
+        if index:
             say()
         where = f"{sample['file']}, sample {sample['number']}, {size(sample['size_bytes'])}"
         say(f"#{sample['id']} ({where})")
@@ -42,7 +42,10 @@ def print_samples(page: types.Preview) -> None:
 
 
 def picture(data_url: str) -> Iterator[str]:
-    """Lines of coloured blocks; none where pillow is not installed, or cannot read it."""
+    """Render an image as lines of coloured blocks.
+
+    Yields nothing if Pillow is not installed or cannot read the image.
+    """
     try:
         from PIL import Image
 
@@ -54,6 +57,6 @@ def picture(data_url: str) -> Iterator[str]:
     pixels = [";".join(map(str, data[at : at + 3])) for at in range(0, len(data), 3)]
     rows = [pixels[at : at + image.width] for at in range(0, len(pixels), image.width)]
     for top in range(0, len(rows), 2):
-        below = [f"48;2;{one}" for one in rows[top + 1]] if top + 1 < len(rows) else None
+        below = [f"48;2;{pixel}" for pixel in rows[top + 1]] if top + 1 < len(rows) else None
         cells = zip(rows[top], below or ["49"] * image.width, strict=True)
         yield "".join(f"\x1b[38;2;{up};{down}m{_UPPER_HALF}" for up, down in cells) + "\x1b[0m"

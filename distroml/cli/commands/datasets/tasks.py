@@ -1,4 +1,4 @@
-"""Follows the job that indexes, verifies or prepares a dataset, and reports the outcome of it."""
+"""Progress and outcome reporting for the jobs that index, verify or prepare a dataset."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 EXIT_FAILED = 1
 LOOK_S = 0.5
 LINE_S = 10.0
-"""Between two lines of progress where there is no terminal."""
+"""Minimum interval between progress lines when standard error is not a terminal."""
 
 
 def run_task(
     ctx: Context, begin: Callable[[AsyncClient], Awaitable[types.TaskView]], *, waits: bool
 ) -> int:
-    """Begin a task, and return the exit code for it."""
+    """Start a dataset task, follow it to completion if ``waits``, and return the exit code."""
 
     async def work(client: AsyncClient) -> types.TaskView:
         task = await begin(client)
@@ -81,7 +81,7 @@ async def _follow(client: AsyncClient, task: types.TaskView) -> types.TaskView:
 
 
 async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -> None:
-    with contextlib.suppress(DistroMLError):  # whoever waits for the task hears of that too
+    with contextlib.suppress(DistroMLError):  # wait_for_dataset reports the same error
         while True:
             await asyncio.sleep(LOOK_S)
             try:
@@ -91,7 +91,7 @@ async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -
 
 
 class _ProgressLine:
-    """On standard error: rewritten in a terminal, and else printed now and then."""
+    """A progress line on standard error, updated in place on a terminal and printed periodically otherwise."""
 
     def __init__(self) -> None:
         self._is_terminal = sys.stderr.isatty()

@@ -1,4 +1,4 @@
-"""Datasets and their tasks in words."""
+"""Human-readable descriptions of datasets and their tasks."""
 
 from __future__ import annotations
 
@@ -22,18 +22,19 @@ DOING: Final = {"index": "Indexing", "verify": "Verifying", "prepare": "Preparin
 
 
 def headline(version: types.DatasetView) -> str:
-    """Such as ``wiki@1: 12 files, 3,400 samples, 5.6 MiB of jsonl``."""
+    """Summarize a dataset version, such as ``wiki@1: 12 files, 3,400 samples, 5.6 MiB of jsonl``."""
     counts = f"{counted(version['files'], 'file')}, {counted(version['samples'], 'sample')}"
     return f"{version['reference']}: {counts}, {size(version['size_bytes'])} of {version['format']}"
 
 
 def place(url: str) -> str:
-    """A directory as people type it."""
+    """Format a dataset's location, showing a ``file://`` URL as a plain path if it is printable."""
     path = unquote(url.removeprefix("file://"))
     return path if url.startswith("file://") and path.isprintable() else url
 
 
 def described(version: types.DatasetDetails) -> Iterator[str]:
+    """Yield the lines that ``distroml dataset show`` prints for a dataset version."""
     yield headline(version)
     by = f" by {version['created_by']}" if version["created_by"] else ""
     facts = {
@@ -48,42 +49,45 @@ def described(version: types.DatasetDetails) -> Iterator[str]:
         facts["Shards"] = f"of at least {counted(version['shard_size'], 'sample')}"
     yield from (f"{name + ':':<9}{value}" for name, value in facts.items())
     yield "Fields:"
-    width = max((len(one["name"]) for one in version["fields"]), default=0)
-    yield from (f"  {one['name']:<{width}}  {one['type']}" for one in version["fields"])
+    width = max((len(field["name"]) for field in version["fields"]), default=0)
+    yield from (f"  {field['name']:<{width}}  {field['type']}" for field in version["fields"])
     if classes := version["classes"]:
         yield f"Classes: {first_of(classes, MAX_CLASSES)}"
     if version["findings"]:
         broken = counted(version["skipped"], "broken sample")
         yield f"Left out ({broken}):" if version["skipped"] else "Left out:"
-        for one in version["findings"]:
-            line = f", line {one['line']}" if one["line"] else ""
-            yield f"  {one['file']}{line}: {one['reason']}"
-    yield from (f"Warning: {one}" for one in version["warnings"])
+        for finding in version["findings"]:
+            line = f", line {finding['line']}" if finding["line"] else ""
+            yield f"  {finding['file']}{line}: {finding['reason']}"
+    yield from (f"Warning: {warning}" for warning in version["warnings"])
 
 
 def open_tasks(tasks: Sequence[types.TaskView], now: datetime) -> list[types.TaskView]:
-    """Of tasks, the newest first: those under way, and recent failures that no later task of their kind has followed."""
-    latest = {(one["project"], one["name"], one["kind"]): one for one in reversed(tasks)}
+    """Return the tasks that are running, or that failed recently and were not retried.
+
+    ``tasks`` must be ordered newest first. Any later task of the same type for the same dataset counts as a retry.
+    """
+    latest = {(task["project"], task["name"], task["kind"]): task for task in reversed(tasks)}
     failed = [
-        one
-        for one in latest.values()
-        if one["status"] not in (RUNNING, DONE)
-        and one["finished_at"]
-        and now - datetime.fromisoformat(one["finished_at"]) < RECENT
+        task
+        for task in latest.values()
+        if task["status"] not in (RUNNING, DONE)
+        and task["finished_at"]
+        and now - datetime.fromisoformat(task["finished_at"]) < RECENT
     ]
-    return [*failed, *(one for one in tasks if one["status"] == RUNNING)]
+    return [*failed, *(task for task in tasks if task["status"] == RUNNING)]
 
 
 def standing(job: types.JobView) -> str:
-    """How far the job of a running task is, or what it waits for."""
+    """Describe the progress of a dataset task's job, or what the job is waiting for."""
     if job["outcome"]:
         return "merging the results"
     if job["status"] != "RUNNING":
         return f"{job['status']}, {job['reason']}"
     workers = job["workers"]
-    problem = next((one["data_problem"] for one in workers if one.get("data_problem")), "")
+    problem = next((worker["data_problem"] for worker in workers if worker.get("data_problem")), "")
     waits = f"; waiting for the store: {problem}" if problem else ""
-    progress = progress_of(job["metrics"], (one["step"] for one in workers))
+    progress = progress_of(job["metrics"], (worker["step"] for worker in workers))
     if progress is None:
         return f"listing the files{waits}"
     return (

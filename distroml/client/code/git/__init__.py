@@ -1,5 +1,5 @@
-"""The ``.git`` that is uploaded with code, so that a job can ask git for its commit and its uncommitted changes.
+"""The minimal ``.git`` that is uploaded with code, so that a job can query its commit and uncommitted changes.
 
-``program`` runs git, ``checkout`` asks it about the user's repository, ``changes`` decides what of that belongs to the shipped
-files, and ``shipping`` makes a repository of it, in git's ``formats``.
+``program`` runs git, ``checkout`` reads the user's repository, ``changes`` selects the parts that concern the uploaded
+files, and ``shipping`` builds the repository using ``formats``.
 """

@@ -1,8 +1,8 @@
-"""What the job's repository tells of the user's, and what it keeps back. Pure.
+"""Pure functions that decide which parts of the user's git repository are uploaded with a job.
 
-It has no contents of unchanged files, which would double the code. Git would need them to compare such a file with the commit,
-so its entry in the index says "assume unchanged". That also holds for files that are left out, and for those that a filter
-such as LFS has written.
+The job's repository has no blobs for unchanged files, which would double the upload. Git would need them to compare
+such a file with the commit, so its index entry is marked "assume unchanged". The same applies to excluded files, and to
+files written by a filter such as LFS.
 """
 
 from __future__ import annotations
@@ -18,25 +18,32 @@ from distroml.model.trees import parents_of
 
 
 class Tracked(NamedTuple):
+    """The index entries of the job's repository, and the blobs that it needs."""
+
     entries: list[IndexEntry]
     blobs: set[str]
     """The committed and staged versions of changed files, which ``git diff`` reads."""
     withheld: set[str]
-    """Those of them that the user may have meant to keep back: the contents of files that are left out or deleted, and
-    staged versions that are not on disk."""
+    """The subset of ``blobs`` that is not uploaded because it may be private.
+
+    These are the contents of excluded or deleted files, and staged versions that are not on disk.
+    """
     earlier: dict[str, str]
-    """The committed versions of shipped files that have changed, by path. No others are uploaded that are not on disk."""
+    """The committed blob of each uploaded file that has changed, by path.
+
+    These are the only uploaded contents that are not on disk.
+    """
 
 
 def tracked(
     checkout: Checkout, files: Set[str], left_out: Set[str], submodules: Set[str]
 ) -> Tracked:
-    """The job's index. In it, a file that is left out is as it was committed.
+    """Compute the index and blobs of the job's repository. Excluded files appear unchanged from the commit.
 
     Args:
-        files: those that are shipped.
-        left_out: tracked paths that are no part of the code.
-        submodules: paths that get a repository of their own, which git can look into.
+        files: the paths of the uploaded files.
+        left_out: tracked paths that are excluded from the upload.
+        submodules: paths that get a repository of their own, which git can inspect.
     """
     committed, status = checkout.commit.files, checkout.status
     index = [
@@ -68,12 +75,12 @@ def tracked(
 
 
 def untracked(checkout: Checkout, files: Collection[str]) -> tuple[list[str], set[str]]:
-    """The shipped files that git does not know, and the tracked links in whose place a directory is shipped."""
+    """Return the uploaded files that git does not track, and the tracked symlinks uploaded as directories."""
     modes = {entry.path: entry.mode for entry in checkout.index}
     new, links = [], set()
     for path in files:
         if path not in modes:
-            above = next((one for one in parents_of(path) if one in modes), "")
+            above = next((parent for parent in parents_of(path) if parent in modes), "")
             if modes.get(above) == LINK and above not in checkout.status:
                 links.add(above)
             elif modes.get(above) != SUBMODULE:
@@ -82,7 +89,7 @@ def untracked(checkout: Checkout, files: Collection[str]) -> tuple[list[str], se
 
 
 def within_budget(sizes: Mapping[str, int], each_bytes: int, total_bytes: int) -> list[str]:
-    """The smallest ones, as many as fit."""
+    """Return the ids of as many objects as fit the per-object and total size limits, smallest first."""
     chosen = []
     for size, oid in sorted((size, oid) for oid, size in sizes.items()):
         total_bytes -= size
@@ -93,7 +100,7 @@ def within_budget(sizes: Mapping[str, int], each_bytes: int, total_bytes: int) -
 
 
 def rule_below(line: str, directory: str) -> str | None:
-    """A line of a ``.gitignore`` as it reads in a directory further down; None if it says nothing there."""
+    """Rewrite a ``.gitignore`` line relative to a subdirectory, or return ``None`` if it does not apply there."""
     if not line.strip() or line.startswith("#"):
         return None
     negation = "!" * line.startswith("!")
@@ -112,7 +119,10 @@ def rule_below(line: str, directory: str) -> str | None:
 
 
 def without_credentials(url: str) -> str | None:
-    """The URL of a remote without password, token and query. None if it is for a helper, whose address can be anything."""
+    """Strip the password, token and query from the URL of a git remote.
+
+    Returns ``None`` if that cannot be done safely, as for a remote helper, whose address can be anything.
+    """
     if re.match(r"[\w+.-]+::", url):
         return None
     scheme, separator, rest = url.partition("://")

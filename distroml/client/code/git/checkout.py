@@ -1,6 +1,6 @@
-"""What git says about a directory of the user's repository. Paths are relative to that directory.
+"""Read-only git queries about a directory in the user's repository.
 
-All functions raise ``GitFailed``.
+Paths are relative to that directory. The functions raise ``GitFailed`` if git fails.
 """
 
 from __future__ import annotations
@@ -20,37 +20,41 @@ _SETTINGS: Final = r"^(core\.(autocrlf|eol|filemode)|remote\..*\.url)$"
 
 @dataclass(frozen=True)
 class Commit:
+    """The checked-out commit, restricted to the files of one directory."""
+
     oid: str = ""
-    """Empty before the first commit."""
+    """The commit's id, or an empty string before the first commit."""
     short: str = ""
     files: Mapping[str, IndexEntry] = field(default_factory=dict)
     tags: Mapping[str, str] = field(default_factory=dict)
-    """The refs of those that point at it, with their ids."""
+    """The object id of each tag that points at the commit, by ref."""
     objects: Mapping[str, Object] = field(default_factory=dict)
-    """Itself, its tags, and the trees of the directory."""
+    """The git objects of the commit, its tags and the directory's trees, by id."""
     replaced: Mapping[str, str] = field(default_factory=dict)
-    """For a subdirectory, the id of the top tree and that of the directory's own."""
+    """A mapping from the root tree's id to the id of the directory's tree, or empty at the root."""
 
 
 @dataclass(frozen=True)
 class Checkout:
+    """The git state of one directory: its commit, index, status and relevant configuration."""
+
     prefix: str
-    """The directory's path in the repository, with ``/`` after it; empty at the top."""
+    """The directory's path in the repository with a trailing ``/``, or an empty string at the root."""
     algorithm: str
     branch: str
-    """Its ref; empty if HEAD is detached."""
+    """The ref of the current branch, or an empty string if HEAD is detached."""
     commit: Commit
     index: Sequence[IndexEntry]
-    """``assume_unchanged`` is set for all that ``git status`` does not compare with the disk."""
+    """The index entries. ``assume_unchanged`` marks all that ``git status`` does not compare with the disk."""
     status: Mapping[str, str]
     """The two letters of ``git status --short`` for each tracked file that has changed."""
     settings: Mapping[str, str]
-    """Those that decide what counts as a change, and the URLs of remotes with all that they contain."""
+    """The git settings that affect what counts as a change, and the remotes' URLs including any credentials."""
 
 
 def read(directory: Path) -> Checkout:
-    found = _text(directory, "rev-parse", "--show-object-format", "--show-prefix")
-    algorithm, _, prefix = found.partition("\n")
+    output = _text(directory, "rev-parse", "--show-object-format", "--show-prefix")
+    algorithm, _, prefix = output.partition("\n")
     algorithm = "sha256" if algorithm == "sha256" else "sha1"  # an old git repeats the option
     oid = _text(directory, "rev-parse", "--quiet", "--verify", "HEAD")
     status = ("status", "--porcelain", "-z", "--no-renames", "-uno", "--ignore-submodules=dirty")
@@ -80,15 +84,15 @@ def _commit(directory: Path, oid: str, prefix: str, algorithm: str) -> Commit:
     tree = _text(directory, "rev-parse", "--quiet", "--verify", f"{oid}:{prefix}")
     listing = run(directory, "ls-tree", "-z", "-r", "-t", "--full-tree", tree) if tree else b""
     files, trees = {}, [tree] if tree else []
-    for (mode, kind, one), path in _rows(listing):
+    for (mode, kind, entry_oid), path in _rows(listing):
         if kind == "tree":
-            trees.append(one)
+            trees.append(entry_oid)
         else:
-            files[path] = IndexEntry(path, int(mode, 8), one)
+            files[path] = IndexEntry(path, int(mode, 8), entry_oid)
     pointing = ("for-each-ref", "--format=%(refname) %(objectname) %(*objecttype)", "refs/tags")
     lines = _text(directory, *pointing, f"--points-at={oid}").split("\n")
     rows = (line.split(" ") for line in lines if line)
-    tags = {ref: one for ref, one, target in rows if target != "tag"}
+    tags = {ref: tag_oid for ref, tag_oid, target in rows if target != "tag"}
     objects = read_objects(directory, {oid, *tags.values(), *trees})
     if not tree:  # nothing of the directory is committed
         tree = oid_of(Object("tree", b""), algorithm)
@@ -97,7 +101,7 @@ def _commit(directory: Path, oid: str, prefix: str, algorithm: str) -> Commit:
 
 
 def sizes_of(directory: Path, oids: Collection[str]) -> dict[str, int]:
-    """Of those objects that the repository has; a partial clone lacks some."""
+    """Return the sizes of git objects by id, omitting those that are missing, as in a partial clone."""
     if not oids:
         return {}
     try:
@@ -121,18 +125,20 @@ def read_objects(directory: Path, oids: Collection[str]) -> dict[str, Object]:
 
 
 def matching_ignore_rules(directory: Path, paths: Collection[str]) -> set[str]:
-    """Those of these paths that git would ignore if they were not tracked."""
+    """Return the subset of ``paths`` that git would ignore if they were not tracked."""
     if not paths:
         return set()
-    given = b"".join(os.fsencode(f"./{path}\0") for path in paths)
+    stdin = b"".join(os.fsencode(f"./{path}\0") for path in paths)
     words = ("check-ignore", "-z", "--stdin", "--no-index")
-    found = run(directory, *words, given=given, may_find_nothing=True)
-    return {path.removeprefix("./") for path in _records(found)}
+    output = run(directory, *words, given=stdin, may_find_nothing=True)
+    return {path.removeprefix("./") for path in _records(output)}
 
 
 def outer_ignore_rules(directory: Path, prefix: str) -> Iterator[tuple[str, str]]:
-    """The lines of the ignore files that apply to the directory and are not in it, the weakest first. With each, the
-    directory's path as that line would name it."""
+    """Yield the ignore rules that apply to ``directory`` from outside it, lowest precedence first.
+
+    Each rule is paired with the directory's path relative to where the rule is anchored.
+    """
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     personal = _text(directory, "config", "--path", "core.excludesFile") or f"{home}/git/ignore"
     parts = prefix.split("/")[:-1]

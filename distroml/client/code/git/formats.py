@@ -1,6 +1,7 @@
-"""The files of a git repository, as gitformat-index(5), gitformat-pack(5) and git-config(1) describe them.
+"""Deterministic serializers for git's index, pack and config files.
 
-Git itself would put times, inodes and its choice of deltas into them. Here, equal input gives equal bytes. Pure.
+The formats are described in gitformat-index(5), gitformat-pack(5) and git-config(1). Git itself would include
+timestamps, inodes and its choice of deltas; these pure functions return identical bytes for identical input.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ class IndexEntry(NamedTuple):
     intent_to_add: bool = False
 
 
-def oid_of(one: Object, algorithm: str) -> str:
-    return _digest(f"{one.kind} {len(one.data)}\0".encode() + one.data, algorithm).hex()
+def oid_of(obj: Object, algorithm: str) -> str:
+    return _digest(f"{obj.kind} {len(obj.data)}\0".encode() + obj.data, algorithm).hex()
 
 
 def index(entries: Iterable[IndexEntry], algorithm: str) -> bytes:
-    """An index without times and sizes, so that git compares contents."""
+    """Serialize a git index. It has no timestamps or sizes, so that git compares file contents."""
     ordered = sorted((os.fsencode(entry.path), entry.stage, entry) for entry in entries)
     # Some libraries read only version 2.
     version = 3 if any(entry.intent_to_add for _, _, entry in ordered) else 2
@@ -57,7 +58,7 @@ def index(entries: Iterable[IndexEntry], algorithm: str) -> bytes:
 
 
 def pack(objects: Mapping[str, Object], algorithm: str) -> dict[str, bytes]:
-    """A pack of less than 2 GiB and its index, by their names."""
+    """Serialize objects as a pack (under 2 GiB) and its index, and return the contents of both by file name."""
     oids = sorted(objects)
     data = bytearray(struct.pack(">4sII", b"PACK", 2, len(oids)))
     checksums, offsets = [], []
@@ -77,9 +78,9 @@ def pack(objects: Mapping[str, Object], algorithm: str) -> dict[str, bytes]:
     }
 
 
-def _pack_header(one: Object) -> bytes:
-    rest, low = divmod(len(one.data), 16)
-    header = bytearray([_PACK_TYPES[one.kind] << 4 | low])
+def _pack_header(obj: Object) -> bytes:
+    rest, low = divmod(len(obj.data), 16)
+    header = bytearray([_PACK_TYPES[obj.kind] << 4 | low])
     while rest:
         header[-1] |= 0x80
         rest, low = divmod(rest, 128)
@@ -88,7 +89,7 @@ def _pack_header(one: Object) -> bytes:
 
 
 def config(settings: Mapping[str, str]) -> bytes:
-    """Names are as ``git config`` takes them, such as ``remote.origin.url``."""
+    """Serialize a git config file from settings with dotted names, such as ``remote.origin.url``."""
     sections: dict[str, str] = {}
     for name, value in settings.items():
         section, *middle, key = name.split(".")
@@ -103,7 +104,7 @@ def _quoted(text: str) -> str:
 
 
 def pattern_for(path: str) -> str:
-    """The line of a ``.gitignore`` that matches this path."""
+    """Return a ``.gitignore`` pattern that matches ``path``."""
     return "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", path).replace("\n", "?")
 
 

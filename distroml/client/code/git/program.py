@@ -1,4 +1,4 @@
-"""Runs the user's git, only to read."""
+"""Read-only invocation of the user's git executable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 
 TIMEOUT_S: Final = 60.0
 _REPOSITORY_VARIABLES: Final = frozenset({"GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"})
-"""Set in git's hooks, where they would make each directory the top of that repository."""
+"""Environment variables to drop. Git sets them in hooks, where they make any directory the repository root."""
 _ONLY_READING: Final = {
     "GIT_OPTIONAL_LOCKS": "0",
     "GIT_NO_LAZY_FETCH": "1",
@@ -19,24 +19,25 @@ _ONLY_READING: Final = {
 
 
 class GitFailed(Exception):
-    """Git gave no result. The text says why."""
+    """A git command failed. The message gives the reason."""
 
 
 class GitTooSlow(GitFailed):
-    """It was ended after ``TIMEOUT_S``."""
+    """A git command was killed after ``TIMEOUT_S``."""
 
 
 def run(directory: Path, *words: str, given: bytes = b"", may_find_nothing: bool = False) -> bytes:
-    """The output of a git command.
+    """Run a git command in ``directory`` and return its standard output.
 
     Args:
-        may_find_nothing: exit status 1 is a result too.
+        given: the command's standard input.
+        may_find_nothing: also accept exit status 1.
     """
     environ = {
         name: value for name, value in os.environ.items() if name not in _REPOSITORY_VARIABLES
     }
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             ["git", *words],
             cwd=directory,
             env=environ | _ONLY_READING,
@@ -49,7 +50,7 @@ def run(directory: Path, *words: str, given: bytes = b"", may_find_nothing: bool
         raise GitFailed(f"git cannot be run ({error.strerror})") from None
     except subprocess.TimeoutExpired:
         raise GitTooSlow(f"'git {words[0]}' took more than {TIMEOUT_S:g} s") from None
-    if done.returncode not in (0, int(may_find_nothing)):
-        said = done.stderr.decode(errors="replace").strip().partition("\n")[0]
-        raise GitFailed(f"'git {words[0]}' failed in {directory} ({said or done.returncode})")
-    return done.stdout
+    if result.returncode not in (0, int(may_find_nothing)):
+        message = result.stderr.decode(errors="replace").strip().partition("\n")[0]
+        raise GitFailed(f"'git {words[0]}' failed in {directory} ({message or result.returncode})")
+    return result.stdout
