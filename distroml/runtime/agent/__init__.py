@@ -1,6 +1,5 @@
-"""What each node does for training: it starts worker processes, stays connected to them, and ends
-them.
+"""The node agent, which starts, monitors and stops this node's worker processes.
 
-``supervisor`` keeps this node's workers in line with the log. What the cluster should do is decided
-in ``coordinator``, what happens in a worker's process belongs to ``worker``.
+``supervisor`` reconciles the local workers with the replicated state. Cluster-wide decisions belong in ``coordinator``,
+and code that runs inside a worker process belongs in ``worker``.
 """

@@ -1,10 +1,9 @@
-"""Assigns ranks to this node's processes, from the replicated state and what runs here. Pure except
-for paths.
+"""Assignment of ranks to this node's processes. Pure except for building paths.
 
-A process outlives generations, so each new one is handed to the processes that exist: one that
-already has the rank keeps it, then survivors take their old ranks, then any survivor any rank, then
-spares; only what is left is forked. The order matters: a survivor has the state, a spare has
-everything imported, a fork has neither. A process cannot change its GPU, so it only takes a rank that has the same.
+Processes outlive generations, so a new generation reuses them. A process that already has a rank retains it. Then
+survivors take their old ranks, other survivors take any rank, and spares take the rest; only the remaining ranks need a
+fork. The order matters: a survivor has the training state, a spare has finished its imports, and a new process has
+neither. A process cannot change its GPU, so it only takes a rank assigned to that GPU.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _AT_WORK = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING})
 
 
 class SupervisorSettings(Struct, frozen=True, kw_only=True):
-    """Where this node is and where its workers keep things."""
+    """This node's identity, its directories, and the settings that it passes to workers."""
 
     node: str
     incarnation: int
@@ -69,7 +68,7 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
         return self.data_dir / "runs"
 
     def run_dir(self, run_id: str) -> Path:
-        """Where a run has its code, and its script works."""
+        """Return the directory that holds a run's code and its script's working directory."""
         return self.runs_dir / run_id
 
 
@@ -78,117 +77,123 @@ class Process(Struct, frozen=True, kw_only=True):
 
     worker: int
     told: int
-    """Generation that it was told to join last; 0: a spare."""
+    """The generation that the process was last instructed to join; 0 for a spare."""
     rank: int
-    """Its rank there."""
+    """The process's rank in generation ``told``."""
     joined: int
-    """Generation that it is in; behind ``told`` while a planned change lasts."""
+    """The generation that the process is in, which lags behind ``told`` during a planned change."""
     ranks: Mapping[int, int] = {}
-    """Its rank in each of its recent generations."""
+    """The process's rank in each of its recent generations."""
     phase: WorkerPhase
     alive: bool = True
     silent: bool = False
-    """An earlier agent spawned it, and it never reported to this one which rank it has."""
+    """Whether the process was adopted from a previous agent and has not reported its rank since."""
     usable: bool = True
-    """False once it has failed, finished or been killed: it will not join anything any more."""
+    """Whether the process can still join a generation: it has not failed, finished or been killed."""
     gpu: str = ""
 
     def fits(self, gpu: str) -> bool:
-        """Whether it can have a place to which this GPU is assigned, or none."""
+        """Return whether the process can take a slot with this GPU; an empty ``gpu`` fits any process."""
         return gpu in ("", self.gpu)
 
     def was_in(self, generation: int) -> bool:
-        """Whether it has, or had, a part in a generation."""
+        """Return whether the process is, or recently was, assigned to a generation."""
         return generation in (self.told, self.joined) or generation in self.ranks
 
 
 class Duties(Struct, frozen=True, kw_only=True):
-    """What each process of one run has to do next."""
+    """The desired role of each local process of one run."""
 
     ranks: dict[int, int | None] = {}
-    """By rank of the newest generation: the process that has it, None where one is to be forked."""
+    """The worker for each local rank of the newest generation; None where one must be forked."""
     spares: tuple[int | None, ...] = ()
-    """Spares: processes that wait without a rank, None for each that is to be forked."""
+    """The workers that wait without a rank; None for each spare that must be forked."""
     spare_gpus: tuple[str, ...] = ()
-    """The GPU of each of them; no entries for a job without assignments."""
+    """The GPU of each spare; empty for a job without assigned GPUs."""
     aborted: tuple[int, ...] = ()
-    """Survivors of a failed generation: they are to leave its collectives, and wait."""
+    """Survivors of a failed generation, which must abort its collectives and wait."""
     retired: tuple[int, ...] = ()
-    """Not needed: killed if they live, removed once they are gone."""
+    """Workers that are no longer needed. They are killed, and forgotten after they exit."""
 
 
 def duties(
     state: ClusterState, node: str, incarnation: int, processes: Mapping[str, Sequence[Process]]
 ) -> dict[str, Duties]:
-    """What this incarnation of ``node`` has to do, by run; ``processes`` are those that it knows, by run.
+    """Return the desired roles of this node's processes, keyed by run id like ``processes``.
 
-    Empty until this incarnation is in the log; until then, workers left by an earlier one are left
-    alone.
+    The result is empty until this incarnation is registered, so workers adopted from a previous incarnation are left
+    alone until then.
     """
-    own = state.nodes.get(node)
-    if own is None or own.incarnation != incarnation:
+    local_node = state.nodes.get(node)
+    if local_node is None or local_node.incarnation != incarnation:
         return {}
     jobs = {
         job.run_id: job
         for job in state.jobs.values()
         if not job.terminal and job.generation and job.ending is None
     }
-    free_slots = own.slots - state.slots_used().get(node, 0)
-    if own.drained and is_drained_by_pool(state.pools, node):
+    free_slots = local_node.slots - state.slots_used().get(node, 0)
+    if local_node.drained and is_drained_by_pool(state.pools, node):
         free_slots = 0  # survivors would keep the host from being replaced
     shares: dict[str, Duties] = {}
-    access = GpuAccess(state, own)
+    access = GpuAccess(state, local_node)
     for run_id in sorted(jobs, key=lambda run_id: _keeping_order(jobs[run_id])):
-        share = _share(jobs[run_id], own, processes.get(run_id, ()), free_slots, access)
+        share = _share(jobs[run_id], local_node, processes.get(run_id, ()), free_slots, access)
         free_slots -= len(share.aborted) + len(share.spares)
         if share != Duties():
             shares[run_id] = share
-    for run_id, left in processes.items():
+    for run_id, leftovers in processes.items():
         if run_id not in jobs:
-            shares[run_id] = Duties(retired=tuple(one.worker for one in left))
+            shares[run_id] = Duties(retired=tuple(process.worker for process in leftovers))
     return shares
 
 
 def ranks_here(state: ClusterState, node: str, incarnation: int) -> int:
-    """How many ranks this incarnation of ``node`` should be running, or holds until a planned change is made."""
+    """Count the ranks assigned to this incarnation of ``node``, including outgoing generations."""
     return sum(1 for _ in _generations_here(state, node, incarnation))
 
 
 def saves_here(state: ClusterState, node: str, incarnation: int) -> bool:
-    """Whether ranks of this incarnation of ``node`` are to save their state before they end, or the node still stores their files."""
-    notes = (one for job in state.jobs.values() if job.ending for one in job.unstored)
-    is_storing = any(one.node == node and one.is_queued for one in notes)
-    return is_storing or any(one.vacated for one in _generations_here(state, node, incarnation))
+    """Return whether this node still has state to save for a vacating job, or job files to store."""
+    notes = (note for job in state.jobs.values() if job.ending for note in job.unstored)
+    is_storing = any(note.node == node and note.is_queued for note in notes)
+    return is_storing or any(
+        generation.vacated for generation in _generations_here(state, node, incarnation)
+    )
 
 
 def _generations_here(state: ClusterState, node: str, incarnation: int) -> Iterator[Generation]:
-    """The generation of each rank that this incarnation of ``node`` has."""
-    own = state.nodes.get(node)
-    if own is None or own.incarnation != incarnation:
+    """Yield the generation of each rank assigned to this incarnation of ``node``."""
+    local_node = state.nodes.get(node)
+    if local_node is None or local_node.incarnation != incarnation:
         return
     for job in state.jobs.values():
         if job.status in ASSIGNED:
-            present = [one for one in (job.generation, job.outgoing) if one is not None]
+            present = [
+                generation
+                for generation in (job.generation, job.outgoing)
+                if generation is not None
+            ]
             for generation in present:
-                here = [m for m in generation.members if m.node == node and own.holds(m)]
+                here = [m for m in generation.members if m.node == node and local_node.holds(m)]
                 yield from [generation] * len(here)
 
 
 def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
-    """What a process is told to become this rank of the newest generation.
+    """Build the ``Join`` message that assigns a process this rank of the newest generation.
 
     Raises:
         ValueError: the newest generation has no such rank.
     """
     generation = job.generation
     members = generation.members if generation else ()
-    member = next((one for one in members if one.rank == rank), None)
+    member = next((peer for peer in members if peer.rank == rank), None)
     if generation is None or member is None:
         raise ValueError(f"job '{job.job_id}' has no rank {rank}")
     outgoing = job.outgoing.number if job.outgoing else None
     trains_on = process is not None and process.joined == outgoing and process.phase in _AT_WORK
     source = job.source_of(generation)
-    nodes = list(dict.fromkeys(one.node for one in members)) if job.spec.script else []
+    nodes = list(dict.fromkeys(peer.node for peer in members)) if job.spec.script else []
     return Join(
         generation=generation.number,
         rank=rank,
@@ -198,10 +203,10 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         weights_only=generation.from_initial and job.takes_weights_only,
         resume_step=generation.resume_step,
         at_boundary=generation.planned and trains_on,
-        local_world_size=sum(one.node == member.node for one in members) if nodes else 1,
+        local_world_size=sum(peer.node == member.node for peer in members) if nodes else 1,
         node_rank=nodes.index(member.node) if nodes else 0,
         node_count=len(nodes) or 1,
-        nodes=tuple(one.node for one in members),
+        nodes=tuple(peer.node for peer in members),
         owners=generation.owners,
         locations=generation.locations,
         health=generation.health,
@@ -210,7 +215,10 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
 
 
 def _why_given_up(job: Job) -> str:
-    """Say why no script may stay for the newest generation, and where the last new process stood; empty if they may."""
+    """Explain why recovery in place was abandoned; return an empty string if it was not.
+
+    The explanation includes the code location that the last new process had reached, if known.
+    """
     if job.last_attempt is None or not (why := job.last_attempt.given_up):
         return ""
     cause = job.incidents[-1].cause
@@ -219,14 +227,14 @@ def _why_given_up(job: Job) -> str:
 
 
 def gpu_of_rank(job: Job, rank: int) -> str:
-    """In the newest generation; empty if none is assigned."""
+    """Return a rank's GPU in the newest generation, or an empty string if none is assigned."""
     return job.generation.gpu_of_rank(rank) if job.generation else ""
 
 
 def worker_plan(
     job: Job, worker: int, join: Join | None, settings: SupervisorSettings, control_path: Path
 ) -> WorkerPlan:
-    """All that a process needs to start; ``control_path`` is the agent's socket."""
+    """Build the startup plan of a worker process; ``control_path`` is the agent's socket."""
     return WorkerPlan(
         job_id=job.job_id,
         run_id=job.run_id,
@@ -257,34 +265,35 @@ def worker_plan(
 
 
 def _keeping_order(job: Job) -> tuple[int, int, str]:
-    """The processes in order of priority, for when not all can stay."""
+    """Return the sort key that decides whose idle processes stay when slots are scarce."""
     return (-job.spec.priority, job.submit_index, job.run_id)
 
 
 def _share(
     job: Job, own: Node, processes: Sequence[Process], free_slots: int, access: GpuAccess
 ) -> Duties:
+    """Return the desired roles of one job's processes on this node."""
     assert job.generation is not None  # only such jobs are considered
     if job.status is JobStatus.RECOVERING:
         return _between_generations(job, own, processes, free_slots, access)
     if job.status not in ASSIGNED:
-        return Duties(retired=tuple(one.worker for one in processes))
+        return Duties(retired=tuple(process.worker for process in processes))
     generation = job.generation
-    mine = [m for m in generation.members if m.node == own.name and own.holds(m)]
-    lost = {m.rank for m in mine if m.incarnation != own.incarnation}
+    local_members = [m for m in generation.members if m.node == own.name and own.holds(m)]
+    lost = {m.rank for m in local_members if m.incarnation != own.incarnation}
     ranks = {
         rank: worker
-        for rank, worker in _ranks(job, own, mine, processes).items()
+        for rank, worker in _ranks(job, own, local_members, processes).items()
         # Do not respawn an earlier incarnation's lost rank: its peers are not waiting for a
         # replacement.
         if worker is not None or rank not in lost
     }
     ranks |= _presumed(lost - ranks.keys(), processes)
     taken = {worker for worker in ranks.values() if worker is not None}
-    left = [one for one in processes if one.worker not in taken]
+    unassigned = [process for process in processes if process.worker not in taken]
     gpus = [generation.gpu_of(m) for m in generation.spares if m.node == own.name and own.holds(m)]
-    gpus = [one for one in gpus if not access.is_anothers(one, job)][: max(0, free_slots)]
-    spares = _spares(gpus, left)
+    gpus = [gpu for gpu in gpus if not access.is_anothers(gpu, job)][: max(0, free_slots)]
+    spares = _spares(gpus, unassigned)
     if _awaits_first_step(job):  # the start of another spare would compete with the recovery
         gpus = [gpu for gpu, worker in zip(gpus, spares, strict=True) if worker is not None]
         spares = tuple(worker for worker in spares if worker is not None)
@@ -293,13 +302,15 @@ def _share(
         spares=spares,
         spare_gpus=tuple(gpus) if any(gpus) else (),
         retired=tuple(
-            one.worker for one in left if one.worker not in spares and not _leaves_later(job, one)
+            process.worker
+            for process in unassigned
+            if process.worker not in spares and not _leaves_later(job, process)
         ),
     )
 
 
 def _awaits_first_step(job: Job) -> bool:
-    """Whether the newest generation follows a failure, and has not completed a step yet."""
+    """Return whether the newest generation follows a failure and has not completed a step yet."""
     last = job.incidents[-1] if job.incidents else None
     return (
         last is not None
@@ -309,18 +320,20 @@ def _awaits_first_step(job: Job) -> bool:
 
 
 def _spares(gpus: Iterable[str], processes: Sequence[Process]) -> tuple[int | None, ...]:
-    """The best process that waits for each place of a spare, given by its GPU."""
-    waiting = [one for one in sorted(processes, key=_worth) if one.told == 0 and one.usable]
+    """Pick the best waiting process for each spare's GPU, or None where no process fits."""
+    waiting = [
+        process for process in sorted(processes, key=_worth) if process.told == 0 and process.usable
+    ]
     return tuple(_take(waiting, gpu) for gpu in gpus)
 
 
 def _take(processes: list[Process], gpu: str) -> int | None:
-    """Remove and name the first that fits."""
-    found = next((one for one in processes if one.fits(gpu)), None)
-    if found is None:
+    """Remove the first process that fits ``gpu`` from the list and return its worker number."""
+    match = next((process for process in processes if process.fits(gpu)), None)
+    if match is None:
         return None
-    processes.remove(found)
-    return found.worker
+    processes.remove(match)
+    return match.worker
 
 
 def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int, int]:
@@ -329,65 +342,82 @@ def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int,
     With several the match is arbitrary, but any of these exits ends the generation and is reported
     as such.
     """
-    silent = sorted(one.worker for one in processes if one.silent and not one.usable)
+    silent = sorted(
+        process.worker for process in processes if process.silent and not process.usable
+    )
     return dict(zip(sorted(missing), silent, strict=False))
 
 
 def _between_generations(
     job: Job, own: Node, processes: Sequence[Process], free_slots: int, access: GpuAccess
 ) -> Duties:
-    """The job is RECOVERING: processes with state stay, unless their slots or GPUs were given away.
+    """Return the duties for a recovering job: survivors stay unless their slot or GPU was reassigned.
 
     Dead processes are remembered, because the shards that they reported may still be committed.
     """
     staying = [
-        one.worker
-        for one in sorted(processes, key=lambda one: (one.told == 0, one.rank, one.worker))
-        if one.usable
+        process.worker
+        for process in sorted(
+            processes, key=lambda process: (process.told == 0, process.rank, process.worker)
+        )
+        if process.usable
         and own.status is not NodeStatus.LOST
-        and not job.is_to_blame(own.name, one.worker)
-        and not job.has_discarded(one.told)
-        and not access.is_anothers(one.gpu, job)
+        and not job.is_to_blame(own.name, process.worker)
+        and not job.has_discarded(process.told)
+        and not access.is_anothers(process.gpu, job)
     ][: max(0, free_slots)]
     return Duties(
         aborted=tuple(staying),
-        retired=tuple(one.worker for one in processes if one.alive and one.worker not in staying),
+        retired=tuple(
+            process.worker
+            for process in processes
+            if process.alive and process.worker not in staying
+        ),
     )
 
 
 def _ranks(
-    job: Job, own: Node, mine: Sequence[Member], processes: Sequence[Process]
+    job: Job, own: Node, local_members: Sequence[Member], processes: Sequence[Process]
 ) -> dict[int, int | None]:
+    """Map each local rank of the newest generation to an existing worker, or to None to fork one."""
     generation = job.generation
     assert generation is not None
     number = generation.number
-    ranks: dict[int, int | None] = dict.fromkeys((member.rank for member in mine), None)
-    gpus = {member.rank: generation.gpu_of(member) for member in mine}
-    # A dead process keeps its rank, and the one before a planned change too: the coordinator decides what follows.
+    ranks: dict[int, int | None] = dict.fromkeys((member.rank for member in local_members), None)
+    gpus = {member.rank: generation.gpu_of(member) for member in local_members}
+    # A dead process retains its rank, also across a planned change: the coordinator decides what follows.
     since = job.outgoing.number if job.outgoing and generation.planned else number
 
-    def rank_of(one: Process) -> int:
+    def rank_of(process: Process) -> int:
         # Ignore a rank assigned by a planned change that has since been superseded.
-        return one.rank if one.told == number else one.ranks.get(since, one.rank)
+        return process.rank if process.told == number else process.ranks.get(since, process.rank)
 
-    for one in sorted(processes, key=lambda one: (one.told, one.usable, one.worker)):
-        rank = rank_of(one)
-        rejoins = rank in generation.joining and one.told < number
-        # One that never said which GPU it has is presumed to have the right one.
-        fits = not one.gpu or one.fits(gpus.get(rank, ""))
-        if one.told >= since and rank in ranks and not rejoins and fits:
-            ranks[rank] = one.worker
-    able = [one for one in processes if one.usable and one.told < number]
-    able = [one for one in able if not job.has_discarded(one.told)]
+    for process in sorted(
+        processes, key=lambda process: (process.told, process.usable, process.worker)
+    ):
+        rank = rank_of(process)
+        rejoins = rank in generation.joining and process.told < number
+        # A process that never reported its GPU is presumed to have the right one.
+        fits = not process.gpu or process.fits(gpus.get(rank, ""))
+        if process.told >= since and rank in ranks and not rejoins and fits:
+            ranks[rank] = process.worker
+    able = [process for process in processes if process.usable and process.told < number]
+    able = [process for process in able if not job.has_discarded(process.told)]
     if generation.planned and job.outgoing:
         # Moving: their old rank is beyond the new size. New: spawned for this change, or spares.
         size = len(generation.members)
-        moving = [one for one in able if one.was_in(since) and rank_of(one) >= size]
-        new = [one for one in able if one.told == 0 or (one.told > since and not one.was_in(since))]
-        staying = {rank: one for rank, one in ranks.items() if rank not in generation.joining}
-        joining = {rank: one for rank, one in ranks.items() if rank in generation.joining}
+        moving = [process for process in able if process.was_in(since) and rank_of(process) >= size]
+        new = [
+            process
+            for process in able
+            if process.told == 0 or (process.told > since and not process.was_in(since))
+        ]
+        staying = {rank: worker for rank, worker in ranks.items() if rank not in generation.joining}
+        joining = {rank: worker for rank, worker in ranks.items() if rank in generation.joining}
         return _filled(staying, moving, gpus) | _filled(joining, new, gpus)
-    return _filled(ranks, [one for one in able if not job.is_to_blame(own.name, one.worker)], gpus)
+    return _filled(
+        ranks, [process for process in able if not job.is_to_blame(own.name, process.worker)], gpus
+    )
 
 
 def _filled(
@@ -395,12 +425,12 @@ def _filled(
 ) -> dict[int, int | None]:
     """Give each unclaimed rank to the best eligible process."""
     filled = dict(ranks)
-    left = {one.worker: one for one in able if one.worker not in ranks.values()}
-    for one in sorted(left.values(), key=lambda one: (-one.told, one.worker)):
-        is_open = one.rank in filled and filled[one.rank] is None
-        if one.told > 0 and is_open and one.fits(gpus[one.rank]):
-            filled[one.rank] = one.worker
-            del left[one.worker]
+    left = {process.worker: process for process in able if process.worker not in ranks.values()}
+    for process in sorted(left.values(), key=lambda process: (-process.told, process.worker)):
+        is_open = process.rank in filled and filled[process.rank] is None
+        if process.told > 0 and is_open and process.fits(gpus[process.rank]):
+            filled[process.rank] = process.worker
+            del left[process.worker]
     others = sorted(left.values(), key=_worth)
     for rank in sorted(rank for rank, worker in filled.items() if worker is None):
         filled[rank] = _take(others, gpus[rank])
@@ -408,15 +438,16 @@ def _filled(
 
 
 def _worth(process: Process) -> tuple[bool, bool, int, int]:
-    """Order of preference for a rank: survivors first, by former rank; then spares, prepared ones first."""
+    """Return a sort key that puts survivors first, by former rank, then prepared spares, then others."""
     spare = process.told == 0
     unprepared = spare and process.phase is not WorkerPhase.SPARE
     return (spare, unprepared, process.rank, process.worker)
 
 
 def _leaves_later(job: Job, process: Process) -> bool:
-    """Whether a process without a rank in a planned generation has, or had, its part in the outgoing one.
+    """Return whether a process without a new rank must stay because it is in the outgoing generation.
 
-    It trains until all leave after the same step, and is kept until the others train again: it has the state.
+    Such a process trains until all ranks leave after the same step. It holds the training state, so it stays until the
+    others are training again.
     """
     return job.outgoing is not None and process.was_in(job.outgoing.number)

@@ -1,4 +1,4 @@
-"""Carries barriers between the workers of this node, its agent and the leader; ``barrier`` decides.
+"""Relay of barrier messages between local workers and the leader; the logic is in ``barrier``.
 
 ::
 
@@ -55,13 +55,12 @@ class _Raft(Protocol):
 
 
 class BarrierRelay:
-    """One node's end of the barriers: tracks its own ranks' arrivals and, on the leader, collects
-    everyone's.
+    """One node's barrier endpoint, which tracks local arrivals and, on the leader, all nodes' arrivals.
 
     Args:
-        state: the replicated state, which says who belongs to a generation.
-        told: called with a generation, local ranks of it, and the barrier message to send them.
-        monotonic: seconds of a clock that only goes forward.
+        state: returns the replicated state, which lists the members of each generation.
+        told: called with a generation, some of its local ranks, and the message to send them.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -87,20 +86,22 @@ class BarrierRelay:
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = REPEAT.first_s
         self.counters: dict[str, int] = {}
-        """arrivals, releases, repeats, asks, refused_<reason>."""
+        """Event counts: ``arrivals``, ``releases``, ``repeats``, ``asks`` and ``refused_<reason>``."""
 
     # --- what happens here ---
 
     def arrive(self, barrier: Barrier, rank: int, value: int) -> None:
-        """Record a local rank's arrival. If its generation is over, it waits to be ended; if its
-        generation is not known yet, the arrival is held until it is.
+        """Record a local rank's arrival at a barrier.
+
+        An arrival for a finished generation is dropped. One for a future generation is buffered until that generation
+        appears in the state.
 
         Raises:
-            NotTaken: it is already waiting at ``barrier.MAX_OPEN`` barriers.
+            NotTaken: the rank is already waiting at ``barrier.MAX_OPEN`` barriers.
         """
-        state, of = self._state(), barrier.generation
-        roster = self._rosters.of(state, of)
-        if roster is None and is_to_come(state.jobs.get(of.job_id), of):
+        state, generation = self._state(), barrier.generation
+        roster = self._rosters.of(state, generation)
+        if roster is None and is_to_come(state.jobs.get(generation.job_id), generation):
             if len(self._early) < MAX_EARLY:
                 self._early.setdefault((barrier, rank), value)
             else:
@@ -109,18 +110,18 @@ class BarrierRelay:
         if roster is None or rank not in roster.get(self._node, ()):
             self._count("refused_stale")
             return
-        said = self._standing.arrive(barrier, rank, value)
-        if isinstance(said, Released):
-            self._release(said, (rank,))
+        message = self._standing.arrive(barrier, rank, value)
+        if isinstance(message, Released):
+            self._release(message, (rank,))
             return
         if self._timer is None:
             self._arm()
-        # Before all local ranks are there, the leader could do nothing with it.
-        if len(said.ranks) == len(roster[self._node]):
-            self._to_leader(said)
+        # The leader has no use for the message until all local ranks have arrived.
+        if len(message.ranks) == len(roster[self._node]):
+            self._to_leader(message)
 
     def on_frame(self, peer: str, body: bytes) -> None:
-        """A frame of ``Channel.BARRIER``."""
+        """Handle a frame received on ``Channel.BARRIER``."""
         try:
             message = self._decoder.decode(body)
         except UNDECODABLE:
@@ -134,13 +135,12 @@ class BarrierRelay:
         self._resend(self._standing.unanswered())
 
     def on_link(self, peer: str) -> None:
-        """A peer is reachable again, and may have missed messages."""
+        """Resend pending arrivals if the reconnected peer is the leader, which may have missed them."""
         if peer == self._raft.leader:
             self.on_leader_change()
 
     def on_applied(self) -> None:
-        """The replicated state has changed: what belongs to ended generations is dropped, and early
-        arrivals are processed."""
+        """Process early arrivals and drop the barriers of finished generations after a state change."""
         early, self._early = self._early, {}
         for (barrier, rank), value in early.items():
             try:
@@ -160,7 +160,7 @@ class BarrierRelay:
             self._timer.cancel()
 
     def missing(self) -> dict[Barrier, tuple[int, ...]]:
-        """Ranks that each barrier gathered here still waits for."""
+        """Return the ranks that each barrier coordinated by this node is still waiting for."""
         return self._gatherings.missing()
 
     # --- messages ---
@@ -168,7 +168,7 @@ class BarrierRelay:
     def _take(self, peer: str, message: BarrierMessage) -> None:
         roster = self._rosters.of(self._state(), message.barrier.generation)
         if roster is None:
-            # Over, or not known here yet; an agent that still waits will resend it.
+            # The generation is finished or not known here yet. A waiting agent will resend.
             self._count("refused_stale")
             return
         try:
@@ -195,16 +195,18 @@ class BarrierRelay:
             self._release(message, ranks)
 
     def _release(self, message: Released, ranks: tuple[int, ...]) -> None:
-        of, name = message.barrier.generation, message.barrier.name
-        released = control.Released(generation=of.number, name=name, value=message.value)
-        self._tell(of, ranks, released)
+        generation, name = message.barrier.generation, message.barrier.name
+        released = control.Released(generation=generation.number, name=name, value=message.value)
+        self._tell(generation, ranks, released)
 
     def _wait_on(self, message: Awaited) -> None:
         ranks = self._standing.waiting(message.barrier)
         if ranks:
-            of, name = message.barrier.generation, message.barrier.name
-            awaited = control.Awaited(generation=of.number, name=name, missing=message.missing)
-            self._tell(of, ranks, awaited)
+            generation, name = message.barrier.generation, message.barrier.name
+            awaited = control.Awaited(
+                generation=generation.number, name=name, missing=message.missing
+            )
+            self._tell(generation, ranks, awaited)
 
     def _arm(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(self._pause_s, self._repeat)

@@ -1,6 +1,6 @@
-"""Which of this node's GPUs the processes of a job see, and which they may open. Pure.
+"""Rules for which of this node's GPUs a job's processes can see and open. Pure.
 
-None stands for all that the node itself has, as where its GPUs are not known.
+A result of None means no restriction, for example because the node's GPUs are unknown.
 """
 
 from __future__ import annotations
@@ -14,44 +14,51 @@ from distroml.spec.gpus import VISIBLE_GPUS
 
 
 class GpuAccess:
-    """Of one node in one state; ``unrequested`` is its setting ``unrequested_gpus``."""
+    """The GPU visibility and permissions of jobs on one node, for one cluster state.
+
+    ``unrequested`` is the node's ``unrequested_gpus`` setting.
+    """
 
     def __init__(self, state: ClusterState, own: Node, unrequested: str = "free") -> None:
         self._own, self._unrequested = own, unrequested
         self._given: dict[str, str] = {}
-        """The job that has each GPU, for a rank or else for a spare."""
+        """The id of the job that each GPU is assigned to. Ranks take precedence over spares."""
         jobs = [job for job in state.jobs.values() if job.status in ASSIGNED] if own.gpus else []
         for job in jobs:
             for generation in filter(None, (job.generation, job.outgoing)):
                 self._given |= dict.fromkeys(self._of_ranks(generation), job.job_id)
-        for job in sorted(jobs, key=lambda one: (-one.spec.priority, one.submit_index)):
+        for job in sorted(jobs, key=lambda job: (-job.spec.priority, job.submit_index)):
             for uuid in self._of_spares(job.generation) if job.generation else ():
                 self._given.setdefault(uuid, job.job_id)
 
     def is_anothers(self, uuid: str, job: Job) -> bool:
-        """Whether a spare or survivor of ``job`` that has this GPU has to give way."""
+        """Return whether the GPU is assigned to a job other than ``job``."""
         return self._given.get(uuid, job.job_id) != job.job_id
 
     def visible(self, job: Job, gpu: str) -> tuple[str, ...] | None:
-        """The list for a worker whose own GPU is ``gpu``: those of its job's ranks here, by local rank.
+        """Return the GPUs visible to a worker that is assigned ``gpu``, or None for all of them.
 
-        It is the same for all of them, so that ``cuda:LOCAL_RANK`` is each one's own and NCCL can use the links between them.
+        Workers with a GPU see those of their job's local ranks, in local rank order. They share one list, so that
+        ``cuda:LOCAL_RANK`` is each worker's own GPU and NCCL can use the links between them.
         """
         if gpu and job.generation is not None:
             ranks = tuple(self._of_ranks(job.generation))
             if job.spec.script is None:
-                # CUDA ends the list at one that it does not find, and an adapter needs no fixed index.
-                ranks = tuple(one for one in ranks if one == gpu or self._is_usable(one))
+                # CUDA truncates the list at the first missing GPU, and an adapter needs no fixed index.
+                ranks = tuple(uuid for uuid in ranks if uuid == gpu or self._is_usable(uuid))
             return ranks if gpu in ranks else (*ranks, gpu)
         if job.spec.backend == "nccl" or job.spec.names_gpus or not self._own.gpus:
             return None
         if self._unrequested == "none":
             return ()
-        free = tuple(one for one in self._unassigned(job) if self._is_usable(one))
+        free = tuple(uuid for uuid in self._unassigned(job) if self._is_usable(uuid))
         return None if self._unrequested == "all" or len(free) == len(self._own.gpus) else free
 
     def allowed(self, job: Job) -> frozenset[str] | None:
-        """What a node that isolates jobs lets the job open. Ranks open each other's GPUs to share memory."""
+        """Return the GPUs that an isolated job may open, or None for all of them.
+
+        Permission is per job, because ranks open each other's GPUs to share memory.
+        """
         own = {
             uuid
             for generation in filter(None, (job.generation, job.outgoing))
@@ -68,7 +75,7 @@ class GpuAccess:
         return None if visible is None else frozenset(visible)
 
     def note_for(self, job: Job, gpu: str) -> str:
-        """What a script is told at its start if it is not given a GPU, but may expect one."""
+        """Return a startup notice for a script that may expect a GPU but has none; otherwise empty."""
         spec, count = job.spec, len(self._own.gpus or ())
         if gpu or spec.script is None or spec.names_gpus:
             return ""
@@ -85,15 +92,15 @@ class GpuAccess:
         )
 
     def _of_ranks(self, generation: Generation) -> Iterator[str]:
-        here = (one for one in generation.members if one.node == self._own.name)
+        here = (member for member in generation.members if member.node == self._own.name)
         return filter(None, map(generation.gpu_of, here))
 
     def _of_spares(self, generation: Generation) -> Iterator[str]:
-        here = (one for one in generation.spares if one.node == self._own.name)
+        here = (member for member in generation.spares if member.node == self._own.name)
         return filter(None, map(generation.gpu_of, here))
 
     def _unassigned(self, job: Job) -> Iterator[str]:
-        return (one.uuid for one in self._own.gpus or () if not self.is_anothers(one.uuid, job))
+        return (gpu.uuid for gpu in self._own.gpus or () if not self.is_anothers(gpu.uuid, job))
 
     def _is_usable(self, uuid: str) -> bool:
         gpu = self._own.gpu(uuid)

@@ -1,4 +1,4 @@
-"""Where the output of local workers enters history: one stream per rank of a generation and kind."""
+"""Writes local workers' metrics and logs to history, one stream per generation, rank and type."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ MAX_OWN_STREAMS = 4096
 
 
 class HistoryWriter:
-    """Appends what the supervisor hands it; counts what the store could not take.
+    """A writer of workers' metrics and logs to the history store, which counts dropped records.
 
-    The store refuses only while more than its ``pending_bytes`` wait for a disk that does not keep up. Then new
-    records are dropped rather than kept in memory: training does not wait for its own telemetry. So are records
-    that are too large to keep, which only the user's own code can make.
+    The store rejects records only while more than its ``pending_bytes`` are waiting for a slow disk. They are then
+    dropped rather than buffered, because training must not wait for telemetry. Oversized records, which only user code
+    can produce, are dropped too.
     """
 
     def __init__(self, store: HistoryStore) -> None:
@@ -50,7 +50,7 @@ class HistoryWriter:
         self._append(_key(worker, "logs"), [encode_log(now, line) for line in lines])
 
     def _newest(self, key: StreamKey) -> bytes | None:
-        """The last record that an earlier process wrote; None once this one has added to the stream."""
+        """Return the last record from a previous agent, or None once this agent has written the stream."""
         if key in self._own or not (after := self._store.next_seq(key)):
             return None
         return next(reversed(self._store.read(key, after - 1)), None)

@@ -1,4 +1,4 @@
-"""Who this node is across restarts: its data directory, held by one process, its incarnation, its checkpoint store."""
+"""A node's identity across restarts: its locked data directory, incarnation and checkpoint store."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _LOCK_ATTEMPTS = 10
 _LOCK_RETRY_S = 0.02
 """Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
 _STORE_NOTE = "store-dir"
-"""In the data directory: the path of the store that was marked last."""
+"""The file in the data directory that holds the path of the most recently marked store."""
 STORE_MARK = ".distroml-local-store"
 
 
 def unusable(path: Path, error: OSError) -> ConfigError:
-    """The error for a data directory that the operating system refuses."""
+    """Convert an operating system error on the data directory to a ``ConfigError``."""
     where = f" ({error.filename})" if error.filename not in (None, str(path)) else ""
     return ConfigError(
         f"data_dir {path} cannot be used: {error.strerror or error}{where}.", field="data_dir"
@@ -40,19 +40,19 @@ def unusable(path: Path, error: OSError) -> ConfigError:
 
 
 class Record(Struct, frozen=True, kw_only=True):
-    """What a data directory says of its node."""
+    """The node identity stored in a data directory's ``node.json``."""
 
     name: str
     cluster_id: str
     incarnation: int
     host: str = ""
-    """Name of the host on which it was used last; empty from a version that did not write it."""
+    """The host that last used the directory; empty if written by an older version."""
     original: str = ""
-    """Distinguishes this directory from its copies (``original_of``)."""
+    """A fingerprint that distinguishes this directory from its copies (``original_of``)."""
 
 
 def read_record(directory: Path) -> Record | None:
-    """Whose directory this is; None: nobody's yet.
+    """Read the node identity from a data directory; return None if it has none yet.
 
     Raises:
         ConfigError: it is damaged, or cannot be read.
@@ -72,9 +72,9 @@ def read_record(directory: Path) -> Record | None:
 
 
 def original_of(directory: Path) -> str:
-    """A fingerprint of a data directory that survives renaming and remounting, but not copying.
+    """Return a fingerprint of a data directory that survives renaming and remounting, but not copying.
 
-    Empty where there is none yet.
+    The result is empty if the directory has no lock file yet.
     """
     try:
         with (directory / _LOCK).open("rb") as file:
@@ -84,7 +84,7 @@ def original_of(directory: Path) -> str:
 
 
 def is_in_use(directory: Path) -> bool:
-    """Whether a running node holds this data directory now."""
+    """Return whether a running node holds the lock on this data directory."""
     try:
         with (directory / _LOCK).open("ab") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -96,7 +96,7 @@ def is_in_use(directory: Path) -> bool:
 
 
 def belongs_to(directory: Path, cluster_id: str) -> bool:
-    """Whether a node of that cluster has used the directory."""
+    """Return whether the data directory belongs to a node of this cluster."""
     try:
         record = read_record(directory)
     except ConfigError:
@@ -105,10 +105,10 @@ def belongs_to(directory: Path, cluster_id: str) -> bool:
 
 
 class DataDirectory:
-    """Exclusive hold of a node's data directory; released when the process ends, however it ends."""
+    """An exclusive lock on a node's data directory, released even if the process crashes."""
 
     def __init__(self, path: Path, *, name: str, cluster_id: str) -> None:
-        """Lock the directory and read who wrote it.
+        """Create and lock the directory, and verify that it belongs to this node.
 
         Raises:
             ConfigError: it cannot be made, another process holds it, or it belongs to another node.
@@ -137,7 +137,7 @@ class DataDirectory:
             raise
 
     def next_incarnation(self, at_least: int = 1) -> int:
-        """A number higher than any this directory has seen, durable before it is returned.
+        """Durably record and return an incarnation number higher than any previous one.
 
         Raises:
             ConfigError: it cannot be written.
@@ -157,13 +157,13 @@ class DataDirectory:
         return incarnation
 
     def claim_store(self, store_dir: Path) -> None:
-        """Check that the store is the one that this node last used: with an unmounted disk, all its
-        files would seem lost.
+        """Mark the checkpoint store as this node's, or verify that its marker file is still there.
 
-        A store in the data directory goes with it, and needs no mark.
+        This detects an unmounted disk, whose files would otherwise all seem lost. A store inside the data directory
+        needs no marker.
 
         Raises:
-            ConfigError: it has disappeared, or it cannot be made.
+            ConfigError: the marker has disappeared, or the store cannot be created.
         """
         if store_dir.is_relative_to(self.path):
             return
@@ -192,6 +192,7 @@ class DataDirectory:
         self._lock.close()
 
     def _read(self) -> int:
+        """Verify the stored identity, flag a copied Raft log, and return the last incarnation."""
         record = read_record(self.path)
         if record is None:
             return 0
@@ -203,12 +204,12 @@ class DataDirectory:
                 )
         log = self.path / "raft"
         if record.original not in ("", original_of(self.path)) and log.is_dir():
-            _write(log / COPIED, b"")  # the log of an older version does not show it by itself
+            _write(log / COPIED, b"")  # an older version's log cannot detect this itself
         return record.incarnation
 
 
 def _hold(lock: IO[bytes]) -> None:
-    """Lock a data directory. Raises BlockingIOError where another process keeps it."""
+    """Lock a data directory, or raise ``BlockingIOError`` if another process holds the lock."""
     for left in reversed(range(_LOCK_ATTEMPTS)):
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -220,7 +221,7 @@ def _hold(lock: IO[bytes]) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Replace a file of the data directory, durably; also on a full disk, or the node could not start."""
+    """Durably replace a file, using reserved space so that the node can start on a full disk."""
     fresh, disk = path.with_name(f"{path.stem}.tmp"), ReservingDisk(path.parent)
     with disk.reserve.create(fresh, lambda: fresh.open("wb")) as file:
         disk.write(file.fileno(), content)

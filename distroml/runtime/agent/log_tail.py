@@ -20,24 +20,23 @@ from pathlib import Path
 from distroml.runtime.control.masking import Mask
 
 MAX_READ_BYTES = 512 * 1024
-"""Most that one poll takes, so that a chatty worker cannot hold up the event loop."""
+"""The most that one poll reads, so that a verbose worker cannot block the event loop."""
 MAX_BEHIND_BYTES = 8 * 1024 * 1024
-"""A reader that is further behind skips ahead: a worker that writes faster than we read must not
-fill the disk."""
+"""The backlog at which the reader skips ahead, so that a fast writer cannot fill the disk."""
 FINAL_READ_BYTES = 1024 * 1024
 """Limit for the final poll, which reads the end of the file because the error is there."""
 MAX_LINE_CHARS = 4096
-"""Longer lines are truncated, with a note of how much was cut. No later stage truncates again."""
+"""The length at which lines are truncated, with a note. No later stage truncates again."""
 BAR_S = 10.0
 """How often the state of a moving progress bar is emitted."""
 MAX_FILE_BYTES = 64 * 1024 * 1024
-"""A longer file is emptied once it was read."""
+"""The size at which a log file is emptied, once it has been read completely."""
 LAST_LINES = 20
 LAST_LINE_CHARS = 300
 KEPT_FILES = 16
-"""Log files of ended workers that are kept per run, the newest ones."""
+"""The number of exited workers' log files retained per run."""
 KEPT_RUNS = 64
-"""Directories of runs that are kept, the most recently written ones first."""
+"""The number of inactive runs whose logs are retained, most recently written first."""
 
 
 class _Line:
@@ -49,10 +48,10 @@ class _Line:
         self._returned = False
         self.begun = False
         self.is_bar = False
-        """Whether it was written over."""
+        """Whether the line was overwritten after a carriage return, like a progress bar."""
 
     def add(self, more: str) -> None:
-        """Take what was written next; after a carriage return it replaces what is there."""
+        """Append text to the line; text after a carriage return replaces the line."""
         self.begun = self.begun or bool(more)
         for number, part in enumerate(more.split("\r")):
             self._returned = self._returned or number > 0
@@ -71,8 +70,8 @@ class LogTail:
     """Incremental reader of one log file, which need not exist yet.
 
     Args:
-        from_end: leave out what the file has now.
-        monotonic: seconds of a clock that only goes forward.
+        from_end: skip the file's current contents.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -84,9 +83,9 @@ class LogTail:
     ) -> None:
         self.path = path
         self.mask = Mask()
-        """The secrets that no line is to show."""
+        """The secrets to redact from every line."""
         self._held = ""
-        """The end of what was read, while it may be the beginning of a secret."""
+        """Trailing text that is withheld because it may be the start of a secret."""
         self._offset = 0
         if from_end:
             with contextlib.suppress(OSError):
@@ -102,10 +101,10 @@ class LogTail:
     def last_lines(self) -> tuple[str, ...]:
         """The newest lines, cut short, to explain a failure."""
         limit = LAST_LINE_CHARS
-        return tuple(o if len(o) <= limit else f"{o[: limit - 1]}…" for o in self._last)
+        return tuple(line if len(line) <= limit else f"{line[: limit - 1]}…" for line in self._last)
 
     def poll(self, *, final: bool = False) -> list[str]:
-        """New complete lines since the last call; with ``final`` all that is left, an unfinished last line too.
+        """Return the complete lines written since the last call; with ``final``, an unfinished one too.
 
         Raises:
             OSError: the file exists but cannot be read.
@@ -135,13 +134,13 @@ class LogTail:
         return shown
 
     def _end_line(self) -> list[str]:
-        """The line that was written, unless it is a bar whose last state is known."""
-        text, told = str(self._line), self._bar_told
+        """Finish and return the current line, unless it repeats the last emitted progress bar state."""
+        text, last_emitted = str(self._line), self._bar_told
         self._line, self._bar_told, self._bar_due_s = _Line(), "", None
-        return [] if told and text == told else [text]
+        return [] if last_emitted and text == last_emitted else [text]
 
     def _moving_bar(self) -> list[str]:
-        """The state of a progress bar, now and then: it may take hours to end its line."""
+        """Return a progress bar's state at most every ``BAR_S``, since its line may stay open for hours."""
         if not self._line.is_bar:
             return []
         now_s, text = self._monotonic(), str(self._line)
@@ -153,14 +152,14 @@ class LogTail:
         return [text]
 
     def _read(self, limit: int, behind: int) -> tuple[int, bytes]:
-        """How many bytes were passed over, and the next ones."""
+        """Return the number of bytes skipped to catch up, and up to ``limit`` new bytes."""
         try:
             if self.path.stat().st_size == self._offset:
-                return 0, b""  # as mostly, and one system call instead of six
+                return 0, b""  # the common case: one system call instead of six
             with self.path.open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
                 if size < self._offset:
-                    self._offset = 0  # somebody else cut it
+                    self._offset = 0  # truncated by another process
                 skipped = 0
                 if size - self._offset > behind:
                     skipped = size - limit - self._offset
@@ -183,27 +182,27 @@ class LogTail:
 
 
 def log_path(root: Path, run_id: str, worker: int) -> Path:
-    """Where the output of one worker process goes."""
+    """Return the path of a worker process's log file."""
     return root / run_id / f"worker-{worker}.log"
 
 
 def stale_logs(root: Path, runs: Collection[str], busy: Collection[tuple[str, int]]) -> list[Path]:
-    """Files that can go: of runs that are gone, and all but the newest ones of the others.
+    """Return the log files to delete: those of deleted runs, and those beyond the retention limits.
 
     Args:
-        runs: those that exist.
-        busy: (run, worker) of processes that live; their files stay.
+        runs: the ids of existing runs.
+        busy: (run id, worker) of each live process; their files are retained.
     """
     stale: list[Path] = []
     quiet: list[tuple[float, list[Path]]] = []
     for run in _directories(root):
         used = {worker for run_id, worker in busy if run_id == run.name}
         idle = {worker: path for path in _files(run) if 0 < (worker := _number(path)) not in used}
-        kept = sorted(idle)[-KEPT_FILES:] if run.name in runs else []
-        stale += [path for worker, path in sorted(idle.items()) if worker not in kept]
+        retained = sorted(idle)[-KEPT_FILES:] if run.name in runs else []
+        stale += [path for worker, path in sorted(idle.items()) if worker not in retained]
         if not used:
-            quiet.append((_written_at(run), [idle[worker] for worker in kept]))
-    quiet.sort(key=lambda one: one[0], reverse=True)
+            quiet.append((_written_at(run), [idle[worker] for worker in retained]))
+    quiet.sort(key=lambda entry: entry[0], reverse=True)
     return stale + [path for _, paths in quiet[KEPT_RUNS:] for path in paths]
 
 
@@ -217,7 +216,7 @@ def remove_logs(files: Iterable[Path]) -> None:
 
 
 def _number(file: Path) -> int:
-    """The worker that a file belongs to; 0 for one that is not ours."""
+    """Return the worker number in a log file's name, or 0 for any other file."""
     number = file.name.removeprefix("worker-").removesuffix(".log")
     return int(number) if number.isdecimal() and number.isascii() else 0
 

@@ -41,7 +41,7 @@ class _Links(Protocol):
 
 
 class PortProbes:
-    """Where ranks of this node can be reached, and whom they reach.
+    """A background service that tests connectivity to other nodes and picks the address for ranks.
 
     Args:
         nodes: all nodes of the cluster.
@@ -63,9 +63,9 @@ class PortProbes:
         self._monotonic = monotonic
         self._word = secrets.token_hex(16)
         self._servers: dict[str, asyncio.Server] = {}
-        """By address; those that cannot be listened at are not there."""
+        """The open probe listeners, by address."""
         self._unusable: dict[str, float] = {}
-        """Addresses at which listening failed, and when to try it again: there may have been too many open files."""
+        """The retry time for each address where listening failed, perhaps from too many open files."""
         self._table = ReachTable(node=node, linked=links.connected_peers, began_s=monotonic())
         self._due = asyncio.Event()
         self._places = asyncio.Semaphore(MAX_TRIES_AT_ONCE)
@@ -73,9 +73,9 @@ class PortProbes:
         self._told: dict[str, str] = {}
         self._was_settled = False
         self.host = ""
-        """The address at which ranks of this node are to listen; empty: as the settings say."""
+        """The address that local ranks should listen on; empty to use the configured one."""
         self.task: asyncio.Task[None] | None = None
-        """Runs from ``start`` to ``stop``."""
+        """The probing loop, which runs from ``start`` to ``stop``."""
 
     def start(self) -> None:
         """Start opening listeners and probing those of other nodes."""
@@ -89,7 +89,7 @@ class PortProbes:
             server.close()
 
     def kick(self) -> None:
-        """A link came up or went down."""
+        """Wake the probing loop after a peer link came up or went down."""
         self._due.set()
 
     def take(self, report: NodeReport) -> None:
@@ -98,7 +98,7 @@ class PortProbes:
             self._due.set()
 
     def reach(self) -> Reach:
-        """What this node reports."""
+        """Return the listeners and probe results for this node's report."""
         if self.task is None:
             return Reach()
         now_s = self._monotonic()
@@ -146,7 +146,7 @@ class PortProbes:
             self._changed()
 
     def _judge(self) -> None:
-        """Choose the address, and log what has changed."""
+        """Choose the listening address for ranks, and log and report changes in connectivity."""
         host = self._table.best(tuple(self._servers))
         if host != self.host:
             self.host = host
@@ -174,8 +174,8 @@ class PortProbes:
         """Accept a probe that presents the right token."""
         with contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(TRY_TIMEOUT_S):
-                word, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
-                if secrets.compare_digest(word.encode(), self._word.encode()):
+                token, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
+                if secrets.compare_digest(token.encode(), self._word.encode()):
                     host = next(
                         h for h, listener in self._servers.items() if _is_of(writer, listener)
                     )
@@ -209,8 +209,8 @@ class PortProbes:
                     address.host, address.port, limit=MAX_LINE_BYTES
                 )
                 writer.write(f"{word} {self._incarnation} {self._node}\n".encode())
-                said = await reader.readline()
-            return "" if said == WELCOME else "another host has this address here"
+                response = await reader.readline()
+            return "" if response == WELCOME else "another host has this address here"
         except TimeoutError:
             return f"no response within {TRY_TIMEOUT_S:g} s"
         except (OSError, ValueError) as error:
@@ -226,6 +226,6 @@ def _port(listener: asyncio.Server) -> int:
 
 
 def _is_of(writer: asyncio.StreamWriter, listener: asyncio.Server) -> bool:
-    """Whether a connection came through this listener."""
+    """Return whether a connection was accepted by this listener."""
     here = writer.get_extra_info("sockname")
-    return any(one.getsockname()[:2] == here[:2] for one in listener.sockets)
+    return any(sock.getsockname()[:2] == here[:2] for sock in listener.sockets)

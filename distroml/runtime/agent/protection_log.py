@@ -1,7 +1,7 @@
-"""Writes into a job's log what a failure would cost, at first and when that changes.
+"""Job log lines that state how much work a failure would lose, written whenever that changes.
 
-The agent of rank 0 does it, since no worker knows of the other ranks' risks. Its lines go straight into history, so they are
-not taken for a script's signs of life or last words.
+The agent of rank 0 writes them, since no worker knows the other ranks' risks. The lines go straight into history, so
+they are not mistaken for a script's activity or its final output.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 
 MAX_KINDS = 16
-"""This many different lines of one job are written at once. Lines that differ only in numbers and ranks are of one kind."""
+"""The number of distinct messages per job that bypass the rate limit, ignoring numbers and ranks."""
 MAX_REPEATS, REPEAT_WINDOW_S = 3, 600.0
-"""Newer saves get this many lines in that time, and so do changes back to an earlier kind. The newest waits for its turn."""
+"""The rate limit for lines about newer saves and, separately, for returns to an earlier message.
+
+The newest suppressed line is written once the limit allows it.
+"""
 _ENDED = (WorkerPhase.FINISHING, WorkerPhase.FINISHED)
 
 
 class Announcer:
-    """Decides which lines are due for one job. Pure."""
+    """Deduplication and rate limiting of one job's log lines about the cost of a failure. Pure."""
 
     def __init__(self) -> None:
         self._last = ""
@@ -37,15 +40,15 @@ class Announcer:
     def lines(
         self, job: Job, ranks: Sequence[WorkerFact], now_s: float, *, is_over: bool = False
     ) -> list[str]:
-        """Return what the log has yet to say.
+        """Return the lines to write to the job's log now, and remember them as written.
 
         Args:
             ranks: as for ``protection_of``.
             is_over: the job has just ended, so reports that are still missing cannot be awaited.
         """
-        found, risk = protection_of(job, ranks), first_risk(ranks)
-        has_ended = any(one.phase in _ENDED for one in ranks)
-        if found is None or not (risk or _is_settled(job, ranks) or (is_over and has_ended)):
+        protection, risk = protection_of(job, ranks), first_risk(ranks)
+        has_ended = any(fact.phase in _ENDED for fact in ranks)
+        if protection is None or not (risk or _is_settled(job, ranks) or (is_over and has_ended)):
             return []
         lines = []
         if risk and _add_kind(self._risks, risk.reason):
@@ -54,10 +57,12 @@ class Announcer:
         at_risk = state_risk(ranks)
         if self._last and has_ended and (at_risk is None or at_risk.reason in self._last):
             return lines
-        cost = cost_text(found.loses, found.save_step, may_change_result=found.may_change_result)
-        line = f"distroml: a failure now would cost {cost}: {found.reason}"
-        line += f". Advice: {found.advice}" if found.advice else ""
-        if line != self._last and self._is_due(line, found.loses, now_s):
+        cost = cost_text(
+            protection.loses, protection.save_step, may_change_result=protection.may_change_result
+        )
+        line = f"distroml: a failure now would cost {cost}: {protection.reason}"
+        line += f". Advice: {protection.advice}" if protection.advice else ""
+        if line != self._last and self._is_due(line, protection.loses, now_s):
             self._last = line
             lines.append(line)
         return lines
@@ -69,7 +74,7 @@ class Announcer:
 
 
 class ProtectionLog:
-    """Follows the jobs whose rank 0 is on this node.
+    """The writer of failure-cost log lines for the jobs whose rank 0 is on this node.
 
     Args:
         report_of: gives the newest report of another node.
@@ -84,7 +89,7 @@ class ProtectionLog:
     ) -> None:
         self._node, self._report_of, self._write = node, report_of, write
         self._followed: dict[str, tuple[Job, Announcer]] = {}
-        """By their ids, each as it was when it was last active."""
+        """The last active record and the announcer of each tracked job, by job id."""
 
     def update(
         self, jobs: Mapping[str, Job], workers: Collection[LocalWorker], now_s: float
@@ -101,13 +106,13 @@ class ProtectionLog:
     def release(
         self, jobs: Mapping[str, Job], workers: Collection[LocalWorker], now_s: float
     ) -> None:
-        """Stop following the jobs whose rank 0 has moved, and after their last lines those that are no longer active."""
+        """Stop tracking jobs that finished or whose rank 0 moved, writing finished jobs' last lines."""
         for job_id, (last, announcer) in list(self._followed.items()):
             job = jobs.get(job_id)
             if job and job.at_work and job.at_work.members[0].node == self._node:
                 continue
             del self._followed[job_id]
-            local = next((one for one in workers if _is_first_rank(one.fact, last)), None)
+            local = next((worker for worker in workers if _is_first_rank(worker.fact, last)), None)
             if job is None and local is not None:
                 ranks = self._ranks(last, workers)
                 if lines := announcer.lines(last, ranks, now_s, is_over=True):
@@ -133,27 +138,29 @@ def _is_first_rank(fact: WorkerFact, job: Job) -> bool:
 
 
 def _is_settled(job: Job, ranks: Sequence[WorkerFact]) -> bool:
-    """Whether the start or the recovery is over. What holds only during those is not worth a line."""
+    """Return whether startup or recovery is over; transient states before that are not logged."""
     assert job.at_work is not None
     if job.spec.script is None:
         return has_begun(job.at_work, ranks)
-    known = [one.script.recovery for one in ranks if one.script is not None]
+    known = [fact.script.recovery for fact in ranks if fact.script is not None]
     protected = known.count(Recovery.SURVIVORS) + known.count(Recovery.MEMORY)
     return Recovery.RESTART in known or protected == len(job.at_work.members)
 
 
 def _kind_of(line: str) -> str:
+    """Return the line without its numbers and ranks, for comparing messages."""
     return re.sub(r"\d[\d,.]*", "#", re.sub(r" \(on rank \d+\)", "", line))
 
 
 def _add_kind(kinds: set[str], line: str) -> bool:
-    """Add the line's kind if it is new and there is room, and return whether that was so."""
+    """Add the line's pattern to ``kinds`` if it is new and fits, and return whether it was added."""
     if is_new := len(kinds) < MAX_KINDS and _kind_of(line) not in kinds:
         kinds.add(_kind_of(line))
     return is_new
 
 
 def _take_turn(times_s: deque[float], now_s: float) -> bool:
+    """Return whether the rate limit allows another line now, and count it if so."""
     if is_free := len(times_s) < MAX_REPEATS or now_s - times_s[0] >= REPEAT_WINDOW_S:
         times_s.append(now_s)
     return is_free

@@ -17,15 +17,14 @@ from distroml.model.reports import ALL_NODES, NodeReport, Reach
 PROBE_TIMEOUT_S = 5.0
 """How long to wait for a peer's probe, once the peer is able to send it."""
 RELAYED_PROBE_TIMEOUT_S = 30.0
-"""The same for nodes without a direct link, which learn of this one only through the leader's
-periodic relay."""
+"""The probe timeout for nodes without a direct link, which depend on the leader's periodic relay."""
 MAX_SETTLE_S = 10.0
-"""After this time a node can get ranks even if a linked peer has not responded."""
+"""The time after which a node can get ranks even if a linked peer has not responded."""
 RETRY = Backoff(first_s=1.0, limit_s=15.0)
 MAX_PROBERS = 4096
 """Limit on remembered nodes, known or not, that have probed this one."""
 MAX_APART = 64
-"""Names in a report; where there are more, it says that this node can meet nobody."""
+"""The most unreachable nodes that a report lists; beyond that it declares all unreachable."""
 
 
 class Other(Struct, kw_only=True):
@@ -35,30 +34,30 @@ class Other(Struct, kw_only=True):
     reach: Reach
     since_s: float
     entered: set[str] = field(default_factory=set)
-    """Its addresses that this node has probed successfully."""
+    """The other node's addresses that this node has probed successfully."""
     why: str = ""
     """Why the last failed probe failed."""
     tries: int = 0
     due_s: float = 0.0
     trying: bool = False
-    """Whether a try is under way."""
+    """Whether a probe is in progress."""
     again: bool = False
     """Whether to probe again despite success: its listeners have changed, or it does not know of our
     probe."""
 
     @property
     def is_reached(self) -> bool:
-        """Whether its ranks can be dialed from here."""
+        """Whether this node can connect to the address that the other node's ranks listen on."""
         return self.reach.host in self.entered if self.reach.host else bool(self.entered)
 
 
 class ReachTable:
-    """What this node knows; times are of a clock that only goes forward.
+    """The results of probes between this node and every other node. All times are monotonic.
 
     Args:
-        node: this one's name.
-        linked: the nodes with which there are links.
-        began_s: when this node began.
+        node: this node's name.
+        linked: returns the peers that this node is connected to.
+        began_s: this node's start time.
     """
 
     def __init__(self, *, node: str, linked: Callable[[], Collection[str]], began_s: float) -> None:
@@ -70,8 +69,7 @@ class ReachTable:
         self._names: frozenset[str] = frozenset()
         self._gone: Collection[str] = ()
         self._came: dict[str, tuple[int, set[str]]] = {}
-        """By name: the newest incarnation that probed this node, and the addresses at which
-        it did."""
+        """Incoming probes by node name: the newest incarnation, and the local addresses that it reached."""
 
     def take(self, report: NodeReport, now_s: float) -> bool:
         """Record another node's listeners, and return whether they are new."""
@@ -92,12 +90,13 @@ class ReachTable:
         return before != report.reach
 
     def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
-        """Drop all other nodes. Some probed this node before it had heard of them, and will not
-        do so again.
+        """Forget the nodes that are not in ``names``.
+
+        Incoming probes from nodes that were never listed are retained: a node may probe before this one learns of it,
+        and will not probe again.
 
         Args:
-            gone: those that are lost or have left. Failing to reach them says nothing about the
-                network.
+            gone: nodes that are lost or have left, whose failed probes say nothing about the network.
         """
         self._gone = gone
         present = frozenset(names)
@@ -109,20 +108,20 @@ class ReachTable:
         self._names = present
 
     def due(self, now_s: float) -> list[tuple[str, Other]]:
-        """Whom to try now; each is put off until its next turn."""
-        found = [
+        """Return the nodes to probe now, and schedule their next attempts."""
+        targets = [
             (name, other)
             for name, other in self._others.items()
             if (other.again or not other.is_reached) and not other.trying and other.due_s <= now_s
         ]
-        for _, other in found:
+        for _, other in targets:
             other.tries += 1
             other.due_s = now_s + RETRY.pause_s(other.tries)
             other.again = False
-        return found
+        return targets
 
     def came(self, name: str, incarnation: int, host: str) -> None:
-        """Another node has reached ``host``, an address of this one."""
+        """Record that another node's probe reached the local address ``host``."""
         newest, hosts = self._came.get(name, (0, set()))
         if incarnation > newest:
             newest, hosts = incarnation, set()
@@ -131,34 +130,33 @@ class ReachTable:
         trim(self._came, MAX_PROBERS)
 
     def best(self, candidates: Sequence[str]) -> str:
-        """The address at which most others have reached this node; of several, the first."""
+        """Return the candidate address that the most nodes have reached; the first one wins a tie."""
         counts = {
             host: sum(host in hosts for _, hosts in self._came.values()) for host in candidates
         }
         return max(candidates, key=lambda host: counts[host], default="")
 
     def apart(self, host: str, now_s: float) -> dict[str, str]:
-        """The nodes whose ranks cannot be connected with those of this one at ``host``, each with the reason."""
-        found: dict[str, str] = {}
+        """Return the nodes whose ranks cannot connect with local ranks at ``host``, with the reasons."""
+        reasons: dict[str, str] = {}
         linked = frozenset(self._linked())
         for name, other in sorted(self._others.items()):
             if name in self._gone:
                 continue
             if not other.is_reached and other.why:
-                found[name] = f"{', '.join(other.reach.doors)} of {name}: {other.why}"
+                reasons[name] = f"{', '.join(other.reach.doors)} of {name}: {other.why}"
             elif not self._has_come(name, other, host) and _waited(
                 other, now_s, linked=name in linked
             ):
-                found[name] = f"{name} does not reach {host} of this node"
-        return found
+                reasons[name] = f"{name} does not reach {host} of this node"
+        return reasons
 
     def is_settled(self, host: str, now_s: float) -> bool:
-        """Whether every linked node's reachability has been determined, or the wait for that has
-        timed out."""
+        """Return whether every linked node's reachability is known, or the wait for it has timed out."""
         if not self._settled:
             apart, linked = self.apart(host, now_s), self._linked()
             if not linked:
-                return True  # nobody is there to be tried, for now
+                return True  # no peers to probe yet
             self._settled = now_s - self._began_s >= MAX_SETTLE_S or all(
                 self._is_judged(name, host, apart) for name in linked
             )
@@ -180,6 +178,6 @@ def _waited(other: Other, now_s: float, *, linked: bool) -> bool:
 
 
 def names_of(apart: Iterable[str]) -> tuple[str, ...]:
-    """How a report names them."""
+    """Return the unreachable nodes for a report, or ``ALL_NODES`` if there are too many to list."""
     names = tuple(apart)
     return names if len(names) <= MAX_APART else (ALL_NODES,)

@@ -1,6 +1,7 @@
-"""How often a node reports, and to whom. In a small cluster each report goes to every peer.
+"""The frequency and recipients of a node's reports. Pure.
 
-Pure. With many nodes a voter's work would grow with their number twice: it hears them all, and reports to them all.
+In a small cluster every report goes to every peer. Large clusters need limits, because a voter both receives from and
+sends to all nodes.
 """
 
 from __future__ import annotations
@@ -14,22 +15,29 @@ from distroml.consensus.state import ClusterState
 from distroml.model.reports import NodeReport
 
 REPORTS_PER_S: Final = 1_000
-"""That a voter hears from all nodes together, unless ``LONGEST_INTERVAL_S`` requires more."""
+"""The total rate of reports that a voter receives, unless ``LONGEST_INTERVAL_S`` requires more."""
 LONGEST_INTERVAL_S: Final = 0.6
-"""Well below the silence that makes a node suspect."""
+"""The cap on the scaled report interval, well below the silence that makes a node suspect."""
 _FEWEST_PER_TIMEOUT: Final = 5
 SENT_PER_S: Final = 400
-"""Reports of one voter to its learners."""
+"""The rate at which one voter sends reports to its learners."""
 
 
 def regular_interval_s(setting_s: float, nodes: int, timeout_s: float) -> float:
-    """The time between two reports without news; ``timeout_s`` of silence lose a node."""
+    """Return the interval between routine reports, which grows with the number of nodes.
+
+    ``timeout_s`` is the silence after which a node is declared lost.
+    """
     longest_s = min(LONGEST_INTERVAL_S, timeout_s / _FEWEST_PER_TIMEOUT)
     return max(setting_s, min(nodes / REPORTS_PER_S, longest_s))
 
 
 class Recipients:
-    """Voters get every report. Many learners get one in turn, and at once what concerns their ranks."""
+    """The selection of peers that receive each report.
+
+    Voters receive every report. In a large cluster learners take turns, except that reports which concern their ranks
+    reach them immediately.
+    """
 
     def __init__(self) -> None:
         self._next = 0
@@ -55,7 +63,7 @@ class Recipients:
 
 
 def _partners(report: NodeReport, state: ClusterState) -> Iterable[str]:
-    """The nodes that need this one's rendezvous keys, or the deadline of its notice."""
+    """Yield the nodes that need this node's rendezvous keys or its termination deadline."""
     urgent = (fact for fact in report.workers if fact.rendezvous or report.notice_s is not None)
     for job in filter(None, map(state.jobs.get, dict.fromkeys(fact.job_id for fact in urgent))):
         for generation in filter(None, (job.generation, job.outgoing)):

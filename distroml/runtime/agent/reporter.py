@@ -27,11 +27,11 @@ from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 
 GATHER_S = 0.001
-"""How long a report waits for what belongs to the same change: workers that were killed together, a rank's keys."""
+"""The delay that batches related changes, such as workers killed together, into one report."""
 PAUSE_PER_REPORT = 4.0
 """Pause after a report, as a multiple of its duration; changes meanwhile go out as one."""
 MAX_REPORT_BYTES = 3 * 1024 * 1024
-"""Under the frame limit of the peer links; a larger report goes without its less needed parts, and keys take turns."""
+"""The size limit of a report, below the peer links' frame limit; see ``_encoded``."""
 _log = logging.getLogger(__name__)
 
 
@@ -40,7 +40,7 @@ class _Links(Protocol):
 
 
 class ReporterSources(Struct, frozen=True, kw_only=True):
-    """Where the parts of a report are read from."""
+    """Callbacks that supply the fields of a node report."""
 
     workers: Callable[[], tuple[WorkerFact, ...]]
     applied_index: Callable[[], int]
@@ -51,25 +51,25 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     inventory: Callable[[], Inventory] = Inventory
     gpus: Callable[[], GpuReadings | None] = lambda: None
     must_reserve: Callable[[], bool] = lambda: False
-    """Whether leaders of the first version are to leave this node's slots alone."""
+    """Callback for whether to hide this node's free slots from leaders of the first version."""
     level: Callable[[], int] = lambda: levels.FIRST
-    """The cluster's."""
+    """Callback for the cluster's level."""
     unfit: Callable[[], str] = lambda: ""
     unfit_for_adapters: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""
     notice_s: Callable[[], float | None] = lambda: None
     data_cache_bytes: int = 0
     condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
-    """``NodeReport.broken`` and ``NodeReport.condition``."""
+    """Callback for ``NodeReport.broken`` and ``NodeReport.condition``."""
 
 
 class Reporter:
-    """Builds and sends ``NodeReport``s.
+    """A background task that builds and sends this node's reports.
 
     Args:
-        recipients: the peers that are to get a report.
-        took: called with each report of this node before it is sent, as if it had been received.
-        interval_s: between two reports without news.
+        recipients: returns the peers that should receive a report.
+        took: called with each report before it is sent, to deliver it locally.
+        interval_s: returns the time between reports when nothing changes.
     """
 
     def __init__(
@@ -98,13 +98,13 @@ class Reporter:
         self._kicked = asyncio.Event()
         self._has_news = False
         self.task: asyncio.Task[None] | None = None
-        """Runs from ``start`` to ``stop``."""
+        """The reporting loop, which runs from ``start`` to ``stop``."""
         self.draining = False
         self.failures = 0
-        """Reports that could not be made or sent."""
+        """The number of reports that could not be built or sent."""
 
     def start(self) -> None:
-        """Begin to report."""
+        """Start reporting."""
         self.task = asyncio.create_task(self._run(), name="reporter")
 
     async def stop(self) -> None:
@@ -113,7 +113,7 @@ class Reporter:
             await cancel_all([self.task])
 
     def kick(self) -> None:
-        """Something changed: report soon."""
+        """Schedule an early report because something changed."""
         self._has_news = True
         self._kicked.set()
 
@@ -186,7 +186,7 @@ class Reporter:
 
 
 def _encoded(report: NodeReport) -> bytes:
-    """The report, within ``MAX_REPORT_BYTES``.
+    """Serialize a report, omitting worker output and then rendezvous keys to fit ``MAX_REPORT_BYTES``.
 
     With hundreds of ranks the keys are sent in rotation. Receivers remember them, so all are known
     after a few reports.
@@ -208,13 +208,13 @@ def _encoded(report: NodeReport) -> bytes:
 
 
 def _without_output(fact: WorkerFact) -> WorkerFact:
-    """The report without the last output of failed workers."""
+    """Return a worker's state without its last log lines and traceback."""
     failure = fact.failure and msgspec.structs.replace(fact.failure, traceback="")
     return msgspec.structs.replace(fact, last_lines=(), failure=failure)
 
 
 def _with_keys_of(report: NodeReport, places: range) -> NodeReport:
-    """The report with the rendezvous keys of only the workers at these positions."""
+    """Return the report with rendezvous keys only for the workers at the indices in ``places``."""
     workers = tuple(
         fact if place in places else msgspec.structs.replace(fact, rendezvous={})
         for place, fact in enumerate(report.workers)

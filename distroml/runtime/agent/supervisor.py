@@ -1,11 +1,11 @@
-"""The agent's duty: make this node's workers what the replicated assignment says, and report the facts.
+"""The supervisor, which reconciles this node's workers with the replicated state.
 
-``converge`` compares the members of current generations with the local processes (``assignment`` says which of them
-is which rank) and tells each what to join, spawns what is missing and kills what is left over; it may be called at
-any time and any number of times. Everything observed ends up in ``facts``.
+``converge`` matches the members of current generations to local processes (see ``assignment``), sends each process its
+rank, spawns missing workers and kills surplus ones. It is idempotent and may be called at any time. ``facts`` returns
+what has been observed.
 
-A worker's end arrives on two channels, in either order: its own socket (last messages) and the
-forkserver (its exit). ``exits`` reconciles them.
+A worker's exit arrives on two channels, in either order: its own socket (last messages) and the forkserver (exit code).
+``exits`` combines them.
 """
 
 from __future__ import annotations
@@ -58,29 +58,28 @@ from distroml.spec import JobSpec
 from distroml.spec.frameworks.fine_tunes.schedule import saves_milestones
 
 ADOPT_TIMEOUT_S = 4.0
-"""How long workers of an earlier agent may take to connect; under the grace that they give it."""
+"""How long a previous agent's workers may take to reconnect; less than their own grace period."""
 TICK_S = 0.2
 """How often logs are read and timeouts are checked; twice as often while a worker needs frequent checks."""
 
 
 class Supervisor:
-    """Runs this node's workers.
+    """The manager of this node's worker processes.
 
     Args:
-        current: whether the log has registered this incarnation; once true, it stays true. Until
-            then the state may describe an earlier incarnation with the same number, if the
+        current: returns whether this incarnation is registered; once true, it stays true. Until
+            then the state may describe an earlier incarnation with the same number, if the data
             directory was lost.
-        changed: called after every change of ``facts`` that others should learn of soon.
-        arrived: called with a barrier at which a local rank waits, that rank, and its value.
-        rank_host: the address at which ranks listen for those of other nodes; empty: as the
-            settings say.
-        notice_s: the seconds that a node's notice leaves, if it has one.
-        report_of: the newest report of another node.
-        copies: keeps copies of shards on other nodes, and fetches what workers are to read.
+        changed: called after every change of ``facts`` that should be reported soon.
+        arrived: called with a barrier, the local rank that waits at it, and that rank's value.
+        rank_host: returns the address that ranks listen on; empty for the configured one.
+        notice_s: returns the seconds left in a node's termination notice, if it has one.
+        report_of: returns the newest report of another node.
+        copies: replicates shards to other nodes, and fetches those that workers need.
         folders: does the same for code and the working directories of scripts.
-        sandboxes: None where workers run as the node's user.
-        spawner: makes what forks the workers.
-        monotonic: seconds of a clock that only goes forward.
+        sandboxes: None if workers run as the node's user.
+        spawner: an alternative factory for the ``Spawner``.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -109,14 +108,14 @@ class Supervisor:
         self._confinement = Confinement(settings, sandboxes)
         self._monotonic = monotonic
         self._state = self._active = ClusterState()
-        """The replicated state, and the same reduced to the few active jobs."""
+        """The replicated state, and a copy that contains only the active jobs."""
         self._awaited: set[tuple[str, int]] = set()
-        """Planned generations (with their run) whose other ranks cannot be met yet."""
+        """The (run id, generation) of planned changes whose new ranks have not reached rendezvous yet."""
         self._keys = KeyExchange()
         self._ticking: asyncio.Task[None] | None = None
         self._stopping = False
         self._spoke = asyncio.Event()
-        """Something became of a worker: one that an earlier agent left may have spoken, or ended."""
+        """An event set when a worker connects or exits, which wakes the wait for adopted workers."""
         self._converging = False
         self._changed_meanwhile = False
         self._server = WorkerServer(
@@ -145,8 +144,8 @@ class Supervisor:
             changed=changed,
             monotonic=monotonic,
         )
-        usual = partial(Spawner, sandboxes=sandboxes, scripts_only=settings.scripts_only)
-        self._spawner = (spawner or usual)(
+        default_spawner = partial(Spawner, sandboxes=sandboxes, scripts_only=settings.scripts_only)
+        self._spawner = (spawner or default_spawner)(
             settings.data_dir / "forkserver.log",
             SpawnEvents(
                 ready=self._recheck,
@@ -187,11 +186,11 @@ class Supervisor:
 
     @property
     def workers_since(self) -> int:
-        """The incarnation whose agent spawned the oldest worker that was taken over and spoke; 0: there is none."""
+        """The incarnation that spawned the oldest adopted and identified worker; 0 if there is none."""
         return self._roster.workers_since
 
     async def stop(self) -> None:
-        """Kill all workers and the forkserver; what they wrote last still goes into history."""
+        """Kill all workers and the forkserver, and forward the workers' remaining output to history."""
         self._stopping = True
         if self._ticking is not None:
             await cancel_all([self._ticking])
@@ -208,7 +207,7 @@ class Supervisor:
 
     @property
     def tasks(self) -> list[asyncio.Task[None]]:
-        """What must run for as long as the node does."""
+        """The background tasks that must run for the node's whole lifetime."""
         return [task for task in (self._ticking, self._spawner.task) if task is not None]
 
     @property
@@ -237,7 +236,7 @@ class Supervisor:
         return self._server.path
 
     def workers(self) -> Iterable[LocalWorker]:
-        """All that are known here, also those that have ended."""
+        """Return all known local workers, including those that have exited."""
         return self._workers.values()
 
     # --- level-triggered convergence ---
@@ -254,7 +253,7 @@ class Supervisor:
             return
         self._converging = True
         try:
-            while self._changed_meanwhile:  # a spawn that fails, for one, is handled once more
+            while self._changed_meanwhile:  # for example, a failed spawn needs another pass
                 self._changed_meanwhile = False
                 self._converge_once(self._active)
         finally:
@@ -278,9 +277,9 @@ class Supervisor:
     def _carry_out(
         self, state: ClusterState, jobs: Mapping[str, Job], shares: Mapping[str, Duties]
     ) -> None:
-        own = state.nodes[self._settings.node]
-        access = GpuAccess(state, own, self._settings.unrequested_gpus)
-        for run_id in shares.keys() & jobs.keys() if own.gpus else ():
+        local_node = state.nodes[self._settings.node]
+        access = GpuAccess(state, local_node, self._settings.unrequested_gpus)
+        for run_id in shares.keys() & jobs.keys() if local_node.gpus else ():
             self._confinement.allow_gpus(jobs[run_id], access)
         for run_id, share in shares.items():  # before anything is spawned on their slots
             for worker in share.retired:
@@ -295,7 +294,7 @@ class Supervisor:
                     self._spawn(jobs[run_id], None, gpu or "", access)
 
     def facts(self) -> tuple[WorkerFact, ...]:
-        """Everything known of the local workers, those of ended generations too while they live."""
+        """Return the state of all local workers, including any left from finished generations."""
         return self._roster.facts(self._monotonic())
 
     def take_peer_report(self, report: NodeReport) -> None:
@@ -310,7 +309,7 @@ class Supervisor:
         ranks: Iterable[int],
         news: control.Released | control.Awaited,
     ) -> None:
-        """Pass on to local ranks what is known of a barrier at which they stand."""
+        """Forward a barrier's release or progress message to the given local ranks."""
         concerned = {(generation.run_id, generation.number, rank) for rank in ranks}
         for local in self._workers.values():
             fact = local.fact
@@ -318,7 +317,7 @@ class Supervisor:
                 local.link.send(news)
 
     def _assign(self, job: Job, rank: int, worker: int | None, access: GpuAccess) -> None:
-        """Have a process be this rank of the job's newest generation."""
+        """Assign a rank to a worker and send it pending requests; spawn a worker if ``worker`` is None."""
         if worker is None:
             self._spawn(job, self._next_join(job, rank, access), gpu_of_rank(job, rank), access)
             return
@@ -329,7 +328,7 @@ class Supervisor:
             self._changed()
             return
         keys = self._keys.known(job.run_id, join.generation)
-        # Nobody leaves a generation that trains for one whose other ranks are still starting.
+        # A worker keeps training in its old generation until the new one's other ranks have started.
         joining = job.generation.joining if job.generation else ()
         if not join.at_boundary or have_joined(keys, join.generation, joining):
             self._tell(local, job, join, keys)
@@ -340,8 +339,8 @@ class Supervisor:
         if job.is_to_end:
             local.send_stop()
         elif job.generation is not None and job.generation.vacated:
-            notices = map(self._notice_s, {one.node for one in job.generation.members})
-            notice_s = min((one for one in notices if one is not None), default=None)
+            notices = map(self._notice_s, {member.node for member in job.generation.members})
+            notice_s = min((seconds for seconds in notices if seconds is not None), default=None)
             local.send_vacate(job.generation.number, notice_s, self._monotonic())
         elif job.is_to_save:
             local.send_save(job.save_request)
@@ -363,7 +362,7 @@ class Supervisor:
 
     def _tell(self, local: LocalWorker, job: Job, join: Join, keys: Mapping[str, bytes]) -> None:
         if local.told != join.generation:
-            self._output.ship_log(local)  # what it wrote so far is of the generation before
+            self._output.ship_log(local)  # earlier output belongs to the previous generation
         leaving = job.outgoing.number if job.outgoing else None
         if local.tell(join, leaving=leaving):
             local.send_keys(keys)
@@ -380,9 +379,9 @@ class Supervisor:
         self.converge(self._state)
         self._changed()
 
-    def _on_running(self, told: Running) -> None:
-        """A worker that an earlier agent spawned; it will connect by itself."""
-        local = self._roster.taken_over(told, self._monotonic())
+    def _on_running(self, running: Running) -> None:
+        """Adopt a previous agent's worker and start the timeout for it to reconnect."""
+        local = self._roster.taken_over(running, self._monotonic())
         local.timeout_at_s = self._monotonic() + ADOPT_TIMEOUT_S
 
     def _on_exited(self, pid: int, status: int) -> None:
@@ -411,7 +410,7 @@ class Supervisor:
         return True
 
     def _on_closed(self, link: WorkerLink, reason: str) -> None:
-        """The control connection ended, because the worker did or because of ``reason``."""
+        """Handle a closed control connection; ``reason`` is empty if the worker closed it."""
         local = self._workers.get(link.worker)
         if local is None or local.link is not link:
             return
@@ -419,7 +418,7 @@ class Supervisor:
         self._exits.disconnected(local, reason)
 
     def _on_message(self, worker: WorkerId, message: FromWorker) -> None:
-        """Take a message.
+        """Validate and dispatch a message from a worker.
 
         Raises:
             ProtocolViolation: the connection is to be closed.
@@ -439,7 +438,7 @@ class Supervisor:
             self._folders.take(local.fact.job_id, message, local.answer)
             return
         phase = local.fact.phase
-        told = local.take(message)
+        should_report = local.take(message)
         match message:
             case control.Progress(generation=generation, metrics=metrics) if metrics:
                 # Its metrics for that generation are valid even if it has moved on.
@@ -447,7 +446,7 @@ class Supervisor:
                 if rank is not None:
                     fact = msgspec.structs.replace(local.fact, generation=generation, rank=rank)
                     self._output.ship_metrics(fact, metrics)
-            case control.Rendezvous(key=key, value=value) if told:
+            case control.Rendezvous(key=key, value=value) if should_report:
                 self.share_keys(worker[0], local.fact.generation, {key: value})
             case control.Arrive(generation=generation, name=name, value=value):
                 if generation == local.fact.generation:
@@ -458,8 +457,8 @@ class Supervisor:
         if isinstance(message, control.Finished | control.Parked | control.Failed):
             self._log_protection()  # a short job may be over before the next tick
         if local.fact.phase is not phase:
-            self.converge(self._state)  # what it is told may depend on it
-        if told:
+            self.converge(self._state)  # its instructions may depend on the phase
+        if should_report:
             self._changed()
 
     def _on_arrival(self, fact: WorkerFact, name: str, value: int) -> None:
@@ -509,7 +508,7 @@ class Supervisor:
 
 
 def _needs_commits(spec: JobSpec) -> bool:
-    """Return whether a job's workers must hear of commits, since they refer to checkpoints or wait for them."""
+    """Return whether a job's workers use or wait for checkpoints, and so need commit notifications."""
     saving = spec.checkpointing
     return bool(
         saving.delta or saving.best_count or spec.health.on_divergence or saves_milestones(spec)

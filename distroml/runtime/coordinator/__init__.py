@@ -1,5 +1,5 @@
-"""What the leader decides for all jobs: pure decisions over replicated state and reports, and ``loop`` around them.
+"""The leader's decisions about all jobs, as pure functions of replicated state and node reports.
 
-A decision returns commands for the log and the reason. Nothing here starts a process or speaks to a worker: that
-belongs to ``agent``.
+``loop`` drives them. Each decision consists of commands for the log and a reason. Starting processes and communicating
+with workers belongs in ``agent``.
 """

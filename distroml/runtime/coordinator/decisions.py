@@ -1,4 +1,4 @@
-"""What a turn of the reconciler is made of: its inputs in one value, and the decisions that come out."""
+"""The inputs and outputs of a turn, which is one pass of the reconciler over the cluster."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class WriteManifest(Struct, frozen=True, kw_only=True):
     generation: int
     step: int
     shards: tuple[ShardFact, ...]
-    """One per rank, in the order of ranks."""
+    """One shard per rank, in rank order."""
     store: str = "local"
-    """As in the job's spec."""
+    """The checkpoint store named in the job's spec."""
     best_metric: str = ""
-    """Metric of the state whose value the log should know; empty: none."""
+    """The metric whose value is recorded with the commit; empty for none."""
     last: bool = False
-    """All ranks have ended: what is not committed now is lost."""
+    """Whether all ranks have finished, so that this is the last chance to commit their state."""
 
 
 class Decision(Struct, frozen=True, kw_only=True):
@@ -46,30 +46,29 @@ class Decision(Struct, frozen=True, kw_only=True):
     action: AnyCommand | WriteManifest
     reason: str
     together: bool = False
-    """Proposed right after the previous decision on the same job, without waiting for its
-    outcome."""
+    """Whether to propose this without awaiting the outcome of the job's previous decision."""
 
 
 class Turn(Struct, frozen=True, kw_only=True):
-    """All that the decisions of one turn may read."""
+    """The read-only inputs to all decisions of one reconciler turn."""
 
     active: tuple[Job, ...]
-    """Jobs that have not ended, by submission."""
+    """The unfinished jobs, in submission order."""
     facts: Facts
     now: Now
     settings: ReconcilerSettings
     survey: Survey
     schedule: Schedule
     level: int
-    """Of the cluster."""
+    """The cluster's level."""
     nodes: dict[str, Node] = {}
-    """As the log has them."""
+    """The nodes as recorded in the replicated state."""
     changes: dict[str, Placement] = {}
     """Target placement of ranks and spares for the running jobs that should change."""
 
 
 class Running(Struct, frozen=True, kw_only=True):
-    """A job that has a generation, with what is known of its ranks."""
+    """A job, one of its generations, and the reported state of that generation's ranks."""
 
     job: Job
     generation: Generation
@@ -81,14 +80,13 @@ class Running(Struct, frozen=True, kw_only=True):
 
     @property
     def highest_step(self) -> int:
-        """Most steps that any rank completed."""
+        """The highest step that any rank has completed."""
         steps = (fact.step for fact in self.ranks.values())
         return max(steps, default=self.generation.resume_step)
 
 
 def at_work(job: Job, facts: Facts) -> Running:
-    """The job with the facts of the generation that is training: the outgoing one during a planned
-    change, otherwise the newest.
+    """Return the job's view of the training generation: the outgoing one if any, else the newest.
 
     Raises:
         ValueError: the job has no generation.
@@ -100,7 +98,7 @@ def at_work(job: Job, facts: Facts) -> Running:
 
 
 def running(job: Job, facts: Facts) -> Running:
-    """The job with the facts of its newest generation.
+    """Return the job with its newest generation and the reported state of its ranks.
 
     Raises:
         ValueError: the job has no generation; statuses past QUEUED always have one.

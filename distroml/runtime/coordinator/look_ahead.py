@@ -30,8 +30,10 @@ def with_next_generations(
     decisions: Sequence[Decision],
     earlier: Survey | None = None,
 ) -> list[Decision]:
-    """The decisions, plus the next generation of each job that is failing now, if it can be formed
-    at once. For ``earlier`` see ``survey``."""
+    """Return ``decisions`` plus the next generation of each failing job that can restart immediately.
+
+    ``earlier`` is a previous survey whose unchanged parts are reused.
+    """
     failing = [d.action for d in decisions if isinstance(d.action, FailGeneration)]
     if not failing:
         return list(decisions)
@@ -42,7 +44,9 @@ def with_next_generations(
         entry = Entry(_PROPOSER, 1, number, 0, now.wall_s, decision.action)
         applied = apply_entry(ahead, ahead.index + 1, entry)
         if applied.outcome.error:
-            return list(decisions)  # the log will say so too; the next turn knows why
+            return list(
+                decisions
+            )  # the real proposal will be rejected too; the next turn handles it
         ahead = applied.state
     jobs = {action.job_id for action in failing}
     writing = {

@@ -1,4 +1,4 @@
-"""The leader's loop: facts in, decisions of the pure functions out, proposed through the log.
+"""The leader's control loop, which gathers facts, runs the reconciler and proposes its decisions.
 
 Runs on every node and does nothing unless that node leads. It keeps nothing that a successor would
 miss: what it remembers between turns (when it first saw things, which manifests it is writing) is
@@ -67,25 +67,28 @@ from distroml.runtime.storage.stores.opening import Stores
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""
 STEADY_TURNS = 4
-"""The pause is this many times as long while all ``is_steady``, and on nodes that do not lead."""
+"""The multiplier of ``TURN_S`` in a steady cluster and on nodes that are not the leader."""
 PAUSE_PER_TURN = 3.0
 """Pause after a turn, as a multiple of its duration: with thousands of jobs, turns take a quarter
 of the loop at most."""
 FREE_TURN_S = 0.01
-"""Shorter turns need no pause: a recovery waits for the next one."""
+"""The turn duration below which no pause follows, since a recovery may be waiting for the next."""
 MAX_PAUSE_S = 0.5
 SHORT_QUEUE = 32
-"""With more QUEUED jobs than these, a submit waits for the next regular one: a sweep would start one for each job."""
+"""The queue length above which a submission waits for the next regular turn.
+
+A sweep would otherwise trigger one turn per job.
+"""
 STALL_S = 1.0
-"""A loop that stood still for longer has not listened: silence in that time proves nothing."""
+"""The delay that counts as a stall of this loop; other nodes' silence during a stall is ignored."""
 PROPOSE_TIMEOUT_S = 5.0
 MAX_UNDER_WAY = 256
-"""Jobs and nodes with proposals under way; the others wait for the next turn."""
+"""The most jobs and nodes with pending proposals; the rest wait for the next turn."""
 REFUSED_PAUSE_S = 0.5
 """How long a job or node is left alone after a proposal that failed or was refused, to avoid a
 tight retry loop."""
 GONE_S = 60.0
-"""A node that is lost and was not heard for so long will report anew before it gets work."""
+"""The silence after which a lost node's applied index is ignored; it must report before new work."""
 WAITING_AGE_S = 0.25
 """How long the reasons shown for waiting jobs are cached; longer if they are slow to compute."""
 
@@ -100,7 +103,7 @@ class _Raft(Protocol):
 
 
 class Propose(Protocol):
-    """``Proposer.propose``."""
+    """A callable that proposes a command to the replicated log, like ``Proposer.propose``."""
 
     def __call__(
         self, command: AnyCommand, timeout_s: float, *, term: int | None = None
@@ -108,14 +111,14 @@ class Propose(Protocol):
 
 
 class CoordinatorSettings(Struct, frozen=True, kw_only=True):
-    """Thresholds of the pure functions."""
+    """The settings of the failure detector and the reconciler."""
 
     detector: DetectorSettings = DetectorSettings()
     reconciler: ReconcilerSettings = ReconcilerSettings()
 
 
 class _Waiting(Mapping[str, str]):
-    """Reasons by job, found only when they are asked for: a response needs one, and thousands may wait."""
+    """A mapping from job id to waiting reason, computed lazily because thousands of jobs may wait."""
 
     def __init__(self, state: ClusterState, waits_for: Callable[[str], str | None]) -> None:
         self._jobs, self._waits_for = state.jobs, waits_for
@@ -167,7 +170,7 @@ class Coordinator:
         self._clock = clock or LogClock(time.time, time.monotonic)
         self._kicked = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
-        """Runs from ``start`` to ``stop``."""
+        """The control loop, which runs from ``start`` to ``stop``."""
         self._background: set[asyncio.Task[None]] = set()
         self._committer = Committer(
             stores,
@@ -181,43 +184,43 @@ class Coordinator:
         self._present = PresentPart()
         self._rotation = Rotation()
         self._is_steady = False
-        """As of the last turn."""
+        """Whether the last turn found nothing that needs frequent turns."""
         self._queue_grew = False
-        """Since then."""
+        """Whether jobs were queued since the last turn."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
         self._survey: Survey | None = None
-        """The last one, from which the next keeps what has not changed."""
+        """The last node survey, whose unchanged parts the next one reuses."""
         self._schedule = Schedule(placements={}, waiting={})
         self._schedule_of = (replica.state, replica.state)
-        """The state that ``_schedule`` was found for, and the part of it that this covers."""
+        """The state that ``_schedule`` was computed for, and the subset of it that was scheduled."""
         self._waiting_until_s = float("-inf")
         self._under_way: set[str] = set()
         self._left_alone: dict[str, float] = {}
-        """Until when (monotonic seconds) jobs and nodes get no proposals."""
+        """The monotonic time until which each job or node gets no proposals after a failed one."""
         self._term = 0
         self._leader_since_s = 0.0
         self._awake_since_s = 0.0
         self.decisions: dict[str, int] = {}
-        """Decisions taken by this node while it led, by command."""
+        """The number of decisions that this node has proposed as leader, by command type."""
 
     def start(self) -> None:
-        """Begin the loop."""
+        """Start the control loop."""
         self.task = asyncio.create_task(self._run(), name="coordinator")
 
     async def stop(self) -> None:
-        """End the loop; manifests that are being written are left to the next leader."""
+        """Stop the control loop, leaving unfinished manifests to the next leader."""
         tasks = [task for task in (self.task, *self._background) if task is not None]
         await cancel_all(tasks)
         await self._committer.stop()
 
     def kick(self) -> None:
-        """Something changed: take a turn soon, if this node leads or did so in its last one."""
+        """Trigger a turn soon, if this node is the leader or was in its last turn."""
         if self._facts is not None or self._raft.is_leader:
             self._kicked.set()
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener."""
+        """Handle an applied log entry: update the caches and, if necessary, trigger a turn."""
         self._present.applied(self._replica.state, entry, events)
         if not only_queues(entry, events):
             self.on_events(events)
@@ -229,9 +232,9 @@ class Coordinator:
                 self.kick()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
-        """Note when runs start, and which checkpoint is the ``LATEST`` of its run.
+        """Record when runs start, and update ``LATEST`` when a run's newest checkpoint changes.
 
-        That is the newest one, also when a newer one was removed.
+        That happens on a commit, and when the newest checkpoint is removed.
         """
         self._storage.note(events)
         if self._may_decide():
@@ -243,13 +246,13 @@ class Coordinator:
                 self._committer.committed(event.job_id)
 
     def waiting(self) -> Mapping[str, str]:
-        """Why QUEUED and RECOVERING jobs are waiting, as this node sees it; works on any node."""
+        """Return why each QUEUED or RECOVERING job is waiting, by job id. Works on any node."""
         return _Waiting(self._replica.state, self._waits_for)
 
     def schedule(self) -> Schedule:
-        """What the scheduler makes of the queue, as this node sees it; works on any node."""
+        """Return the briefly cached schedule of waiting jobs as this node sees it. Works on any node."""
         state = self._replica.state
-        # Whoever has just changed the queue wants to see that.
+        # Refresh early after a state change, so that a client sees its own change to the queue.
         early_s = 0.0 if state is self._schedule_of[0] else WAITING_AGE_S
         if time.monotonic() >= self._waiting_until_s - early_s:
             self._find_schedule(state)
@@ -317,7 +320,7 @@ class Coordinator:
         self._survey = nodes = survey(state, self._facts, now, settings, self._survey)
         decisions = reconcile(state, self._facts, now, settings, nodes)
         # A failure that is being committed is decided again in each turn, and looking ahead would delay that commit.
-        if any(self._is_new_failure(one) for one in decisions):
+        if any(self._is_new_failure(decision) for decision in decisions):
             decisions = with_next_generations(state, self._facts, now, settings, decisions, nodes)
         self._carry_out(decisions, now.monotonic_s)
         is_busy, self._queue_grew = bool(decisions) or self._queue_grew, False
@@ -328,8 +331,7 @@ class Coordinator:
         return isinstance(action, FailGeneration) and _subject(action) not in self._under_way
 
     def _applied_by_all(self, state: ClusterState) -> int:
-        """The index up to which all nodes that may have workers have applied the log, by their
-        newest reports."""
+        """Return the log index that all nodes which may have workers have reported as applied."""
         now_s, applied = time.monotonic(), state.index
         for name, node in state.nodes.items():
             report = self._observations.report(name)
@@ -371,20 +373,23 @@ class Coordinator:
         )
 
     def _detector_settings(self) -> DetectorSettings:
-        """A learner hears of the others late, which must not change the reasons that it gives for waiting jobs."""
-        usual = self._settings.detector
+        """Return the failure detector's thresholds, extended on a learner by the relay delay.
+
+        Otherwise late reports would distort the waiting reasons that the learner shows.
+        """
+        settings = self._settings.detector
         if not self._observations.is_relayed:
-            return usual
+            return settings
         return replace(
-            usual,
-            silence_s=usual.silence_s + PASS_ON_MOST_S,
-            suspect_silence_s=usual.suspect_silence_s + PASS_ON_MOST_S,
+            settings,
+            silence_s=settings.silence_s + PASS_ON_MOST_S,
+            suspect_silence_s=settings.suspect_silence_s + PASS_ON_MOST_S,
         )
 
     # --- decisions ---
 
     def _carry_out(self, decisions: Sequence[Decision], now_s: float) -> None:
-        """Start what was decided, in order per job and node."""
+        """Execute decisions in the background, in order for each job or node."""
         proposals: dict[str, list[list[tuple[AnyCommand, str]]]] = {}
         for decision in decisions:
             action = decision.action
@@ -395,7 +400,7 @@ class Coordinator:
                 if not (decision.together and chain):
                     chain.append([])
                 chain[-1].append((action, decision.reason))
-        self._left_alone = {one: at for one, at in self._left_alone.items() if at > now_s}
+        self._left_alone = {name: at for name, at in self._left_alone.items() if at > now_s}
         for subject, chain in proposals.items():
             if subject in self._under_way or subject in self._left_alone:
                 continue
@@ -410,7 +415,7 @@ class Coordinator:
         try:
             for together in chain:
                 # Order is preserved: each task submits its entry before its first await.
-                proposing = [self._propose_one(subject, *one, term) for one in together]
+                proposing = [self._propose_one(subject, *proposal, term) for proposal in together]
                 for outcome in await asyncio.gather(*proposing, return_exceptions=True):
                     if isinstance(outcome, BaseException):
                         raise outcome
@@ -428,7 +433,7 @@ class Coordinator:
         name = type(command).__name__
         self.decisions[name] = self.decisions.get(name, 0) + 1
         _log.info("%s: %s: %s", subject, name, reason)
-        # With the term: what this leader saw must not be handed to a successor who may see otherwise.
+        # Pass the term, so that the decision is not forwarded to a new leader with a different view.
         outcome = await self._propose(command, PROPOSE_TIMEOUT_S, term=term)
         if outcome.error:
             _log.warning("%s: %s was refused: %s", subject, name, outcome.detail or outcome.error)
@@ -458,7 +463,7 @@ def _moves_latest(event: Event, state: ClusterState) -> bool:
 
 
 def _subject(command: AnyCommand) -> str:
-    """The job or node that a decision is about. Decisions on the same one are carried out in order."""
+    """Return the job or node that a command concerns; commands for one subject run in order."""
     if isinstance(command, SetNodeStatus | RegisterNode | LocateNode | ReadmitHost):
         return f"node {command.name}"
     job_id = getattr(command, "job_id", None)

@@ -1,15 +1,19 @@
-"""Desired and observed in, decisions out: what the leader does next about every job and node, and why.
+"""The reconciler, which compares desired and observed state and decides what the leader does next.
 
-``reconcile`` is pure. The coordinator calls it once per turn and carries the decisions out in order: it proposes
-commands to the log and performs effects. All of it is level-triggered: a decision that was lost is taken again in
-the next turn, and one that took effect is not repeated, because the state says so. A decision names the generation
-that it is about, and the state machine refuses it if another one was formed meanwhile.
+``reconcile`` is pure. The coordinator calls it once per turn and executes the decisions in order, proposing commands
+and performing effects. It is level-triggered: a lost decision is made again in the next turn, and one that took effect
+is not, because the state reflects it. Each decision names its generation, and the state machine rejects it if a newer
+one has been formed.
 
-A job's life cycle is the ``_HANDLERS`` table: one function per status. The parts live beside this
-module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed),
-``failing`` (what follows), ``checkpoints.progress`` (which checkpoints are complete), ``completion``
-(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs next), ``preemption`` (who gives up slots), ``pausing``
-(when slots are released).
+``_HANDLERS`` has one function per job status. The details are in these modules:
+
+- ``scheduling.node_survey``: which nodes are gone, and which can take work
+- ``scheduling.scheduler``: which jobs start next
+- ``lifecycle.forming``: the next generation
+- ``lifecycle.failure_cause`` and ``lifecycle.failing``: why a generation failed, and what follows
+- ``lifecycle.preemption`` and ``lifecycle.pausing``: which jobs release their slots, and when
+- ``lifecycle.completion``: how a run finishes
+- ``checkpoints.progress``: which checkpoints are complete
 """
 
 from __future__ import annotations
@@ -123,7 +127,10 @@ __all__ = [
 ]
 
 STARTS_TIMES_HOSTS: Final = 16_000
-"""Placing a job looks at each host, so this bounds a turn: a long one would let the followers elect another leader."""
+"""The limit on the product of the jobs started in one turn and the number of hosts.
+
+Each placement scans all hosts, and a long turn would let the followers elect another leader.
+"""
 FEWEST_STARTS: Final = 8
 _DEFAULTS = ReconcilerSettings()
 
@@ -135,7 +142,7 @@ def reconcile(
     settings: ReconcilerSettings = _DEFAULTS,
     seen: Survey | None = None,
 ) -> list[Decision]:
-    """All decisions of one turn: nodes by name, then jobs by submission.
+    """Return all decisions of one turn: for nodes by name, then for jobs in submission order.
 
     At most one of them changes the status or generation of a job, checkpoint marks aside.
 
@@ -168,31 +175,31 @@ def _on_job(state: ClusterState, turn: Turn, job: Job, preempts: list[Decision])
         return preempts
     if job.ending is not None and job.status in ASSIGNED:
         return on_ending(turn, job, job.ending)
-    found = (
+    decisions = (
         end_unstored(turn, job)
         or end_overdue(turn, job)
         or release_at_once(turn, job)
         or _HANDLERS[job.status](turn, job)
     )
     # Nothing comes between the end of a generation and the next one.
-    if any(isinstance(one.action, FailGeneration | FormGeneration) for one in found):
-        return found
-    if any(isinstance(one.action, FinishRun | ReleaseSlots) for one in found):
-        is_over = any(isinstance(one.action, FinishRun) for one in found)
-        return found + _retire(state, job, is_over=is_over)
+    if any(isinstance(decision.action, FailGeneration | FormGeneration) for decision in decisions):
+        return decisions
+    if any(isinstance(decision.action, FinishRun | ReleaseSlots) for decision in decisions):
+        is_over = any(isinstance(decision.action, FinishRun) for decision in decisions)
+        return decisions + _retire(state, job, is_over=is_over)
     later = reach_limit(turn, job) or preempts or requeue_if_full(turn, job)
-    return found + _retire(state, job) + later
+    return decisions + _retire(state, job) + later
 
 
 def _retire(state: ClusterState, job: Job, *, is_over: bool = False) -> list[Decision]:
-    gone = surplus(state, job, is_over=is_over)
-    if not gone:
+    retired = surplus(state, job, is_over=is_over)
+    if not retired:
         return []
     policy = describe_policy(job.spec.checkpointing)
     command = RetireCheckpoints(
-        job_id=job.job_id, steps=tuple(one.step for one in gone), reason=policy
+        job_id=job.job_id, steps=tuple(checkpoint.step for checkpoint in retired), reason=policy
     )
-    steps = ", ".join(str(one.step) for one in gone)
+    steps = ", ".join(str(checkpoint.step) for checkpoint in retired)
     return [Decision(action=command, reason=f"checkpoints of steps {steps} are retired: {policy}")]
 
 
@@ -203,7 +210,7 @@ def schedule_of(
     settings: ReconcilerSettings = _DEFAULTS,
     seen: Survey | None = None,
 ) -> Schedule:
-    """Which QUEUED and RECOVERING jobs start in this turn, and why the others do not."""
+    """Return which QUEUED and RECOVERING jobs start in this turn, and why the others wait."""
     return _turn(state, facts, now, settings, seen).schedule
 
 
@@ -225,10 +232,10 @@ def _turn(
         )
         for job in waiting
     ]
-    for at, job in enumerate(waiting):
+    for index, job in enumerate(waiting):
         may_wait = job.unstored or job.spec.continues
         if may_wait and (delay := start_delay(job, state.jobs, seen, now, settings)):
-            requests[at] = replace(requests[at], held=delay)
+            requests[index] = replace(requests[index], held=delay)
     if seen.unheard:
         missing = ", ".join(seen.unheard)
         reason = f"waiting for the first report of node{'s'[: len(seen.unheard) != 1]} {missing}"
@@ -263,12 +270,12 @@ def _turn(
 
 
 def _nobody_changed_over(run: Running) -> bool:
-    """Whether all ranks that were there before a planned change still train as before."""
+    """Return whether a planned change is pending and no existing rank has switched generations yet."""
     return run.job.outgoing is not None and set(run.ranks) <= set(run.generation.joining)
 
 
 def _only_joining(evidence: list[Evidence]) -> bool:
-    return all(one.joins for one in evidence)
+    return all(sign.joins for sign in evidence)
 
 
 # --- a generation at work --------------------------------------------------------------------------------------
@@ -287,9 +294,9 @@ def _on_starting(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _on_running(turn: Turn, job: Job) -> list[Decision]:
-    """RUNNING and CHECKPOINTING."""
+    """Return the decisions for a RUNNING or CHECKPOINTING job."""
     run, work = running(job, turn.facts), at_work(job, turn.facts)
-    at = progress(turn, work)
+    checkpoints = progress(turn, work)
     leaves = run.generation.vacated or has_no_successor(turn, run)
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes
     evidence = evidence_of(turn, run, may_move=may_move)
@@ -298,17 +305,17 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
         return suspect_gpus(run, evidence) + undo(turn, run, why)
     failing = fail_when_known(turn, run, evidence) if evidence else []
     if failing:
-        return failing + _still_written(turn, work, at, failing)
+        return failing + _still_written(turn, work, checkpoints, failing)
     for done in (run, work):
         outcomes = outcomes_of(done)
         if outcomes is not None:
             ending = _ended(turn, run, done, outcomes)
             if ending:
                 return ending
-    ongoing = _supervise(turn, run, work, at)
-    if any(isinstance(one.action, FailGeneration | FinishRun) for one in ongoing):
+    ongoing = _supervise(turn, run, work, checkpoints)
+    if any(isinstance(decision.action, FailGeneration | FinishRun) for decision in ongoing):
         return ongoing
-    saving = checkpoint_decisions(turn, work, at) + note_final_shard(turn, work)
+    saving = checkpoint_decisions(turn, work, checkpoints) + note_final_shard(turn, work)
     # During a planned change, the outgoing generation's checkpoint decisions must come before the
     # next one is marked.
     return saving + ongoing if job.outgoing else ongoing + saving
@@ -317,8 +324,7 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
 def _still_written(
     turn: Turn, work: Running, at: Progress, failing: list[Decision]
 ) -> list[Decision]:
-    """Writes for a failing generation's complete checkpoints; none if the whole run fails
-    with it."""
+    """Return manifest writes for a failing generation's complete checkpoints, if the run will recover."""
     recovers = bool(failing) and isinstance(failing[-1].action, FailGeneration)
     return write_decisions(turn, work, at.complete) if recovers else []
 
@@ -326,26 +332,25 @@ def _still_written(
 def _ended(
     turn: Turn, run: Running, done: Running, outcomes: dict[int, WorkerOutcome]
 ) -> list[Decision]:
-    """The decisions once all ranks of ``done`` have ended; none while their checkpoint is being
-    committed."""
-    at = progress(turn, done)
+    """Return the decisions once all ranks of ``done`` have finished; none while a commit is pending."""
+    checkpoints = progress(turn, done)
     stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
     leaves = stopped and not run.job.is_to_end  # to resume elsewhere, or later
     if leaves and not done.generation.vacated:
         return fail_generation(turn, run, unasked_stop(turn, run), [])
     if leaves and not have_diverged(outcomes):
         end = release_when_saved if run.job.is_to_release else end_when_vacated
-        return end(turn, done, outcomes, at)
-    if ending := conclude(turn, done, outcomes, at):
+        return end(turn, done, outcomes, checkpoints)
+    if ending := conclude(turn, done, outcomes, checkpoints):
         return [ending]
-    lost = lost_at_the_end(turn, done, outcomes, at) or missing_checkpoint(turn, done, outcomes, at)
+    lost = lost_at_the_end(turn, done, outcomes, checkpoints) or missing_checkpoint(
+        turn, done, outcomes, checkpoints
+    )
     return fail_generation(turn, run, lost, []) if lost else []
 
 
 def _supervise(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decision]:
-    """For a generation in which nobody failed or finished: look for a hang, and for a planned change that was made or is
-    due.
-    """
+    """Check a healthy generation for hangs, and start or complete planned changes."""
     job = run.job
     blamed = hanging(turn, work)
     if blamed is None and job.outgoing is not None:
@@ -368,13 +373,13 @@ def _supervise(turn: Turn, run: Running, work: Running, at: Progress) -> list[De
 
 def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
     run, work = running(job, turn.facts), at_work(job, turn.facts)
-    at = progress(turn, work)
+    checkpoints = progress(turn, work)
     for done in (run, work):
         outcomes = outcomes_of(done)
         if outcomes is not None:
-            at = progress(turn, done)
-            ending = conclude(turn, done, outcomes, at)
-            return [ending] if ending else checkpoint_decisions(turn, done, at)
+            checkpoints = progress(turn, done)
+            ending = conclude(turn, done, outcomes, checkpoints)
+            return [ending] if ending else checkpoint_decisions(turn, done, checkpoints)
     waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
     if waited_s >= turn.settings.stop_deadline_s and not is_still_finishing(turn, job):
         why = f" ({job.unstored[0].problem})" if job.unstored and job.spec.saves else ""
@@ -382,16 +387,16 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
     evidence = evidence_of(turn, run, may_move=True)  # a node with a notice lets its ranks finish
     evidence = [e for e in evidence if not e.joins or not _nobody_changed_over(run)]
     verdict = verdict_on(turn, run, evidence) if evidence else hanging(turn, work)
-    if verdict is not None and not at.complete:
+    if verdict is not None and not checkpoints.complete:
         why = f"generation {run.generation.number}: {verdict.reason}"
         return [stopped_by_failure(run, why, verdict)]
     starting = _mark_running(run) if run.generation.running_at is None else []
-    saving = checkpoint_decisions(turn, work, at) + note_final_shard(turn, work)
+    saving = checkpoint_decisions(turn, work, checkpoints) + note_final_shard(turn, work)
     return saving + starting if job.outgoing else starting + saving  # as in ``_on_running``
 
 
 def _take_over(turn: Turn, run: Running, work: Running) -> list[Decision]:
-    """The newest generation has taken over: settle what the one before it left open."""
+    """Mark the newest generation as running once the outgoing one's checkpoints are settled."""
     marking = _mark_running(run)
     if not marking or run.job.outgoing is None:
         return marking
@@ -410,9 +415,9 @@ def _mark_running(run: Running) -> list[Decision]:
         job_id=run.job.job_id,
         generation=run.generation.number,
         total_steps=totals[0] if totals else run.job.spec.steps or 0,
-        left_at=_last(one.left_at for one in marks),
-        met_at=_last(one.met_at for one in marks),
-        restored_at=_last(one.restored_at for one in marks),
+        left_at=_last(mark.left_at for mark in marks),
+        met_at=_last(mark.met_at for mark in marks),
+        restored_at=_last(mark.restored_at for mark in marks),
         resume_step=next((m.resume_step for m in marks if m.resume_step is not None), None),
         source=next((m.source for m in marks if m.source), ""),
     )
@@ -425,7 +430,7 @@ def _last(marks: Iterable[float | None]) -> float | None:
 
 
 def _steps_are_due(run: Running) -> bool:
-    """Whether the recovery's last phase can be recorded: each rank has completed a step since."""
+    """Return whether a recovery can be recorded as complete, because every rank has finished a step."""
     last = run.job.incidents[-1] if run.job.incidents else None
     return (
         last is not None
@@ -448,7 +453,7 @@ def _mark_stepped(run: Running) -> list[Decision]:
 
 
 def _resumed_at(run: Running) -> int | None:
-    """The step that a script resumed from, inferred from its first step."""
+    """Return the step that a script resumed from, inferred from its first step."""
     known = [fact.marks.resume_step for fact in run.ranks.values()]
     return min((step for step in known if step is not None), default=None)
 
@@ -458,7 +463,7 @@ def _on_recovering(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _on_idle(turn: Turn, job: Job) -> list[Decision]:
-    """PAUSED, COMPLETED, FAILED and CANCELLED: agents end leftover workers by themselves."""
+    """Return no decisions for a paused or finished job; agents stop leftover workers themselves."""
     return []
 
 

@@ -1,7 +1,7 @@
-"""Which running jobs a turn skips. With hundreds of them, examining all would delay each recovery.
+"""Round-robin skipping of unchanged jobs, so that hundreds of them do not delay recoveries.
 
-No I/O. A job is examined in every turn in which it changed, or one of its nodes changed, had news or is in doubt. What is left to
-find in the others is a deadline that has passed, such as that of a hang, so they take turns.
+No I/O. A job is examined whenever it changes, or one of its nodes changes, reports something new or is suspect. The
+other jobs can only have an expired deadline, such as a hang, so they are examined in rotation.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.steady import has_settled
 
 PER_TURN: Final = 32
-"""Unchanged jobs that are examined in one turn."""
+"""The number of unchanged jobs examined per turn."""
 
 
 class Rotation:
+    """The round-robin order in which unchanged running jobs are examined."""
+
     def __init__(self) -> None:
         self._state = ClusterState()
-        """That of the last turn."""
+        """The cluster state of the last turn."""
         self._unchanged: dict[str, None] = {}
-        """The jobs that were examined longest ago come first."""
+        """The ids of unchanged jobs, least recently examined first."""
 
     def skipped(
         self,
@@ -33,7 +35,10 @@ class Rotation:
         nodes: Mapping[str, NodeFacts],
         previous: Facts | None,
     ) -> frozenset[str]:
-        """To be called once per turn; ``previous`` are the facts of the last one."""
+        """Return the ids of the jobs to skip in this turn, and advance the rotation.
+
+        Call this once per turn, with the last turn's facts as ``previous``.
+        """
         before, self._state = self._state, state
         if previous is None or len(active) <= PER_TURN:
             self._unchanged = {}
@@ -51,9 +56,11 @@ class Rotation:
             if job is before.jobs.get(job.job_id)
             and job.generation is not None
             and (job.job_id in previous.skipped or has_settled(job, previous))
-            and not (with_news and any(one.node in with_news for one in job.generation.members))
+            and not (
+                with_news and any(member.node in with_news for member in job.generation.members)
+            )
         )
-        order = [*({one: None for one in self._unchanged if one in unchanged} | unchanged)]
+        order = [*({job_id: None for job_id in self._unchanged if job_id in unchanged} | unchanged)]
         self._unchanged = dict.fromkeys([*order[PER_TURN:], *order[:PER_TURN]])
         return frozenset(order[PER_TURN:])
 

@@ -1,4 +1,4 @@
-"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to trust it, and why it ended."""
+"""Sandboxes and resource limits for workers, and validation of their connections and messages."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from distroml.runtime.workspace.isolation.sandboxes import Sandboxes, host_wide_
 from distroml.runtime.workspace.secrets import secrets_of
 
 MAX_STEP = 10**12 - 1
-"""With more digits, nodes would not recognise the directory as a checkpoint's."""
+"""The largest step number that fits in a checkpoint directory's name."""
 MAX_REPORTED_BYTES = 32 * 1024
-"""What one message may add to the node's reports, which carry the workers of all projects."""
+"""The most that one message may add to the node's report, which all projects' workers share."""
 
 
 class Confinement:
-    """Applies limits on every node, and the rest where there are ``sandboxes``."""
+    """Enforcement of workers' resource limits and, if ``sandboxes`` is set, of their isolation."""
 
     def __init__(self, settings: SupervisorSettings, sandboxes: Sandboxes | None) -> None:
         self._node, self._sandboxes = settings.node, sandboxes
@@ -39,25 +39,31 @@ class Confinement:
         self.limits = WorkerLimits(settings.node, groups)
 
     def prepare(self, plan: WorkerPlan, project: Project | None) -> WorkerPlan:
-        """Make a worker's sandbox and control groups, and return its plan with them.
+        """Create a worker's sandbox and control groups, and return the plan updated with them.
 
         Raises:
             InvalidSpec: the job cannot run on this node.
             OSError: a directory cannot be made.
         """
         if self._sandboxes is not None:
-            secrets_of(plan)  # the worker could not find out why one is missing
+            secrets_of(plan)  # a sandboxed worker could not diagnose a missing secret
             plan = self._sandboxes.confine(plan)
         limits = limits_of(plan.spec.resources, project)
         return replace(plan, cgroups=self.limits.make(plan.worker, limits))
 
     def allow_gpus(self, job: Job, access: GpuAccess) -> None:
-        """Before its workers are spawned, or told of a neighbour."""
+        """Update which GPU devices a sandboxed job may open.
+
+        Call this before its workers are spawned or learn of a new local peer.
+        """
         if self._sandboxes is not None:
             self._sandboxes.gpu_files.allow(job.run_id, access.allowed(job))
 
     def is_genuine(self, link: WorkerLink, local: LocalWorker) -> bool:
-        """Whether a connection is that of the worker which it names. It may come before the worker's pid is known."""
+        """Return whether a connection really comes from the worker that it claims to be.
+
+        The connection may arrive before the worker's pid is known.
+        """
         if local.group not in (None, link.hello.starter or link.pid):
             return False
         if self._sandboxes is None:  # only the node's user can connect
@@ -67,7 +73,7 @@ class Confinement:
         return link.peer.pid == link.pid and (local.adopted or link.peer.uid == local.uid)
 
     def checked(self, fact: WorkerFact, message: FromWorker) -> FromWorker:
-        """A worker's message, in which a kill at the memory limit, or a failure that its sandbox has caused, is named as such.
+        """Validate a worker's message, and annotate errors caused by its memory limit or sandbox.
 
         Raises:
             ProtocolViolation: an isolated worker reaches beyond its job.
@@ -91,7 +97,7 @@ class Confinement:
         return self._sandboxes.explain(fact.run_id, error) if self._sandboxes else error
 
     async def close(self) -> None:
-        """All workers were killed."""
+        """Release the control groups and sandboxes, after all workers have been killed."""
         await self.limits.close()
         if self._sandboxes is not None:
             self._sandboxes.close()
@@ -105,7 +111,7 @@ def _group_of(pid: int) -> int | None:
 
 
 def violation(message: FromWorker, job_id: str, node: str) -> str:
-    """What is wrong with a message from a worker of this job and node; empty if nothing is."""
+    """Return why a worker of this job and node may not send the message; empty if it may."""
     reported: object = None
     match message:
         case control.KeepFolder(commit=commit):

@@ -1,9 +1,8 @@
-"""How workers of this node end: those that exit, those that are killed, and those that time out.
+"""Handling of worker exits, kills and timeouts on this node.
 
-An exit is settled only when the worker's socket has been read to its end, or a timeout has passed.
-A worker that has to go is killed with all that it started, again and again until the forkserver has
-reported its end. The supervisor decides which ones have to go, and converges again whenever an end
-was ``settled``.
+An exit is *settled*, that is, recorded as final, only after the worker's socket has been drained or a timeout has
+passed. A worker is killed with its whole process group, repeatedly until the forkserver reports its exit. The
+supervisor decides which workers to kill, and converges again after each settled exit.
 """
 
 from __future__ import annotations
@@ -38,19 +37,19 @@ LINK_LOST_S = 2.0
 HANDOVER_S = 60.0
 """How long a worker may take to connect once its starter has disconnected."""
 SPAWN_TIMEOUT_S = 120.0
-"""A forkserver that has not replied to a spawn request for this long hangs: it is replaced, and its workers with it."""
+"""How long the forkserver may ignore a spawn request before it is replaced, with all its workers."""
 
 _log = logging.getLogger(__name__)
 
 
 class Exits:
-    """Ends workers, and settles the ends of those that are gone.
+    """The part of the supervisor that kills workers, enforces their timeouts and records their exits.
 
     Args:
-        settled: called after an end was settled, which may change other workers' duties.
-        changed: called after every other change of a worker's fact.
+        settled: called after an exit is final, which may change other workers' duties.
+        changed: called after every other change to a worker's reported state.
         replace_spawner: called with the reason when the forkserver hangs.
-        monotonic: seconds of a clock that only goes forward.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -80,11 +79,11 @@ class Exits:
             del self._workers[worker]
             self._changed()
             return
-        # One that has no pid yet is killed when it gets it: the supervisor converges then.
+        # A worker without a pid is killed later: the supervisor converges when the pid arrives.
         self.kill(local)
 
     def kill(self, local: LocalWorker) -> None:
-        """SIGKILL, again after a while if need be."""
+        """Send SIGKILL to a worker's process group, at most once every ``KILL_AGAIN_S``."""
         now_s = self._monotonic()
         if not local.killable:
             return
@@ -94,7 +93,7 @@ class Exits:
         kill_group(local.group)
 
     def give_up(self, local: LocalWorker, error: str) -> None:
-        """End an unusable worker, and report the reason on its behalf."""
+        """Kill an unusable worker, and report ``error`` as its failure."""
         if local.fact.failure is None and local.fact.outcome is None:
             local.update(failure=failure_of(error), phase=WorkerPhase.FAILED)
             self._changed()
@@ -103,15 +102,15 @@ class Exits:
     # --- ended ---
 
     def not_started(self, local: LocalWorker, why: object) -> None:
-        """A worker that could not be forked."""
-        if isinstance(why, InvalidSpec):  # as if it had raised that, so that it is not tried again
+        """Record that a worker could not be forked."""
+        if isinstance(why, InvalidSpec):  # report it as the worker's own error, to prevent retries
             error = summary_of(why)
             local.update(failure=replace(failure_of(error), traceback=error))
         local.excuse = f"the worker could not be started: {why}"
         self._end(local, exit_code=1)
 
     def gone(self, local: LocalWorker, exit_code: int) -> None:
-        """Record that a process is gone. Its end is settled once its last frames were read."""
+        """Record a process's exit code, and finalize the exit once its last frames have been read."""
         local.exit_code = exit_code
         if local.link is not None:
             local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
@@ -125,7 +124,7 @@ class Exits:
         self._roster.all_ended()
         for local in list(self._workers.values()):
             if local.alive and local.exit_code is None:
-                kill_group(local.group)  # what the worker itself has started
+                kill_group(local.group)  # the worker's child processes
                 local.excuse = "the forkserver of its node ended, and all workers there with it"
                 self.gone(local, -signal.SIGKILL)
         self._changed()
@@ -137,7 +136,7 @@ class Exits:
             local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
 
     def disconnected(self, local: LocalWorker, reason: str) -> None:
-        """Record that a worker has no control connection any more: it closed it, or there is a ``reason``."""
+        """Handle a closed control connection; ``reason`` is empty if the worker closed it normally."""
         if local.exit_code is not None:
             self._end(local)
         elif local.alive:
@@ -167,7 +166,7 @@ class Exits:
                 _log.exception("worker %s could not be checked", worker)
 
     def needs_frequent_checks(self) -> bool:
-        """Whether a timeout runs, or a process may be found stopped any moment."""
+        """Return whether any worker has a pending timeout or must be polled for being stopped."""
         now_s = self._monotonic()
         return any(
             local.timeout_at_s is not None
@@ -193,13 +192,14 @@ class Exits:
 
 
 def _is_stopped(local: LocalWorker, now_s: float) -> bool:
-    """Whether a worker's process is stopped, or that of the script which it runs."""
+    """Return whether a worker or its script is suspended, for example by SIGSTOP."""
     silent = now_s - local.heard_s > 2 * PULSE_S
     pids = (local.fact.pid if silent else None, local.fact.program_pid)
     return any(pid is not None and is_stopped(pid) for pid in pids)
 
 
 def _without_link(local: LocalWorker) -> str:
+    """Return the error message for a worker that is running without a control connection."""
     if not local.is_silent:
         return "it has no control connection and kept running"
     why = "its process is stopped" if local.stopped_since_s is not None else "it kept running"
@@ -207,7 +207,7 @@ def _without_link(local: LocalWorker) -> str:
 
 
 def kill_group(pid: int | None) -> None:
-    """SIGKILL to a worker and what it started. Only for a pid that the forkserver has not reported reaped."""
+    """Send SIGKILL to a worker's process group. The pid must not have been reported as reaped."""
     if pid is not None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)

@@ -1,6 +1,6 @@
-"""One worker process of this node: what is known of it, from its spawn to the last line of its log.
+"""The agent's record of one worker process, from its spawn to the last line of its log.
 
-Takes the worker's messages into its ``WorkerFact``, as ``worker_facts`` says; the supervisor decides what follows.
+The worker's messages update its ``WorkerFact`` through ``worker_facts``; the supervisor decides how to react.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.rendezvous_keys import in_parts
 
 SAME_DEADLINE_S = 0.5
-"""Deadlines that differ by less are one: reports take their time."""
+"""The tolerance within which two deadlines count as equal, since reports arrive with some delay."""
 KEPT_RANKS = 4
-"""Generations whose rank is remembered: a worker's last metrics of one may come late."""
+"""The number of generations whose rank is remembered, since their last metrics may arrive late."""
 
 
 class LocalWorker:
-    """One worker process and everything known of it.
+    """One worker process: its reported state, its connection, and the requests already sent to it.
 
     Args:
-        now_s: monotonic seconds at its spawn.
-        join: what it was spawned to become; None for a spare.
-        from_end: what is in its log already was read by an earlier agent.
+        now_s: the monotonic time of the spawn.
+        join: the rank that the worker was spawned for; None for a spare.
+        from_end: skip the existing log contents, which a previous agent has read.
     """
 
     def __init__(
@@ -58,37 +58,37 @@ class LocalWorker:
         self.spawned_s = now_s
         self.link: WorkerLink | None = None
         self.group = fact.pid
-        """Its process group, whose leader the forkserver has forked: the worker itself, or its starter."""
+        """The process group id: the pid of the forked process, which is the worker or its starter."""
         self.said_hello = False
         self.is_starting = False
-        """Whether only its starter has said hello so far."""
+        """Whether only the worker's starter process has connected so far."""
         self.adopted = False
-        """Whether an earlier agent spawned it."""
+        """Whether a previous agent spawned the worker."""
         self.uid: int | None = None
-        """Its user, if this agent spawned it in a sandbox."""
+        """The worker's Unix user, if this agent spawned it in a sandbox."""
         self.stop_sent = False
         self._vacated = 0
-        """The generation that it was last asked to end with a checkpoint."""
+        """The generation of the last ``Vacate`` request sent."""
         self._deadline_s = -math.inf
-        """The deadline that it was last notified of."""
+        """The deadline of the last ``Vacate`` request sent."""
         self.killed_at_s: float | None = None
         self.exit_code: int | None = None
-        """Set once the process is gone; its last frames may still be on their way."""
+        """The exit code once the process is gone. Its last frames may still be unread."""
         self.excuse = ""
-        """Why it ended, if the agent knows and the worker itself could not report it."""
+        """The cause of the exit, if the agent knows it and the worker could not report it."""
         self.memory_note: MemoryNote | None = None
-        """What it expected to need of host memory."""
+        """The worker's estimate of the host memory that it needs, parsed from its log."""
         self.timeout_at_s: float | None = None
-        """When the supervisor stops waiting for what should follow (last frames, or the exit)."""
+        """The deadline for the next expected event: a connection, the last frames, or the exit."""
         self.heard_s = now_s
-        """When it last sent a message."""
+        """The time of the worker's last message."""
         self.stopped_since_s: float | None = None
-        """Since when its process was seen to be stopped."""
+        """The time at which the process was first seen suspended; None while it runs."""
         self.stale_frames = 0
-        """Number of frames about generations that it does not belong to."""
+        """The number of frames dropped because they concerned another generation."""
         self._told = join
         self._leaving: int | None = None
-        """The generation that its run leaves by the planned change for which it was told to join."""
+        """The outgoing generation, if the last ``Join`` was part of a planned change."""
         self._told_committed = join.checkpoint if join else None
         self._ranks = {fact.generation: fact.rank}
         self._aborted = 0
@@ -97,16 +97,16 @@ class LocalWorker:
 
     @property
     def is_unidentified(self) -> bool:
-        """Whether an earlier agent spawned it and it may still introduce itself."""
+        """Whether this is a live adopted worker that has yet to report its rank."""
         return self.is_silent and self.alive and self.killed_at_s is None
 
     @property
     def is_silent(self) -> bool:
-        """An earlier agent spawned it, and this one never learned which rank it has."""
+        """Whether this is an adopted worker, alive or not, whose rank is unknown."""
         return self.adopted and not self.said_hello and not self.told
 
     def introduce(self, hello: control.Hello) -> None:
-        """Take the introduction of a worker that an earlier agent spawned."""
+        """Record the generation, rank and step that an adopted worker reports on connecting."""
         if hello.generation > 0:
             self._told = Join(
                 generation=hello.generation,
@@ -121,7 +121,7 @@ class LocalWorker:
         self.update(gpu=hello.gpu[: worker_facts.MAX_GPU_CHARS])
 
     def connect(self, link: WorkerLink) -> None:
-        """Take its control connection. If that succeeds its starter's, all orders are due again."""
+        """Attach a control connection. If it replaces the starter's, all requests are sent again."""
         before, was_starting, hello = self.link, self.is_starting, link.hello
         self.link, self.said_hello, self.is_starting = link, True, hello.starter == hello.pid
         if hello.starter and not self.is_starting:
@@ -137,37 +137,35 @@ class LocalWorker:
             link.send(self._told)
 
     def presume(self, join: Join) -> None:
-        """Treat a process that ended without a message as the rank that nobody else has, so that this rank's end is
-        reported.
-        """
+        """Attribute an unclaimed rank to a worker that exited unidentified, so that the exit is reported."""
         self._told = join
         self._ranks = {join.generation: join.rank}
         self.update(generation=join.generation, rank=join.rank, step=join.resume_step)
 
     @property
     def alive(self) -> bool:
-        """Whether the end of the process is not settled yet."""
+        """Whether the worker is running, or its exit has not been finalized yet."""
         return self.fact.ended_at is None
 
     @property
     def killable(self) -> bool:
-        """Whether ``group`` still names its process group: known, and not reaped as far as this agent knows."""
+        """Whether ``group`` is safe to signal: it is known and has not been reported as reaped."""
         return self.alive and self.group is not None and self.exit_code is None
 
     @property
     def told(self) -> int:
-        """Generation that it was told to join last; 0 for a spare."""
+        """The generation that the worker was last instructed to join; 0 for a spare."""
         return self._told.generation if self._told else 0
 
     @property
     def process(self) -> Process:
-        """What the assignment needs to know of it."""
-        fact, told = self.fact, self._told
+        """The summary of this worker that rank assignment uses."""
+        fact, join_sent = self.fact, self._told
         ending = self.exit_code is not None or self.killed_at_s is not None
         return Process(
             worker=fact.worker,
             told=self.told,
-            rank=told.rank if told else fact.rank,
+            rank=join_sent.rank if join_sent else fact.rank,
             joined=fact.generation,
             ranks=dict(self._ranks),
             phase=fact.phase,
@@ -178,29 +176,29 @@ class LocalWorker:
         )
 
     def observed(self, now_s: float) -> WorkerFact:
-        """The facts about the worker, with its waiting times as of now."""
+        """Return the worker's reported state, with its silent and suspended times as of ``now_s``."""
         if not self.alive:
             return self.fact
         stopped = 0.0 if self.stopped_since_s is None else now_s - self.stopped_since_s
         return msgspec.structs.replace(self.fact, silent_s=now_s - self.heard_s, stopped_s=stopped)
 
     def stopped_at(self, now_s: float | None) -> None:
-        """Its process was seen to be stopped; None: it runs, or is thought to."""
+        """Record that the process was seen suspended at ``now_s``; None marks it as running."""
         if now_s is None or self.stopped_since_s is None:
             self.stopped_since_s = now_s
 
     def rank_in(self, generation: int) -> int | None:
-        """Which rank it had, or has, in one of its last generations."""
+        """Return the worker's rank in a recent generation, or None if it had none."""
         return self._ranks.get(generation)
 
     def update(self, **changes: object) -> None:
-        """Change the facts about the worker."""
+        """Replace the given fields of the worker's ``WorkerFact``."""
         self.fact = msgspec.structs.replace(self.fact, **changes)
 
     # --- messages from the worker ---
 
     def take(self, message: FromWorker) -> bool:
-        """Take a message; returns whether others should be notified soon.
+        """Apply a message from the worker, and return whether other nodes should be notified soon.
 
         Messages about a generation other than its current or assigned one are counted and dropped.
 
@@ -237,8 +235,9 @@ class LocalWorker:
         return True
 
     def _on_late_shard(self, former: Former, message: FromWorker) -> bool:
-        """Take a message about a shard that it began to save before a planned change. Others of that generation are
-        stale.
+        """Record the result of a shard save that started before a planned change.
+
+        All other messages from that generation are stale and are dropped.
         """
         if not isinstance(message, control.ShardDurable | control.ShardAbandoned):
             self.stale_frames += 1
@@ -247,18 +246,21 @@ class LocalWorker:
         return True
 
     def begin_copying(self, step: int) -> None:
-        """Its shard of a checkpoint is durable on this node; others are to have it before it counts."""
+        """Record that a checkpoint shard is durable locally and must be replicated before it counts."""
         self.update(copying=(*self.fact.copying, step))
 
     def end_copying(
         self, step: int, message: control.ShardDurable | control.ShardAbandoned
     ) -> None:
-        """Other nodes have the shard too, or it is given up; the worker itself may have ended, or moved on."""
+        """Record that a shard's replication finished or was abandoned.
+
+        The worker may have exited or joined another generation in the meantime.
+        """
         fact = self.fact
-        left = list(fact.copying)
-        if step in left:
-            left.remove(step)
-        self.update(copying=tuple(left))
+        remaining = list(fact.copying)
+        if step in remaining:
+            remaining.remove(step)
+        self.update(copying=tuple(remaining))
         former = fact.former
         if message.generation == fact.generation:
             self.update(**worker_facts.saved(fact, message))
@@ -275,8 +277,8 @@ class LocalWorker:
         return worker_facts.is_urgent(fact, message)
 
     def _on_parked(self, message: control.Parked) -> bool:
-        fact, told = self.fact, self._told
-        if told is not None and told.drops_state_of(message.generation):
+        fact, join_sent = self.fact, self._told
+        if join_sent is not None and join_sent.drops_state_of(message.generation):
             message = msgspec.structs.replace(message, has_state=False, step=0)
         step = max(fact.step, message.step)
         self.update(has_state=fact.has_state or message.has_state)
@@ -300,9 +302,9 @@ class LocalWorker:
         return False
 
     def _enter(self, join: Join) -> None:
-        """Record that it is in another generation now. What it reported about the former one does not count any more."""
+        """Move the worker's record to a new generation, clearing the previous generation's state."""
         self._keys_sent.clear()
-        self.stopped_since_s = None  # that may have been its script of the generation before
+        self.stopped_since_s = None  # it may refer to the previous generation's script
         self._ranks[join.generation] = join.rank
         trim(self._ranks, KEPT_RANKS)
         self.fact = worker_facts.joined(self.fact, join, self._leaving)
@@ -310,24 +312,24 @@ class LocalWorker:
     # --- messages to the worker ---
 
     def tell(self, join: Join, *, leaving: int | None = None) -> bool:
-        """Tell it to join as that rank of that generation, unless it was told already; returns
-        whether it was told now.
+        """Send ``join`` to the worker unless it already has it, and return whether it was sent.
 
-        One that has done its last step is told nothing: its outcome is that of the generation which it was in.
+        A worker that has finished its last step gets no ``Join``: its outcome belongs to the generation in which it
+        finished.
 
         Args:
-            leaving: the generation that the run leaves by a planned change; what it saved there still counts.
+            leaving: the outgoing generation of a planned change; shards saved there still count.
         """
-        told = self._told
+        join_sent = self._told
         if self.fact.outcome is not None:
             return False
         if (self.fact.generation, self.fact.rank) == (join.generation, join.rank):
             return False
-        known = told and (told.generation, told.rank, told.at_boundary)
+        known = join_sent and (join_sent.generation, join_sent.rank, join_sent.at_boundary)
         if self.link is None or known == (join.generation, join.rank, join.at_boundary):
             return False
-        if known and told and told.generation == join.generation:
-            # It was to leave after a complete step, and has left for a generation that is over as well.
+        if known and join_sent and join_sent.generation == join.generation:
+            # The worker was to switch at a step boundary, but has meanwhile entered a generation that is over too.
             self.link.send(control.Abort(generation=join.generation - 1))
         self._told, self._told_committed = join, join.checkpoint
         self._leaving = leaving
@@ -342,15 +344,15 @@ class LocalWorker:
             self.link.send(done)
 
     def abort(self) -> None:
-        """Have it leave the collectives of all that it was told to join, once."""
-        told = max(self.told, self.fact.generation)
+        """Instruct the worker, once, to abort the collectives of every generation assigned to it."""
+        generation = max(self.told, self.fact.generation)
         parked = self.fact.phase is WorkerPhase.PARKED and self.told == self.fact.generation
-        if self.link is not None and self._aborted < told and not parked:
-            self._aborted = told
-            self.link.send(control.Abort(generation=told))
+        if self.link is not None and self._aborted < generation and not parked:
+            self._aborted = generation
+            self.link.send(control.Abort(generation=generation))
 
     def send_keys(self, keys: Mapping[str, bytes]) -> None:
-        """Pass on rendezvous keys that it does not have yet, of the generation that it was told to join."""
+        """Send the worker the rendezvous keys that it does not have yet."""
         new = {
             key: value
             for key, value in keys.items()
@@ -362,28 +364,29 @@ class LocalWorker:
             self._keys_sent.update(new)
 
     def send_committed(self, checkpoint: Checkpoint | None) -> None:
-        """Notify it of the run's newest good checkpoint, unless it already knows."""
+        """Notify the worker of the run's newest valid checkpoint, unless it already knows."""
         if self.link is not None and self._told_committed != checkpoint:
             self._told_committed = checkpoint
             self.link.send(control.Committed(checkpoint=checkpoint))
 
     def send_stop(self) -> None:
-        """Ask it, once, to stop at a step boundary."""
+        """Request, once, that the worker stop at a step boundary."""
         if self.link is not None and not self.stop_sent:
             self.stop_sent = True
             self.link.send(control.Stop())
 
     def send_save(self, request: int) -> None:
-        """Ask it, once per generation, to save a checkpoint."""
-        asked = (self.fact.generation, request)
-        if self.link is not None and self._save_sent < asked:
-            self._save_sent = asked
+        """Request a checkpoint from the worker, once per generation and request number."""
+        request_key = (self.fact.generation, request)
+        if self.link is not None and self._save_sent < request_key:
+            self._save_sent = request_key
             self.link.send(control.Save(generation=self.fact.generation, request=request))
 
     def send_vacate(self, generation: int, notice_s: float | None, now_s: float) -> None:
-        """Ask it to end its generation with a checkpoint: once, and again for each new deadline.
+        """Request that the worker save a checkpoint and leave its generation.
 
-        If the notice is withdrawn, it keeps the time that it was promised.
+        The request is sent once, and again whenever the deadline changes. If the termination notice is withdrawn, the
+        last deadline still applies.
         """
         deadline_s = self._deadline_s if notice_s is None else now_s + notice_s
         is_new = not math.isclose(deadline_s, self._deadline_s, abs_tol=SAME_DEADLINE_S)
@@ -392,25 +395,27 @@ class LocalWorker:
             self.link.send(control.Vacate(generation=generation, notice_s=notice_s))
 
     def forget_shards(self, committed: Collection[int]) -> None:
-        """Shards of committed steps need not be reported any more."""
-        kept = tuple(shard for shard in self.fact.shards if shard.step not in committed)
-        if kept != self.fact.shards:
-            self.update(shards=kept)
+        """Stop reporting the shards of steps that are committed."""
+        pending = tuple(shard for shard in self.fact.shards if shard.step not in committed)
+        if pending != self.fact.shards:
+            self.update(shards=pending)
         former = self.fact.former
         if former is not None and any(shard.step in committed for shard in former.shards):
-            left = tuple(shard for shard in former.shards if shard.step not in committed)
-            self.update(former=msgspec.structs.replace(former, shards=left))
+            remaining = tuple(shard for shard in former.shards if shard.step not in committed)
+            self.update(former=msgspec.structs.replace(former, shards=remaining))
 
     def forget_anomalies(self, health: JobHealth) -> None:
-        """Those that the log has need not be reported any more."""
-        kept = tuple(one for one in self.fact.anomalies if not health.has_recorded(one))
-        if len(kept) < len(self.fact.anomalies):
-            self.update(anomalies=kept)
+        """Stop reporting the anomalies that the replicated log has recorded."""
+        pending = tuple(
+            anomaly for anomaly in self.fact.anomalies if not health.has_recorded(anomaly)
+        )
+        if len(pending) < len(self.fact.anomalies):
+            self.update(anomalies=pending)
 
     # --- its end ---
 
     def settle_end(self) -> None:
-        """Record the end of the process, once it is gone and all its messages were taken."""
+        """Finalize the worker's state after its process has exited and all its messages are handled."""
         fact = self.fact
         failure = fact.failure
         if failure is None and fact.outcome is None and self.excuse:

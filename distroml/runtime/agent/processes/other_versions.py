@@ -1,8 +1,8 @@
-"""Ends the workers that an agent of another version left on this node.
+"""Shutdown of workers that an agent of another version left on this node.
 
-An agent that crashed and was restarted adopts its workers. After an upgrade it could not: it would misread them.
-Their forkserver listens at a socket with another name, and is told there to end. Its workers end with it, and since the node
-registers without them, their generation fails and the run resumes from what the others have.
+A restarted agent normally adopts its workers, but after an upgrade it would misread their messages. Their forkserver
+listens on a differently named socket and is instructed to exit, which kills its workers. The node then registers
+without them, so their generation fails and the run resumes from the state on other nodes.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ _log = logging.getLogger(__name__)
 
 
 async def end_other_versions(own: Path) -> None:
-    """End forkservers other than the one that listens at ``own``, and wait until they are gone.
+    """Shut down this node's forkservers other than the one at socket ``own``, and wait for them.
 
-    One that is still importing has no socket yet; it ends by itself when it notices that its agent is gone.
+    A forkserver that is still importing has no socket yet; it exits when it notices that its agent is gone.
     """
     for path in _others(own):
         try:
             await _end(path)
-        except OSError as error:  # mostly nobody listens there any more
+        except OSError as error:  # usually a stale socket
             _log.debug("%s: %s", path, error)
         with contextlib.suppress(OSError):
             path.unlink()
@@ -42,8 +42,8 @@ async def end_other_versions(own: Path) -> None:
 
 def _others(own: Path) -> list[Path]:
     before, name, _ = own.name.rpartition(forkserver_name(FIRST_PROTOCOL))
-    found = (path for path in own.parent.iterdir() if path.name.startswith(before + name))
-    return sorted(path for path in found if path.suffix == own.suffix and path != own)
+    candidates = (path for path in own.parent.iterdir() if path.name.startswith(before + name))
+    return sorted(path for path in candidates if path.suffix == own.suffix and path != own)
 
 
 async def _end(path: Path) -> None:

@@ -1,13 +1,13 @@
-"""What the kernel says about a process that does not report anything itself."""
+"""Detection of suspended processes through ``/proc``."""
 
 from __future__ import annotations
 
 from distroml.common.host.process_tree import state_of
 
 STOPPED = frozenset("Tt")
-"""Stopped by a signal, or by a debugger: letters of ``/proc/PID/stat`` (proc(5))."""
+"""The state letters in ``/proc/PID/stat`` for a process stopped by a signal or a debugger."""
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a process was stopped; False where the kernel cannot be asked, or the process is gone."""
+    """Return whether a process is suspended; False if it is gone or its state cannot be read."""
     return state_of(pid) in STOPPED

@@ -1,7 +1,4 @@
-"""The worker processes of this node, by name and by process id: those that it spawned, and those that it took over.
-
-Only who they are; what becomes of them is up to the supervisor.
-"""
+"""Bookkeeping of the worker processes that this agent spawned or adopted."""
 
 from __future__ import annotations
 
@@ -21,11 +18,11 @@ from distroml.runtime.control.messages import Hello, Join, WorkerPlan
 from distroml.runtime.workspace.secrets import all_values, look_up_for
 
 WORKERS_PER_INCARNATION = 1_000_000
-"""Worker ids never repeat: each incarnation has its own range of this size."""
+"""The size of each incarnation's range of worker numbers, so that numbers never repeat."""
 
 
 class Roster:
-    """All processes that this agent knows of.
+    """The agent's worker processes, indexed by worker id and by pid.
 
     Args:
         control_path: the agent's socket, at which they connect.
@@ -37,15 +34,19 @@ class Roster:
         self._spawns = 0
         self._by_pid: dict[int, WorkerId] = {}
         self.workers_since = 0
-        """The incarnation whose agent spawned the oldest worker that was taken over and has
-        introduced itself; 0: there is none. Ranks given to that incarnation stay valid, so it never
-        counts a process of which nothing is known."""
+        """The incarnation that spawned the oldest adopted and identified worker; 0 if there is none.
+
+        Ranks assigned to that incarnation stay valid, so unidentified processes never count.
+        """
         self.workers: dict[WorkerId, LocalWorker] = {}
 
     def spawned(
         self, job: Job, join: Join | None, now_s: float, gpu: str = ""
     ) -> tuple[WorkerPlan, LocalWorker]:
-        """A worker that is about to be forked, without a rank where ``join`` is None."""
+        """Register a worker that is about to be forked, and return its plan and record.
+
+        The worker is a spare if ``join`` is None.
+        """
         self._spawns += 1
         worker = self._settings.incarnation * WORKERS_PER_INCARNATION + self._spawns
         plan = worker_plan(job, worker, join, self._settings, self._control_path)
@@ -87,7 +88,7 @@ class Roster:
         return local
 
     def introduce(self, local: LocalWorker, hello: Hello) -> None:
-        """Take the message in which a worker that was taken over introduces itself."""
+        """Record an adopted worker's identity and secrets from its ``Hello``."""
         local.tail.mask = Mask(hello.secrets)
         local.introduce(hello)
         spawned_by = local.fact.worker // WORKERS_PER_INCARNATION
@@ -101,26 +102,26 @@ class Roster:
         local.update(pid=local.fact.pid or pid)
 
     def ended(self, pid: int) -> LocalWorker | None:
-        """The worker whose process this was; its id may name another one from now on."""
+        """Forget an exited process's pid, which may now be reused, and return its worker."""
         worker = self._by_pid.pop(pid, None)
         return self.workers.get(worker) if worker else None
 
     def all_ended(self) -> None:
-        """No process id names a worker any more."""
+        """Forget all pids, after the forkserver and its workers have exited."""
         self._by_pid.clear()
 
     @property
     def has_unidentified(self) -> bool:
-        """Whether one that was taken over has yet to introduce itself."""
+        """Whether any adopted worker has yet to report its rank."""
         return any(local.is_unidentified for local in self.workers.values())
 
     def processes(self) -> dict[str, list[Process]]:
-        """What the assignment needs to know, by run."""
-        found: dict[str, list[Process]] = {}
+        """Return the summaries that rank assignment uses, grouped by run id."""
+        by_run: dict[str, list[Process]] = {}
         for (run_id, _), local in self.workers.items():
-            found.setdefault(run_id, []).append(local.process)
-        return found
+            by_run.setdefault(run_id, []).append(local.process)
+        return by_run
 
     def facts(self, now_s: float) -> tuple[WorkerFact, ...]:
-        """What is to be reported of each, by name."""
+        """Return each worker's state for the node's report, sorted by worker id."""
         return tuple(local.observed(now_s) for _, local in sorted(self.workers.items()))

@@ -58,24 +58,24 @@ from distroml.spec.scripts import variables_of
 
 RESTART = Backoff(first_s=0.2, limit_s=10.0)
 READY_TIMEOUT_S = 120.0
-"""A forkserver that imports for longer hangs (a dead network file system under site-packages, say)."""
+"""How long a forkserver's imports may take before it counts as hung, for example on dead NFS."""
 MAX_LOG_BYTES = 1024 * 1024
-"""What earlier forkservers wrote is dropped when a new one finds more than this."""
+"""The size above which the forkserver's log is emptied when a new forkserver starts."""
 STOP_TIMEOUT_S = 0.5
-"""A forkserver busy importing does not see that it should end; killing it loses nothing."""
+"""How long to wait before killing a forkserver, which ignores ``Close`` while it is importing."""
 STOP_POLL_S = 0.02
 
 ADOPT_TIMEOUT_S = AGENT_GRACE_S
-"""How long an earlier agent's forkserver, which may be busy, is waited for; later its workers have given up."""
+"""How long to wait for a previous agent's busy forkserver; after that its workers have given up."""
 ADOPT_PAUSE_S = 0.05
-"""Pause before a retry if it closed the connection without listing its workers."""
+"""The pause before reconnecting to a forkserver that hung up without listing its workers."""
 WORKER_LEVEL = 17
-"""The newest level that may have a field of specifications on which workers act; later ones are for nodes."""
+"""The newest level with job spec fields that workers use; later fields only concern nodes."""
 
 _log = logging.getLogger(__name__)
 
 WorkerId = tuple[str, int]
-"""(run_id, worker): names a worker process on its node for ever."""
+"""A (run id, worker number) pair, which uniquely identifies a worker process on its node."""
 
 _DEFAULTS = {
     "OMP_NUM_THREADS": "1",
@@ -85,16 +85,15 @@ _DEFAULTS = {
 
 
 def environment(inherited: Mapping[str, str]) -> dict[str, str]:
-    """The workers' environment: the node's own, plus missing defaults and what reproducible results
-    need.
+    """Return the workers' environment: the node's, plus defaults and settings for reproducibility.
 
     The node's secrets are left out: each worker gets those of its job.
     """
-    made = {**_DEFAULTS, **without_secrets(inherited)}
-    if made["PYTHONHASHSEED"] in ("", "random"):  # as in many container images
-        made["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
-    made[FILLED_IN] = ",".join(name for name in _DEFAULTS if made[name] != inherited.get(name))
-    return made
+    env = {**_DEFAULTS, **without_secrets(inherited)}
+    if env["PYTHONHASHSEED"] in ("", "random"):  # as in many container images
+        env["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
+    env[FILLED_IN] = ",".join(name for name in _DEFAULTS if env[name] != inherited.get(name))
+    return env
 
 
 class SpawnEvents(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,16 +101,16 @@ class SpawnEvents(msgspec.Struct, frozen=True, kw_only=True):
 
     ready: Callable[[], None]
     running: Callable[[Running], None]
-    """A worker that an earlier agent spawned; all of them are announced before ``ready``."""
+    """Callback for each worker of a previous agent; all these calls come before ``ready``."""
     spawned: Callable[[WorkerId, int], None]
     failed: Callable[[WorkerId, str], None]
     exited: Callable[[int, int], None]
     lost: Callable[[], None]
-    """The forkserver ended; none of its workers is left."""
+    """Callback for the exit of the forkserver and all its workers."""
 
 
 class Spawner:
-    """Keeps one forkserver process running.
+    """The manager of the forkserver process, which it starts or adopts, and restarts when it exits.
 
     Args:
         listen: Unix socket at which the forkserver waits for the next agent if this one dies.
@@ -130,14 +129,14 @@ class Spawner:
     ) -> None:
         self._scripts_only = scripts_only
         self._without_torch = SCRIPTS_ONLY if scripts_only else ""
-        """Why the next forkserver is not to import torch; empty if it is."""
+        """The reason for starting the next forkserver without torch; empty to import torch."""
         self._has_torch = True
-        """Whether the present one has."""
+        """Whether the current forkserver has imported torch."""
         self._trials: asyncio.Task[None] | None = None
         self._sandboxes = sandboxes
         self._isolation = sandboxes.settings.fingerprint if sandboxes else ""
         self._workers = 0
-        """How many the forkserver has, or was asked for."""
+        """The number of running or requested workers."""
         self._log_path = log_path
         self._events = events
         self._listen = listen
@@ -147,18 +146,18 @@ class Spawner:
         self._level = FIRST
         """The newest level whose specs the forkserver can read."""
         self._told = ""
-        """What the forkserver reported about its imports."""
+        """The import error that the forkserver reported, if any."""
         self._exit_code: int | None = None
         self._looked = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
-        """Runs from ``start`` to ``stop``."""
+        """The task that keeps the forkserver running from ``start`` to ``stop``."""
         self.ready = False
         self.unfit = ""
         """Why the last forkserver never became ready; empty once one does."""
         self.unfit_for_adapters = self._without_torch
         """Why adapters cannot use the node's torch; empty if no problem is known."""
         self.torch_warning = ""
-        """What the forkserver that became ready last has found wrong with torch."""
+        """The warning about the installed torch from the last forkserver that became ready."""
 
     @property
     def pid(self) -> int | None:
@@ -166,7 +165,7 @@ class Spawner:
         return self._process.pid if self._process else self._pid
 
     def start(self) -> None:
-        """Start; ``events.ready`` signals when workers can be requested."""
+        """Start the forkserver in the background; ``events.ready`` fires when it accepts requests."""
         self.task = asyncio.create_task(self._keep_running(), name="forkserver")
 
     async def adopted(self) -> None:
@@ -175,19 +174,19 @@ class Spawner:
         await self._looked.wait()
 
     def replace(self, why: str) -> None:
-        """End a forkserver that does not do its work; another one follows."""
+        """Kill the forkserver, logging ``why``, so that a new one is started."""
         if self.pid is not None:
             _log.error("the forkserver is replaced: %s", why)
             _kill(self.pid)
 
     async def stop(self) -> None:
-        """End the forkserver and with it all workers; no later agent is to look for it."""
+        """Shut down the forkserver and all workers, and remove the socket used for adoption."""
         if self.task is not None:
             await cancel_all([task for task in (self.task, self._trials) if task is not None])
             self._listen.unlink(missing_ok=True)
 
     def ready_for(self, spec: JobSpec) -> bool:
-        """Whether a worker with this specification can be asked for.
+        """Return whether the forkserver can spawn a worker with this spec now.
 
         A forkserver of an earlier version that could not run it is replaced, but only once it has no workers.
         """
@@ -202,7 +201,7 @@ class Spawner:
         return not field
 
     def spawn(self, plan: WorkerPlan) -> None:
-        """Ask for one worker; ``spawned`` or ``failed`` follows, or ``lost`` if all is over."""
+        """Request one worker. The result arrives through the ``spawned``, ``failed`` or ``lost`` callback."""
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         env = {} if plan.spec.script else variables_of(plan.spec.env)
@@ -260,34 +259,34 @@ class Spawner:
             self.replace("torch can be imported now")
 
     def _give_up(self, why: str) -> None:
-        """Say once why no worker can be started; it is tried again all the same."""
+        """Mark the node unable to start workers, logging each new reason once. Retries continue."""
         if why != self.unfit:
             _log.error("this node cannot start workers until that is fixed: %s", why)
             _log.error("%s has details; retrying every few seconds", self._log_path)
         self.unfit = why
 
     async def _adopt(self) -> None:
-        """Adopt the forkserver of an earlier agent, where there is one, until it ends."""
-        met, told = False, False
+        """Connect to a previous agent's forkserver, if any, and use it until it exits."""
+        has_connected, was_ready = False, False
         ends_s = time.monotonic() + ADOPT_TIMEOUT_S
         try:
-            while not told and (left_s := ends_s - time.monotonic()) > 0:
-                if met:
+            while not was_ready and (left_s := ends_s - time.monotonic()) > 0:
+                if has_connected:
                     await asyncio.sleep(ADOPT_PAUSE_S)
                 reader, self._writer = await asyncio.open_unix_connection(self._listen)
-                met = True
+                has_connected = True
                 try:
-                    told = await self._follow(reader, left_s)
+                    was_ready = await self._follow(reader, left_s)
                 finally:
                     await self._end()
         except (OSError, TimeoutError, BadFrame) as error:
-            if met:
+            if has_connected:
                 _log.warning("the workers of an earlier agent are lost: %s", error or "no response")
-        if met:
+        if has_connected:
             self._events.lost()
 
     async def _run_once(self) -> bool:
-        """One forkserver from its start to its end; returns whether it ever became ready.
+        """Launch one forkserver, use it until it exits, and return whether it ever became ready.
 
         Raises:
             OSError: it could not be started.
@@ -295,15 +294,15 @@ class Spawner:
             TimeoutError: it did not become ready in time.
         """
         self._told, self._exit_code = "", None
-        ours, theirs = socket.socketpair()
+        agent_end, forkserver_end = socket.socketpair()
         try:
-            with theirs:
-                reader, self._writer = await asyncio.open_connection(sock=ours)
-                self._process = await self._launch(theirs)
+            with forkserver_end:
+                reader, self._writer = await asyncio.open_connection(sock=agent_end)
+                self._process = await self._launch(forkserver_end)
             return await self._follow(reader, READY_TIMEOUT_S)
         finally:
             if self._writer is None:
-                ours.close()
+                agent_end.close()
             await self._end()
 
     async def _follow(self, reader: asyncio.StreamReader, ready_timeout_s: float) -> bool:
@@ -375,7 +374,7 @@ class Spawner:
                 self._events.exited(pid, status)
 
     def _note_torch(self, problem: str) -> None:
-        """Record why a forkserver that has become ready lacks torch, if it does."""
+        """Record whether a ready forkserver has torch, and keep retrying the import if it does not."""
         self._has_torch = not problem
         if self._scripts_only:
             return
@@ -411,12 +410,12 @@ class Spawner:
 
 
 def _up_to(level: int, spec: JobSpec) -> JobSpec:
-    """With the defaults of all newer fields."""
+    """Return the spec with all fields newer than ``level`` reset to their defaults."""
     return msgspec.convert(msgspec.to_builtins(as_of(level, spec)), JobSpec)
 
 
 def _sealed(spawn: Spawn, path: Path) -> Spawn:
-    """Put a message into a file, and return one without the job's specification and secrets."""
+    """Write a spawn request to ``path``, and return a reference to it without the spec and secrets."""
     path.write_bytes(msgspec.msgpack.encode(spawn))
     bare = msgspec.structs.replace(
         spawn.plan, spec=JobSpec(), secrets={}, join=None, traceparent=""
@@ -425,14 +424,14 @@ def _sealed(spawn: Spawn, path: Path) -> Spawn:
 
 
 def _end_of(exit_code: int | None) -> str:
-    """How a process ended that reported nothing, such as ``was killed by SIGILL``."""
+    """Describe an exit code, for example as ``was killed by SIGILL``."""
     if exit_code is None or exit_code >= 0:
         return f"exited with code {exit_code}"
     return f"was killed by {signal_name(exit_code)}"
 
 
 def _lives(pid: int) -> bool:
-    """Whether a process that is not our child exists."""
+    """Return whether a process exists and can be signaled; it need not be our child."""
     try:
         os.kill(pid, 0)
     except (ProcessLookupError, PermissionError):

@@ -1,4 +1,4 @@
-"""How workers of this node start: from the supervisor's decision until there is a process, or a reason why not."""
+"""Worker startup, from the supervisor's decision to a running process or a spawn failure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Starts:
     Args:
         started: called once a worker has a process.
         changed: called after every other change of a worker's fact.
-        monotonic: seconds of a clock that only goes forward.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Starts:
         gpu: str,
         visible_gpus: tuple[str, ...] | None,
     ) -> None:
-        """Ask for a worker, or without ``join`` for a spare, if the forkserver is ready."""
+        """Request a worker (a spare if ``join`` is None); do nothing if the forkserver is not ready."""
         if not spawner.ready_for(job.spec):
             return
         plan, local = self._roster.spawned(job, join, self._monotonic(), gpu)
@@ -64,14 +64,14 @@ class Starts:
             local.uid = plan.sandbox.user.uid if plan.sandbox else None
             spawner.spawn(plan)
         except (OSError, ValueError, InvalidSpec) as error:
-            if join is None:  # the end of a spare would have the next one spawned at once
+            if join is None:  # recording a spare's exit would respawn it immediately
                 del self._workers[plan.run_id, plan.worker]
                 return
             self._exits.not_started(local, error)
         self._changed()
 
     def spawned(self, worker: WorkerId, pid: int) -> None:
-        """The forkserver has made its process."""
+        """Record a newly forked worker's pid and apply its limits, or kill it if it is no longer wanted."""
         local = self._workers.get(worker)
         if local is None or not local.alive:
             kill_group(pid)
@@ -84,7 +84,7 @@ class Starts:
         self._started()
 
     def failed(self, worker: WorkerId, reason: str) -> None:
-        """The forkserver could not make its process."""
+        """Record that the forkserver could not fork a worker."""
         local = self._workers.get(worker)
         if local is not None and local.alive:
             self._exits.not_started(local, reason)

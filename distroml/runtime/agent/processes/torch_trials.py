@@ -12,14 +12,17 @@ from distroml.common.backoff import Backoff
 from distroml.runtime.workspace.environments.inventory import installation_times
 
 PAUSES = Backoff(first_s=5.0, limit_s=600.0)
-"""A trial may take seconds of CPU time, and many nodes lack a usable torch for good."""
+"""Backoff between import attempts, which cost seconds of CPU and never succeed on many nodes."""
 POLL_S = 2.0
 TRIAL_TIMEOUT_S = 120.0
 TRIAL = "from distroml.runtime.worker.startup.preloading import preload; preload()"
 
 
 async def await_usable_torch(environ: Mapping[str, str]) -> None:
-    """Return once a new process can import what adapters need. Trials get rarer, until a package is installed."""
+    """Wait until a new process can import what adapters need.
+
+    Attempts back off, and the backoff resets whenever a package is installed.
+    """
     pause_s, installed = PAUSES.first_s, installation_times()
     due_s = time.monotonic() + pause_s
     while True:

@@ -1,4 +1,4 @@
-"""How a worker's messages change its ``WorkerFact``, and the bounds on what it can put there: the user's code runs in it."""
+"""Updates of a ``WorkerFact`` from worker messages, with size limits because workers run user code."""
 
 from __future__ import annotations
 
@@ -29,29 +29,32 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.rendezvous_keys import generation_of
 
 MAX_SHARDS = 64
-"""Durable shards that a fact carries, the newest ones; the coordinator needs those of a few steps at most."""
+"""The number of recent durable shards reported per worker; the coordinator needs only a few."""
 MAX_ABANDONED = 4
-"""Abandoned checkpoint steps that a fact carries."""
+"""The number of recently abandoned checkpoint steps reported per worker."""
 MAX_ANOMALIES = 32
-"""That the log has yet to take."""
+"""The most anomalies per worker that may wait to be recorded in the replicated log."""
 MAX_SUSPECTS = 16
 MAX_SKIPS = 16
 MAX_GATHERED_SKIPS = 1025
-"""With those of anomalies that were dropped. The log ends a job that has more."""
+"""The most skipped step ranges per anomaly, including those inherited from dropped anomalies.
+
+The state machine fails a job that has more.
+"""
 MAX_REASON_BYTES = 400
 MAX_RISK_BYTES = 500
 MAX_GPU_CHARS = 64
 MAX_NAME_CHARS = 64
 MAX_RENDEZVOUS_BYTES = 1024 * 1024
-"""Keys and values that one rank may publish; Gloo's take 8 bytes per other rank."""
+"""The total size of the keys and values that one rank may publish; Gloo uses 8 bytes per peer."""
 
 
 class ProtocolViolation(Exception):
-    """A worker sent what no correct one does."""
+    """A worker sent a message that is invalid or exceeds a limit."""
 
 
 def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
-    """At the start of a generation; only what it saved in ``leaving`` still counts."""
+    """Return the worker's state reset for a new generation, retaining the shards saved in ``leaving``."""
     if fact.generation and join.drops_state_of(fact.generation):
         fact = msgspec.structs.replace(fact, has_state=False, step=join.steps_done, epoch=0)
     return msgspec.structs.replace(
@@ -80,7 +83,7 @@ def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
 
 
 def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
-    """At the position that it reports."""
+    """Return the worker's state updated from a ``Progress`` message."""
     entered = message.phase is not fact.phase
     at_work = message.phase is WorkerPhase.TRAINING
     stepped = message.step != fact.step or (entered and at_work)
@@ -90,7 +93,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
         step=message.step,
         epoch=message.epoch,
         total_steps=message.total_steps or fact.total_steps,
-        # A script's ranks meet when they please.
+        # A script's ranks may rendezvous at any time, so their keys stay.
         rendezvous={} if at_work and message.program_pid is None else fact.rendezvous,
         marks=message.marks or fact.marks,
         timing=message.timing or fact.timing,
@@ -117,14 +120,16 @@ def _with_bounded_risk(script: ScriptFact | None) -> ScriptFact | None:
 
 def _bounded(risk: Risk) -> Risk:
     clauses = (risk.reason, risk.advice)
-    return Risk(*(" ".join(shortened(one, MAX_RISK_BYTES).split()).rstrip(".") for one in clauses))
+    return Risk(
+        *(" ".join(shortened(clause, MAX_RISK_BYTES).split()).rstrip(".") for clause in clauses)
+    )
 
 
 def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
-    """Whether other nodes should learn of this before the next regular report.
+    """Return whether a progress update should be sent before the next regular report.
 
-    Nobody waits for what a rank does between meeting the others and its first step, and each report takes CPU time from that
-    step on all nodes. A script may never be seen to make one.
+    Updates between rendezvous and the first step are not urgent: nobody waits for them, and each report takes CPU time
+    from that step on all nodes. Scripts are exempt, since they may never report a step.
     """
     marks = message.marks
     is_beginning = message.phase in (WorkerPhase.RESTORING, WorkerPhase.TRAINING)
@@ -134,7 +139,7 @@ def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
 
 
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
-    """With one more rendezvous key; raises ``ProtocolViolation`` if they take too much space."""
+    """Return ``fact`` with a rendezvous key added; raise ``ProtocolViolation`` above the size limit."""
     keys = {**fact.rendezvous, key: value}
     if sum(len(k) + len(v) for k, v in keys.items()) > MAX_RENDEZVOUS_BYTES:
         raise ProtocolViolation(f"its rendezvous keys take more than {MAX_RENDEZVOUS_BYTES} bytes")
@@ -142,18 +147,24 @@ def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
 
 
 def with_anomaly(fact: WorkerFact, anomaly: Anomaly) -> WorkerFact:
-    """With one more, unless it is sent again; raises ``ProtocolViolation`` if the log could not take it."""
-    steps = (anomaly.step, anomaly.trusted_step, *(step for one in anomaly.skips for step in one))
+    """Return ``fact`` with an anomaly added, ignoring duplicates.
+
+    Raises:
+        ProtocolViolation: the anomaly is malformed or too large for the replicated log.
+    """
+    steps = (anomaly.step, anomaly.trusted_step, *(step for skip in anomaly.skips for step in skip))
     are_steps = all(0 <= step < 2**63 for step in steps) and all(a <= b for a, b in anomaly.skips)
     if not anomaly.has_valid_kind or not are_steps:
         raise ProtocolViolation("it has reported an anomaly of no known kind, or in no step")
     if len(anomaly.evidence) > MAX_EVIDENCE_BYTES or len(anomaly.skips) > MAX_SKIPS:
         raise ProtocolViolation("it has reported an anomaly that is too large")
-    if any(one.key == anomaly.key for one in fact.anomalies):
+    if any(pending.key == anomaly.key for pending in fact.anomalies):
         return fact
     suspects = tuple(
-        Suspect(rank=one.rank, node=one.node[:MAX_NAME_CHARS], gpu=one.gpu[:MAX_GPU_CHARS])
-        for one in anomaly.suspects[:MAX_SUSPECTS]
+        Suspect(
+            rank=suspect.rank, node=suspect.node[:MAX_NAME_CHARS], gpu=suspect.gpu[:MAX_GPU_CHARS]
+        )
+        for suspect in anomaly.suspects[:MAX_SUSPECTS]
     )
     reason = shortened(anomaly.reason, MAX_REASON_BYTES)
     anomaly = msgspec.structs.replace(anomaly, reason=reason, suspects=suspects)
@@ -161,21 +172,21 @@ def with_anomaly(fact: WorkerFact, anomaly: Anomaly) -> WorkerFact:
 
 
 def _fewer(anomalies: tuple[Anomaly, ...]) -> tuple[Anomaly, ...]:
-    """Beyond the limit the oldest of the least weighty goes, and the newest takes over its skips.
+    """Enforce ``MAX_ANOMALIES`` by dropping the oldest of the least severe anomalies.
 
-    The newest, since the log cannot have taken that one yet from this worker.
+    Its skipped steps move to the newest anomaly, which the log cannot have recorded from this worker yet.
     """
     if len(anomalies) <= MAX_ANOMALIES:
         return anomalies
     *older, newest = anomalies
-    dropped = min(older, key=lambda one: (one.remedy.ends_generation, one.is_faulty))
+    dropped = min(older, key=lambda anomaly: (anomaly.remedy.ends_generation, anomaly.is_faulty))
     skips = step_ranges.merged(dropped.skips, newest.skips)[:MAX_GATHERED_SKIPS]
-    kept = (one for one in older if one is not dropped)
-    return (*kept, msgspec.structs.replace(newest, skips=skips))
+    remaining = (anomaly for anomaly in older if anomaly is not dropped)
+    return (*remaining, msgspec.structs.replace(newest, skips=skips))
 
 
 def generation_in(message: FromWorker) -> int | None:
-    """The generation that a message is about; None for one that is taken whatever it says.
+    """Return the generation that a message concerns, or None if it is accepted in any generation.
 
     Raises:
         ProtocolViolation: a rendezvous key names no generation.
@@ -204,15 +215,15 @@ def generation_in(message: FromWorker) -> int | None:
 def saved(
     before: WorkerFact | Former, message: control.ShardDurable | control.ShardAbandoned
 ) -> dict[str, object]:
-    """Add one to the shards or the abandoned steps, dropping the oldest beyond the limit."""
+    """Return the field update that appends a durable or abandoned shard, dropping the oldest if full."""
     if isinstance(message, control.ShardDurable):
         return {"shards": (*before.shards, message.shard)[-MAX_SHARDS:]}
-    told = (message.step, shortened(message.reason, MAX_REASON_BYTES))
-    return {"abandoned": (*before.abandoned, told)[-MAX_ABANDONED:]}
+    entry = (message.step, shortened(message.reason, MAX_REASON_BYTES))
+    return {"abandoned": (*before.abandoned, entry)[-MAX_ABANDONED:]}
 
 
 def failure_of(error: str) -> WorkerFailure:
-    """An error that the agent reports on behalf of a worker."""
+    """Create a failure record that the agent reports on a worker's behalf."""
     return WorkerFailure(kind=FailureKind.ERROR, error=error, traceback="", at=host_time())
 
 

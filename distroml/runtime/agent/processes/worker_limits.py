@@ -1,4 +1,4 @@
-"""The limits of this node's workers: a control group for each one that has any, from before its fork until after its end."""
+"""Memory and CPU limits of workers, enforced by one control group per limited worker."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from distroml.spec import Resources
 
 CLOSE_ATTEMPTS, CLOSE_PAUSE_S = 50, 0.02
 _KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)
-"""The second is how a shell passes it on."""
+"""The exit codes that mean SIGKILL: as seen directly, and as a shell reports it."""
 
 _Number = TypeVar("_Number", int, float)
 
 
 def limits_of(resources: Resources, project: Project | None) -> Limits:
-    """The lower of what a job and its project say."""
+    """Return a worker's memory and CPU limits: the lower of the job's and the project's."""
     if project is None:
         return Limits(memory_bytes=resources.memory_bytes, cpus=resources.cpus)
     return Limits(
@@ -30,19 +30,19 @@ def limits_of(resources: Resources, project: Project | None) -> Limits:
 
 
 def _lower(*limits: _Number | None) -> _Number | None:
-    return min((one for one in limits if one is not None), default=None)
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
 class WorkerLimits:
-    """Also takes over the groups that an earlier agent left."""
+    """The control groups of this node's workers, including those left by a previous agent."""
 
     def __init__(self, node: str, groups: ChildGroups) -> None:
         self._node, self._groups = node, groups
         self._kills = dict.fromkeys(groups.numbers(), 0)
-        """For each worker that has a group: the kills in it that were explained already."""
+        """The number of out-of-memory kills already reported, for each worker with a control group."""
 
     def make(self, worker: int, limits: Limits) -> tuple[str, ...]:
-        """Make the groups that a worker is to join.
+        """Create a worker's control groups and return their directories; empty if it has no limits.
 
         Raises:
             InvalidSpec: this node cannot enforce the limits.
@@ -61,12 +61,15 @@ class WorkerLimits:
         return tuple(map(str, self._groups.directories(worker)))
 
     def enforce(self, worker: int, pid: int) -> None:
-        """Workers join their groups by themselves, except those of an earlier version's forkserver."""
+        """Attach a worker's process to its control groups.
+
+        Workers normally attach themselves, but those of an older forkserver do not.
+        """
         if worker in self._kills:
             attach(pid, self._groups.directories(worker))
 
     def explain(self, worker: int, exit_code: int | None, error: str = "") -> str:
-        """The error of a worker or script that has ended so, naming the memory limit if that was the cause."""
+        """Return ``error``, extended with an explanation if the worker was killed at its memory limit."""
         if worker not in self._kills:
             return error
         kills, limit_bytes = self._groups.oom_kills(worker)
@@ -79,13 +82,13 @@ class WorkerLimits:
         )
 
     def sweep(self, alive: Collection[int]) -> None:
-        """Remove the groups of all other workers, with what these have left running."""
+        """Remove the control groups of workers not in ``alive``, killing any leftover processes."""
         for worker in self._kills.keys() - alive:
             if self._groups.remove(worker):
                 del self._kills[worker]
 
     async def close(self) -> None:
-        """Remove all groups. What takes too long is left to the next agent."""
+        """Remove all control groups, leaving any that take too long to the next agent."""
         for _ in range(CLOSE_ATTEMPTS):
             self.sweep(())
             if not self._kills:

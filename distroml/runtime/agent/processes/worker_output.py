@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 class HistorySink(Struct, frozen=True, kw_only=True):
-    """Where metrics and log lines of local workers go; both are called in the event loop."""
+    """Callbacks that receive local workers' metrics and log lines in the event loop."""
 
     metrics: Callable[[WorkerFact, tuple[MetricRecord, ...]], None]
     logs: Callable[[WorkerFact, list[str]], None]
@@ -37,7 +37,7 @@ class WorkerOutput:
 
     Args:
         log_dir: where the log files of all runs are.
-        monotonic: seconds of a clock that only goes forward.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(self, log_dir: Path, *, sink: HistorySink, monotonic: Callable[[], float]) -> None:
@@ -53,9 +53,9 @@ class WorkerOutput:
             self._sink.metrics(fact, metrics)
 
     def ship_log(self, local: LocalWorker, *, final: bool = False) -> None:
-        """New lines of a worker's log; with ``final`` all that is left of it.
+        """Forward a worker's new log lines to the sink; with ``final``, all remaining output.
 
-        Those of a spare wait until it has a rank, under which they are kept.
+        Logs are stored by rank, so a spare's lines wait until it has one.
         """
         if local.told == 0:
             return
@@ -84,7 +84,7 @@ class WorkerOutput:
     def prune(self, runs: Collection[str], busy: Collection[tuple[str, int]]) -> None:
         """Remove log files in the background; ``runs`` and ``busy`` as in ``log_tail.stale_logs``."""
         self._prune_due_s = self._monotonic() + PRUNE_S
-        # Looked up here and now, removed in a thread: what begins meanwhile is not on the list.
+        # List the files now and delete them in a thread, so that logs created meanwhile are safe.
         stale = stale_logs(self._log_dir, runs, busy)
         if stale:
             self._pruning = asyncio.create_task(asyncio.to_thread(remove_logs, stale))

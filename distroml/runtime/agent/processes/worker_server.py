@@ -1,4 +1,4 @@
-"""The agent's Unix socket that its workers connect to: frames in, frames out, nothing decided here."""
+"""The Unix socket server that carries control messages between the agent and its workers."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from distroml.runtime.control.messages import FrameReader, FromWorker, Hello, To
 HELLO_TIMEOUT_S = 10.0
 READ_BYTES = 64 * 1024
 MAX_WRITE_BACKLOG_BYTES = 32 * 1024 * 1024
-"""A worker that does not read this much is disconnected (it then exits and is replaced). One that connects last is sent all
-rendezvous keys at once, of which the largest jobs have 8 MiB."""
+"""The unsent backlog at which a worker is disconnected; it then exits and is replaced.
+
+The last worker to connect receives all rendezvous keys at once, which is 8 MiB in the largest jobs.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -49,15 +51,15 @@ class WorkerLink:
 
 
 class WorkerServer:
-    """Accepts workers and hands their messages on.
+    """A server that accepts worker connections and passes their messages to callbacks.
 
     Args:
-        path: of the socket; recreated at start.
-        mode: of the socket.
+        path: the socket's path; the socket is recreated at start.
+        mode: the socket's file permissions.
         connected: called with each worker's link after its ``Hello``; returns False to refuse it.
         received: called with each later message; an exception closes the connection.
-        closed: called in the end with the link of each worker that was not refused, and why the connection was
-            closed; "" where the worker did it, mostly by ending.
+        closed: called with an accepted worker's link and the reason when its connection closes.
+            The reason is empty if the worker closed it, usually by exiting.
     """
 
     def __init__(
@@ -76,7 +78,7 @@ class WorkerServer:
         self._server: asyncio.Server | None = None
         self._connections: set[_Connection] = set()
         self._buffer = memoryview(bytearray(READ_BYTES))
-        """Buffer of all connections: each one takes what it has read before the next one reads."""
+        """The read buffer shared by all connections; each consumes its data before the next one reads."""
 
     async def start(self) -> None:
         """Listen on the socket."""
@@ -95,8 +97,10 @@ class WorkerServer:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """Reads into a preallocated buffer: asyncio's streams take 256 KiB of fresh memory for each
-    read of a few bytes."""
+    """One worker connection, which reads into a preallocated buffer.
+
+    An asyncio stream would allocate 256 KiB for each read of a few bytes.
+    """
 
     def __init__(self, server: WorkerServer) -> None:
         self._server = server
@@ -134,7 +138,7 @@ class _Connection(asyncio.BufferedProtocol):
         self.end("")
 
     def end(self, reason: str) -> None:
-        """Close the connection, once, and report why; "" where the worker did it."""
+        """Close the connection and report ``reason``, which is empty for a normal close. Idempotent."""
         transport, self._transport = self._transport, None
         if transport is None:
             return

@@ -1,1 +1,1 @@
-"""Which slots are missing or idle, and how the leader has pools grow and shrink by that."""
+"""Autoscaling: forecasts of missing and idle capacity, and the resizing of pools to match."""

@@ -1,4 +1,4 @@
-"""What to ask a provider next, and what follows from its answer. Pure."""
+"""Construction of provider calls, and translation of their responses into commands. Pure."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _S = HostStatus
 def call_of(
     action: Action, pool: Pool, *, cluster_id: str, join: str, voters: Set[str], turn: int = 0
 ) -> Call | None:
-    """None if there is nothing to ask. Each ``turn`` takes other hosts first, so that some that always fail hold up no others."""
+    """Build the provider call for an action, or return None if no host needs that action.
+
+    Each ``turn`` starts with different hosts, so that hosts which always fail do not block the others.
+    """
     status = {"create": _S.REQUESTED, "terminate": _S.TERMINATING}.get(action)
     names = [name for name in pool.having(status) if name not in voters] if status else []
     names = [name for name in names if not pool.hosts[name].only_copy]
@@ -64,49 +67,55 @@ def call_of(
 
 
 def outcome_of(pool: Pool, call: Call, answer: Answer) -> tuple[list[MoveHosts | NotePool], str]:
-    """The commands that record an answer, and why the call has to be repeated, if it does.
+    """Return the commands that record a provider's response, and the reason to retry, if any.
 
     Args:
         pool: as it was before the call.
     """
     if call.action == "list":
-        return _listed(pool, {one.name for one in answer.hosts if one.state == "exists"}), ""
-    told = {one.name: one for one in answer.hosts}
+        return _listed(pool, {host.name for host in answer.hosts if host.state == "exists"}), ""
+    reported = {host.name: host for host in answer.hosts}
     done: dict[str, str] = {}
     refused: defaultdict[str, list[str]] = defaultdict(list)
     trouble = ""
-    for name in (one.name for one in call.hosts):
-        one = told.get(name)
-        if one is None:
+    for name in (host.name for host in call.hosts):
+        host = reported.get(name)
+        if host is None:
             trouble = f"the provider's answer to {call.action} leaves out {name}"
-        elif one.state == ("exists" if call.action == "create" else "gone"):
-            done[name] = printable(one.id[:MAX_ID_CHARACTERS])
-        elif call.action == "create" and one.state != "gone":
-            cause = "has no capacity" if one.state == "no_capacity" else "refuses"
-            refused[_with_message(f"the provider {cause}", one.message)].append(name)
+        elif host.state == ("exists" if call.action == "create" else "gone"):
+            done[name] = printable(host.id[:MAX_ID_CHARACTERS])
+        elif call.action == "create" and host.state != "gone":
+            cause = "has no capacity" if host.state == "no_capacity" else "refuses"
+            refused[_with_message(f"the provider {cause}", host.message)].append(name)
         else:
-            trouble = _with_message(f"{call.action} of {name}: {one.state}", one.message)
+            trouble = _with_message(f"{call.action} of {name}: {host.state}", host.message)
     commands: list[MoveHosts | NotePool] = [
         _move(pool, names, _S.REQUESTED, _S.TERMINATING, reason, failed=True)
         for reason, names in refused.items()
     ]
     if done:
         is_create = call.action == "create"
-        way = (_S.REQUESTED, _S.STARTING) if is_create else (_S.TERMINATING, _S.TERMINATED)
-        commands.append(replace(_move(pool, list(done), *way, ""), provider_ids=done))
+        transition = (_S.REQUESTED, _S.STARTING) if is_create else (_S.TERMINATING, _S.TERMINATED)
+        commands.append(replace(_move(pool, list(done), *transition, ""), provider_ids=done))
     return commands, trouble
 
 
 def adoption_of(pool: Pool, answer: Answer) -> AdoptHosts:
-    """Make the command by which a restored pool takes over the listed hosts. Those that others have named stay strays."""
+    """Build the command by which a restored pool adopts the hosts that its provider lists.
+
+    Hosts whose names do not follow the pool's pattern remain strays.
+    """
     hosts = [
-        one for one in answer.hosts if one.state == "exists" and is_host_name(pool.name, one.name)
+        host
+        for host in answer.hosts
+        if host.state == "exists" and is_host_name(pool.name, host.name)
     ]
-    ids = {one.name: printable(one.id[:MAX_ID_CHARACTERS]) for one in hosts[:MAX_HOSTS]}
+    ids = {host.name: printable(host.id[:MAX_ID_CHARACTERS]) for host in hosts[:MAX_HOSTS]}
     return AdoptHosts(pool=pool.name, provider_ids=ids)
 
 
 def _listed(pool: Pool, existing: set[str]) -> list[MoveHosts | NotePool]:
+    """Return commands that terminate again any former hosts that still exist, and record strays."""
     commands: list[MoveHosts | NotePool] = []
     unknown = existing - pool.hosts.keys()
     reason = "the provider still lists it"
@@ -115,7 +124,7 @@ def _listed(pool: Pool, existing: set[str]) -> list[MoveHosts | NotePool]:
     if again := sorted(existing.intersection(pool.having(_S.TERMINATED))):
         commands.append(_move(pool, again, _S.TERMINATED, _S.TERMINATING, reason))
     names = sorted(unknown.difference(pool.former))[:MAX_STRAYS]
-    if (strays := tuple(printable(one[:MAX_ID_CHARACTERS]) for one in names)) != pool.strays:
+    if (strays := tuple(printable(name[:MAX_ID_CHARACTERS]) for name in names)) != pool.strays:
         commands.append(NotePool(pool=pool.name, strays=strays))
     return commands
 

@@ -1,9 +1,9 @@
-"""The leader's loop for pools: it proposes what ``plans`` decides, and calls the provider for what the log then says.
+"""The leader's autoscaling loop, which proposes the decisions of ``plans`` and calls the provider.
 
-A host is in the log, under its name, before the provider hears of it, and each call may be repeated. So a new leader
-only carries on: it creates those that are REQUESTED and terminates those that are TERMINATING.
+A host's name is committed to the log before the provider is called, and every call is idempotent. A new leader
+therefore just continues: it creates REQUESTED hosts and terminates TERMINATING ones.
 
-A restored pool does nothing until the restore is confirmed, and then first asks its provider which hosts exist.
+A restored pool is inactive until the restore is confirmed, and then starts by listing the provider's hosts.
 """
 
 from __future__ import annotations
@@ -46,31 +46,34 @@ TURN_S: Final = 1.0
 LIST_S: Final = 60.0
 PROPOSE_TIMEOUT_S: Final = 5.0
 MAX_CALLS: Final = 8
-"""Under way at a time, each for another pool."""
+"""The most concurrent provider calls; each pool has at most one."""
 _ACTIONS: Final[tuple[Action, ...]] = ("terminate", "create", "list")
 
 _log = logging.getLogger(__name__)
 
 
 class Leader(Protocol):
-    """The node, as the autoscaler sees it."""
+    """The interface that the autoscaler needs from its node."""
 
     @property
     def name(self) -> str: ...
     @property
     def cluster_id(self) -> str: ...
     def term(self) -> int | None:
-        """None unless it leads and may decide."""
+        """Return the Raft term if this node is the leader and ready to decide, otherwise None."""
         ...
 
     def state(self) -> ClusterState: ...
     def report(self, node: str) -> NodeReport | None: ...
     def voters(self) -> dict[str, str]:
-        """With their addresses; empty for one that does not listen."""
+        """Return each voter's address by name; the address is empty if the voter does not listen."""
         ...
 
     def only_there(self, nodes: Set[str], /) -> Callable[[str], str]:
-        """For one turn: see ``Situation.only_there``."""
+        """Return a function, valid for one turn, that names data which exists only on ``nodes``.
+
+        See ``Situation.only_there``.
+        """
         ...
 
     async def propose(self, command: AnyCommand, timeout_s: float, *, term: int) -> Outcome: ...
@@ -78,7 +81,7 @@ class Leader(Protocol):
 
 @dataclass
 class _Calls:
-    """What a leader remembers of its calls for one pool. Each action has its own pause, so one that fails holds up no other."""
+    """The state of one pool's provider calls. Each action backs off separately from the others."""
 
     set_index: int
     task: asyncio.Task[None] | None = None
@@ -90,7 +93,7 @@ class _Calls:
 
 
 class Autoscaler:
-    """Runs on every node, and acts on the leader while there are pools."""
+    """The loop that grows and shrinks pools. It runs on every node but acts only on the leader."""
 
     def __init__(
         self,
@@ -106,7 +109,7 @@ class Autoscaler:
         self._calls: dict[str, _Calls] = {}
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Run a turn every ``TURN_S`` until cancelled."""
         try:
             while True:
                 await asyncio.sleep(TURN_S)
@@ -121,11 +124,13 @@ class Autoscaler:
 
     @property
     def under_way(self) -> list[asyncio.Task[None]]:
-        """The calls of the provider."""
-        return [one.task for one in self._calls.values() if one.task and not one.task.done()]
+        """The provider calls in progress."""
+        return [
+            calls.task for calls in self._calls.values() if calls.task and not calls.task.done()
+        ]
 
     async def turn(self) -> None:
-        """Decide once, and begin the calls that are due."""
+        """Propose one round of scaling decisions, and start the provider calls that are due."""
         term = self._node.term() if self._node.state().pools else None
         if term != self._term:
             await cancel_all(self.under_way)
@@ -144,6 +149,7 @@ class Autoscaler:
             self._begin_call(pool, term)
 
     def _obstacle(self) -> str:
+        """Return the configuration problem that prevents autoscaling, or an empty string."""
         if self._provider is None:
             return (
                 f"the leader, {self._node.name}, has no --provider-command; give it to each voter"
@@ -153,36 +159,42 @@ class Autoscaler:
         return ""
 
     async def _decide(self, term: int) -> None:
-        made = await self._forecaster.get()
+        latest = await self._forecaster.get()
         state = self._node.state()
         # An older forecast does not know of the hosts that were requested since.
-        if any(pool.changed_index > made.state.index for pool in state.pools.values()):
-            made = await self._forecaster.get(fresh=True)
-            state = made.state
+        if any(pool.changed_index > latest.state.index for pool in state.pools.values()):
+            latest = await self._forecaster.get(fresh=True)
+            state = latest.state
         pools = [
             pool
             for pool in state.pools.values()
             if not awaits_confirmation(state, pool) and not awaits_adoption(state, pool)
         ]
         has_terminated = any(pool.having(HostStatus.TERMINATED) for pool in pools)
-        now = Situation(
+        situation = Situation(
             state=state,
-            forecast=made.forecast,
+            forecast=latest.forecast,
             occupied=occupied_nodes(state),
             recovering=recovering_nodes(state),
             with_ranks=with_ranks(state) if has_terminated else frozenset(),
             voters=self._node.voters().keys(),
             report=self._node.report,
             only_there=self._node.only_there(leaving_nodes(state)),
-            vanished={name for one in self._calls.values() for name in one.vanished},
+            vanished={name for calls in self._calls.values() for name in calls.vanished},
         )
         self._patience.turn(self._monotonic())
-        plans = {pool.name: plan(pool, now, self._patience) for pool in pools}
-        hosts = {name: _new_names(name, one.add) for name, one in plans.items() if one.add}
+        plans = {pool.name: plan(pool, situation, self._patience) for pool in pools}
+        hosts = {
+            name: _new_names(name, pool_plan.add)
+            for name, pool_plan in plans.items()
+            if pool_plan.add
+        }
         if hosts:
-            await self._propose([RequestHosts(hosts=hosts, as_of=made.state.index)], term)
-        await self._propose((command for one in plans.values() for command in one.commands), term)
-        to_vacate = {name for one in plans.values() for name in one.vacate}
+            await self._propose([RequestHosts(hosts=hosts, as_of=latest.state.index)], term)
+        await self._propose(
+            (command for pool_plan in plans.values() for command in pool_plan.commands), term
+        )
+        to_vacate = {name for pool_plan in plans.values() for name in pool_plan.vacate}
         await self._propose(requests_to_vacate(state, to_vacate), term)
 
     def _begin_call(self, pool: Pool, term: int) -> None:
@@ -200,7 +212,7 @@ class Autoscaler:
             actions = ("list",)
             if not calls.failures["list"]:
                 calls.due_s.pop("list", None)
-        for action in sorted(actions, key=lambda one: calls.last_s.get(one, -math.inf)):
+        for action in sorted(actions, key=lambda name: calls.last_s.get(name, -math.inf)):
             call = call_of(
                 action,
                 pool,
@@ -230,7 +242,7 @@ class Autoscaler:
             else:
                 commands, trouble = outcome_of(pool, call, answer)
             if action == "list":
-                listed = {one.name for one in answer.hosts if one.state == "exists"}
+                listed = {host.name for host in answer.hosts if host.state == "exists"}
                 calls.vanished = frozenset(gone - listed)
         except ProviderError as error:
             trouble = str(error)
@@ -244,7 +256,7 @@ class Autoscaler:
         calls.due_s[action], calls.trouble[action] = self._monotonic() + pause_s, trouble
         try:
             await self._propose(commands, term)
-            troubles = (calls.trouble.get(one) for one in _ACTIONS)
+            troubles = (calls.trouble.get(name) for name in _ACTIONS)
             await self._note_trouble(pool.name, next(filter(None, troubles), ""), term)
         except DistroMLError as error:  # the call is repeated, here or by the next leader
             _log.warning("pool %s: the provider's answer is not recorded: %s", pool.name, error)
@@ -256,8 +268,8 @@ class Autoscaler:
 
     async def _propose(self, commands: Iterable[AnyCommand], term: int) -> None:
         for command in commands:
-            if told := _for_the_log(command):
-                _log.info("%s", told)
+            if message := _for_the_log(command):
+                _log.info("%s", message)
             outcome = await self._node.propose(command, PROPOSE_TIMEOUT_S, term=term)
             if outcome.error:
                 _log.warning("pools: %s was refused: %s", type(command).__name__, outcome.detail)
@@ -272,7 +284,7 @@ def _new_names(pool: str, count: int) -> tuple[str, ...]:
 def _for_the_log(command: AnyCommand) -> str:
     if isinstance(command, RequestHosts):
         return "; ".join(
-            f"pool {name}: requests {', '.join(one)}" for name, one in command.hosts.items()
+            f"pool {name}: requests {', '.join(hosts)}" for name, hosts in command.hosts.items()
         )
     if isinstance(command, AdoptHosts):
         return f"pool {command.pool}: hosts found after the restore: {', '.join(command.provider_ids) or 'none'}"

@@ -1,4 +1,4 @@
-"""Finds out why a host of a pool is worse than a new one would be. Pure."""
+"""Detection of pool hosts that should be replaced. Pure."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from distroml.model.reports import NodeReport
 
 
 def fault_in(report: NodeReport) -> str:
-    """Return why a host cannot start workers, or an empty string. A lack of torch counts, unless the node is meant to do without."""
+    """Return why a host cannot start workers, or an empty string.
+
+    Missing torch counts as a fault unless the node is configured for scripts only.
+    """
     lack = "" if report.unfit_for_adapters == SCRIPTS_ONLY else report.unfit_for_adapters
     return report.unfit or report.broken or lack
 
 
 def defect_of(pool: Pool, node: Node, *, is_closed: bool = False) -> str:
-    """Say why a host whose node runs should be replaced; empty if it is as good as new.
+    """Return why a running host should be replaced, or an empty string if it is healthy.
 
     Args:
         is_closed: it reports that it is shutting down, or cannot start workers.
@@ -38,13 +41,13 @@ def defect_of(pool: Pool, node: Node, *, is_closed: bool = False) -> str:
 
 
 def is_drained_by_request(pool: Pool, node: Node) -> bool:
-    """Whether a person has drained a host, as opposed to the pool itself."""
+    """Return whether a host was drained by an operator rather than by its pool."""
     host = pool.hosts[node.name]
     return node.drained and (host.status is HostStatus.RUNNING or host.drained_by_request)
 
 
 def is_out_of_use(gpu: Gpu) -> bool:
-    """Whether a GPU stays unusable until a person acts. One that is suspect is only being probed."""
+    """Return whether a GPU is unusable until an operator acts. A suspect GPU does not count."""
     return gpu.state is GpuState.QUARANTINED or gpu.drained or gpu.missing
 
 

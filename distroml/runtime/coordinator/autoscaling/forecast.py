@@ -1,4 +1,4 @@
-"""Which kinds of slots are missing or idle, and how many hosts each pool should add. Pure."""
+"""Forecast of missing and idle slots, and of the hosts that each pool should add. Pure."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from distroml.runtime.coordinator.scheduling.queue_window import present_part, q
 from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
 
 MAX_KINDS: Final = 64
-"""Of missing slots. Further ones are added up under the selector ``OTHERS``."""
+"""The most types of missing slots that are listed; the rest are summed under ``OTHERS``."""
 OTHERS: Final = "(others)"
 
 Hold = Literal["quota", "storage", "dependency"]
@@ -58,7 +58,7 @@ class IdleSlots(Struct, kw_only=True):
 
 
 class HeldJobs(Struct, kw_only=True):
-    """Queued jobs that more hosts would not start."""
+    """Queued jobs that are blocked by a quota or a dependency, so that more hosts would not help."""
 
     cause: Hold
     jobs: int = 0
@@ -66,7 +66,7 @@ class HeldJobs(Struct, kw_only=True):
 
 
 class PoolForecast(Struct, frozen=True, kw_only=True):
-    """What the jobs want of one pool, whatever its patience and its minimum."""
+    """The demand for one pool's hosts, before its scaling delays and minimum size are applied."""
 
     name: str
     add: Annotated[int, Meta(description="hosts beyond those that run or are starting")]
@@ -75,7 +75,7 @@ class PoolForecast(Struct, frozen=True, kw_only=True):
 
 
 class Forecast(Struct, frozen=True, kw_only=True):
-    """What would be missing or idle if each job that may start were placed now."""
+    """The capacity that would be missing or idle if every eligible job were placed now."""
 
     index: Annotated[int, Meta(description="of the log entry that it is as of")]
     missing: list[MissingSlots]
@@ -92,7 +92,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
 
 
 class Gangs:
-    """Remembers what each queued job needs, since finding that out is most of a forecast's work."""
+    """A cache of queued jobs' placement requirements, which are the costliest part of a forecast."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[int, str], Gang] = {}
@@ -124,7 +124,9 @@ def forecast(
     gangs: Gangs | None = None,
     paced: Callable[[Sequence[Job]], Iterable[Job]] = iter,
 ) -> Forecast:
-    """In the scheduler's order: jobs recover, leave drained nodes and start; then they grow and get their spares.
+    """Simulate placing all active jobs, and return the missing and idle capacity.
+
+    The order is the scheduler's: jobs first recover, leave drained nodes and start; then they grow and get spares.
 
     Args:
         paced: iterates over jobs; a thread may pause in between.
@@ -133,9 +135,9 @@ def forecast(
     queued = [job for job in state.jobs.values() if job.status is JobStatus.QUEUED]
     active = [*admitted, *sorted(queued, key=queue_order)]
     wanted = (gangs or Gangs()).of(paced(active))
-    supply = supply_of(state, heard, admitted, {one.needs for one in wanted}, external)
-    one_of_each = {gang.needs.project: job for job, gang in zip(active, wanted, strict=True)}
-    present = admitted + [job for job in one_of_each.values() if job.status not in ADMITTED]
+    supply = supply_of(state, heard, admitted, {gang.needs for gang in wanted}, external)
+    job_by_project = {gang.needs.project: job for job, gang in zip(active, wanted, strict=True)}
+    present = admitted + [job for job in job_by_project.values() if job.status not in ADMITTED]
     tally = _Tally(state, Packing(supply), tenants_of(state, present, _full(state)))
     for job, gang in zip(paced(active), wanted, strict=True):
         if job.status is JobStatus.QUEUED:
@@ -147,13 +149,16 @@ def forecast(
 
 
 def _full(state: ClusterState) -> frozenset[str]:
-    if all(one.quota.stored_bytes is None for one in state.projects.values()):
+    if all(project.quota.stored_bytes is None for project in state.projects.values()):
         return frozenset()
     return full_projects(state, present_part(state, state.index))
 
 
 def _to_move(state: ClusterState, job: Job, gang: Gang) -> int:
-    """Its ranks on drained, faulty or slow hosts, or on broken GPUs. A confined job would need all its hosts anew, which speed is not worth."""
+    """Count a job's ranks that should leave drained, faulty or slow hosts, or broken GPUs.
+
+    Slow hosts are ignored for a confined job: it would need all new hosts, which the speedup does not justify.
+    """
     slow = () if gang.is_confined else job.health.moving
 
     def leaves(member: Member) -> bool:
@@ -170,15 +175,15 @@ def _to_move(state: ClusterState, job: Job, gang: Gang) -> int:
 
 
 class _Tally:
-    """Holds jobs to their quotas, places the others, and adds up what they lack."""
+    """The accumulator of one forecast: it applies quotas, places jobs, and sums the missing slots."""
 
     def __init__(
         self, state: ClusterState, packing: Packing, tenants: Mapping[str, Tenant]
     ) -> None:
         self._state, self._packing, self._tenants = state, packing, tenants
         self._may_vacate: dict[str, bool] = {}
-        """By drained host whose ranks have nowhere to go: whether all of them could return to its replacement."""
-        self._used = {name: one.used + one.spares for name, one in tenants.items()}
+        """Whether the stranded ranks of each drained host would all fit on its replacement."""
+        self._used = {name: tenant.used + tenant.spares for name, tenant in tenants.items()}
         self._at_quota: set[str] = set()
         self._growing: list[tuple[Job, Gang, int]] = []
         self._missing: dict[tuple[str, bool, str, Outlook], MissingSlots] = {}
@@ -208,7 +213,7 @@ class _Tally:
     def _note_stranded(self, job: Job, gang: Gang) -> None:
         """Note the drained hosts of a job that can neither move nor shrink."""
         assert job.generation is not None
-        nodes = (self._state.nodes.get(one.node) for one in job.generation.members)
+        nodes = (self._state.nodes.get(member.node) for member in job.generation.members)
         ranks = Counter(node.name for node in nodes if node and node.drained)
         can_resume = job.spec.script is not None or job.spec.saves
         may_vacate = bool(ranks) and can_resume and self._packing.could_return(gang, ranks)
@@ -260,7 +265,10 @@ class _Tally:
         return lack.outlook is Outlook.COMING
 
     def _may_grow(self, job: Job, gang: Gang, slots: int) -> None:
-        """A script keeps the size that it starts with, and a new host may not be where a confined job is."""
+        """Register a job for the growth pass if it wants more than ``slots`` and can use new hosts.
+
+        A script cannot grow, and a new host may be outside a confined job's domain.
+        """
         more = job.spec.resources.workers + job.spec.resources.spares - slots
         if more > 0 and job.spec.script is None and not gang.is_confined:
             self._growing.append((job, gang, more))
@@ -299,14 +307,14 @@ class _Tally:
         in_use = state.nodes_in_use()
         used: Counter[str] = Counter()
         needed: set[str] = set()
-        for group in (one for one in supply.groups if one.pool):
-            used[group.pool] += sum(one.needed or one.name in in_use for one in group.rooms)
-            needed.update(one.name for one in group.rooms if one.needed and one.name)
+        for group in (group for group in supply.groups if group.pool):
+            used[group.pool] += sum(room.needed or room.name in in_use for room in group.rooms)
+            needed.update(room.name for room in group.rooms if room.needed and room.name)
         unsuited: defaultdict[str, int] = defaultdict(int)
         for gang, jobs in self._unservable.items():
             for name in self._packing.unsuited(gang.needs):
                 unsuited[name] += jobs
-        free = (one for one in supply.groups if one not in reserved)
+        free = (group for group in supply.groups if group not in reserved)
         return Forecast(
             index=state.index,
             missing=list(self._missing.values()),
@@ -314,12 +322,12 @@ class _Tally:
             held=list(self._held.values()),
             pools=[
                 PoolForecast(
-                    name=one.name,
-                    add=len(one.new.rooms),
-                    hosts=used[one.name],
-                    unsuited=unsuited[one.name],
+                    name=source.name,
+                    add=len(source.new.rooms),
+                    hosts=used[source.name],
+                    unsuited=unsuited[source.name],
                 )
-                for one in supply.sources
+                for source in supply.sources
             ],
             needed=frozenset(needed),
             replace=frozenset(replace),
@@ -334,7 +342,7 @@ def _idle(groups: Iterator[Group], in_use: set[str]) -> list[IdleSlots]:
             idle = kinds.setdefault((pool, model), IdleSlots(pool=pool, gpu_model=model))
             idle.slots += group.free(gpus=False)
             idle.gpus += group.free(gpus=True) if model else 0
-            idle.hosts += sum(not one.needed and one.name not in in_use for one in group.rooms)
+            idle.hosts += sum(not room.needed and room.name not in in_use for room in group.rooms)
     return [kinds[key] for key in sorted(kinds)]
 
 

@@ -1,4 +1,4 @@
-"""Computes forecasts in a thread, and only as often as they change and the node can afford."""
+"""Cached forecasts, computed in a thread and rate-limited by their CPU cost."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from distroml.runtime.coordinator.autoscaling.forecast import Forecast, Gangs, f
 from distroml.runtime.coordinator.autoscaling.supply import ExternalPool, Heard, heard_in
 
 FREE_S: Final = 0.01
-"""A forecast that takes less CPU time is made again after every change."""
+"""The CPU time below which a forecast is recomputed after every change."""
 KEPT_PER_COST: Final = 30.0
-"""Otherwise it is used for this multiple of its CPU time."""
+"""The cache lifetime of a costlier forecast, as a multiple of its CPU time."""
 MAX_KEPT: Final = 4
 
 
 class Made(NamedTuple):
-    """A forecast with what it was made of."""
+    """A cached forecast with its inputs and expiry time."""
 
     forecast: Forecast
     state: ClusterState
@@ -31,7 +31,7 @@ class Made(NamedTuple):
 
 
 class Forecaster:
-    """Shared by the API, the metrics and the leader's autoscaler."""
+    """The forecast cache shared by the API, the metrics and the leader's autoscaler."""
 
     def __init__(
         self, state: Callable[[], ClusterState], report: Callable[[str], NodeReport | None]
@@ -42,25 +42,25 @@ class Forecaster:
         self._kept: dict[ExternalPool | None, Made] = {}
 
     async def get(self, external: ExternalPool | None = None, *, fresh: bool = False) -> Made:
-        """The forecast. Unless it is to be ``fresh``, it may be some seconds old in a large cluster."""
+        """Return a forecast, which in a large cluster may be seconds old unless ``fresh`` is set."""
         async with self._lock:
-            kept = self._kept.get(external)
-            if kept and not fresh and time.monotonic() < kept.good_until_s:
-                return kept
+            cached = self._kept.get(external)
+            if cached and not fresh and time.monotonic() < cached.good_until_s:
+                return cached
             state = self._state()
             reports = ((name, self._report(name)) for name in state.nodes)
             heard = {name: heard_in(report) for name, report in reports if report}
-            if kept and kept.state is state and kept.heard == heard:
-                return kept
-            made = await asyncio.to_thread(self._make, state, heard, external)
-            put_newest(self._kept, external, made, MAX_KEPT)
-            return made
+            if cached and cached.state is state and cached.heard == heard:
+                return cached
+            entry = await asyncio.to_thread(self._make, state, heard, external)
+            put_newest(self._kept, external, entry, MAX_KEPT)
+            return entry
 
     def _make(
         self, state: ClusterState, heard: dict[str, Heard], external: ExternalPool | None
     ) -> Made:
         began_s = time.thread_time()
-        found = forecast(state, heard, external, self._gangs, paced)
+        result = forecast(state, heard, external, self._gangs, paced)
         cost_s = time.thread_time() - began_s
         kept_s = KEPT_PER_COST * cost_s if cost_s > FREE_S else 0.0
-        return Made(found, state, heard, time.monotonic() + kept_s)
+        return Made(result, state, heard, time.monotonic() + kept_s)

@@ -1,7 +1,7 @@
-"""Places waiting jobs on a ``Supply`` one after the other, and adds hosts where only that lets a job start. Pure.
+"""Simulated placement of waiting jobs, which adds hosts only where that lets a job start. Pure.
 
-It is far coarser than the scheduler, and cheap enough for the whole queue. Where it is too hopeful, hosts stay and none
-is added, so a mistake never makes a pool grow and shrink in turns.
+It is much coarser than the scheduler, and cheap enough for the whole queue. When it is too optimistic, existing hosts
+stay and none are added, so an error never makes a pool oscillate.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MAX_NAMED_POOLS: Final = 4
 
 
 class Outlook(StrEnum):
-    """What will become of missing slots.
+    """Whether missing slots are expected to become available.
 
     coming: hosts are starting or will be requested. waiting: no pool can add enough now, so running jobs must end or hosts be replaced first.
     unservable: all nodes and pools together could never hold the job.
@@ -42,17 +42,17 @@ class Outlook(StrEnum):
 
 
 class Gang(NamedTuple):
-    """Workers that start together."""
+    """The placement requirements of a job's workers, which must all start together."""
 
     needs: Needs
     workers: int
     one_node: bool
     wish: Wish | None = None
-    """The topology that it requires."""
+    """The topology that the job requires, if any."""
 
     @property
     def is_confined(self) -> bool:
-        """Whether it matters where its workers are in relation to each other."""
+        """Whether the workers are constrained to one node or to a required topology."""
         return self.one_node or self.wish is not None
 
     @property
@@ -61,7 +61,7 @@ class Gang(NamedTuple):
 
 
 class Lack(NamedTuple):
-    """The slots that the running hosts do not have for a job."""
+    """A number of slots that running hosts cannot provide for a job, and their outlook."""
 
     outlook: Outlook
     slots: int
@@ -76,18 +76,20 @@ class _Gain(NamedTuple):
 
 
 class _Option(NamedTuple):
-    """Hosts that one job may be spread over."""
+    """A candidate set of host groups and pools over which one job may be spread."""
 
     groups: list[Group]
     sources: list[Source]
 
     def most(self, gang: Gang) -> int:
-        """The workers that it holds at its largest."""
+        """Return how many of the gang's workers fit on empty hosts with all pools at their limits."""
         if capped := self.capped(gang):
             return sum(min(most, part.most(gang._replace(wish=None))) for part, most in capped)
-        present = [(len(one.rooms), one.kind) for one in self.groups if one.tier is not Tier.NEW]
-        most = _held(gang, [*present, *((one.most, one.new.kind) for one in self.sources)])
-        return _with_gains(gang, most, [one for one in self.gains(gang) if one.host.group])
+        present = [
+            (len(group.rooms), group.kind) for group in self.groups if group.tier is not Tier.NEW
+        ]
+        most = _held(gang, [*present, *((source.most, source.new.kind) for source in self.sources)])
+        return _with_gains(gang, most, [gain for gain in self.gains(gang) if gain.host.group])
 
     def free_later(self, gang: Gang, *, replacing: bool) -> int:
         """Count the workers that fit beside the running jobs once the providers have delivered."""
@@ -96,12 +98,12 @@ class _Option(NamedTuple):
             return sum(
                 min(most, part.free_later(loose, replacing=replacing)) for part, most in capped
             )
-        free = _held(gang, [(one.pending, one.new.kind) for one in self.sources])
+        free = _held(gang, [(source.pending, source.new.kind) for source in self.sources])
         free += 0 if gang.one_node else _free(self, gang.gpus)
         return _with_gains(gang, free, self.idle_gains(gang) if replacing else [])
 
     def gains(self, gang: Gang) -> list[_Gain]:
-        """List the defective hosts that hold fewer of its workers than new ones would."""
+        """List the defective hosts that hold fewer of the gang's workers than replacements would."""
         gains, suitable = [], set(self.groups)
         for source in self.sources:
             after = source.new.kind.size(gpus=gang.gpus)
@@ -112,14 +114,16 @@ class _Option(NamedTuple):
         return gains
 
     def idle_gains(self, gang: Gang) -> list[_Gain]:
-        """List those of the ``gains`` that no other job runs on or counts on."""
-        return [one for one in self.gains(gang) if not (one.host.is_busy or one.host.room.needed)]
+        """List the ``gains`` whose hosts no other job uses or needs."""
+        return [
+            gain for gain in self.gains(gang) if not (gain.host.is_busy or gain.host.room.needed)
+        ]
 
     def size(self, gang: Gang) -> int:
-        """The same as it is."""
+        """Return how many of the gang's workers fit on the current hosts when they are empty."""
         if capped := self.capped(gang):
             return sum(min(most, part.size(gang._replace(wish=None))) for part, most in capped)
-        return _held(gang, [(len(one.rooms), one.kind) for one in self.groups])
+        return _held(gang, [(len(group.rooms), group.kind) for group in self.groups])
 
     def by_domain(self, tier: str) -> dict[Domain | None, _Option]:
         parts: defaultdict[Domain | None, _Option] = defaultdict(lambda: _Option([], []))
@@ -130,15 +134,15 @@ class _Option(NamedTuple):
         return parts
 
     def capped(self, gang: Gang) -> list[tuple[_Option, int]]:
-        """For a job that must be spread: the domains, each with the most workers that it may have."""
+        """Split the option into (domain, worker limit) pairs; empty unless the gang must be spread."""
         if gang.wish is None or not gang.wish.capped:
             return []
         parts, half = self.by_domain(gang.wish.capped), gang.wish.half
         return [(part, half if domain else gang.workers) for domain, part in parts.items()]
 
     def without(self, closed: set[Group]) -> _Option:
-        sources = [one for one in self.sources if one.new not in closed]
-        return _Option([one for one in self.groups if one not in closed], sources)
+        sources = [source for source in self.sources if source.new not in closed]
+        return _Option([group for group in self.groups if group not in closed], sources)
 
 
 def _held(gang: Gang, hosts: Sequence[tuple[int, Kind]]) -> int:
@@ -150,43 +154,46 @@ def _held(gang: Gang, hosts: Sequence[tuple[int, Kind]]) -> int:
 
 def _with_gains(gang: Gang, workers: int, gains: Sequence[_Gain]) -> int:
     if gang.one_node:
-        return max([workers, *(one.after for one in gains)])
-    return workers + sum(one.after - one.before for one in gains)
+        return max([workers, *(gain.after for gain in gains)])
+    return workers + sum(gain.after - gain.before for gain in gains)
 
 
 class Packing:
-    """One pass over the queue."""
+    """The state of one simulated pass that places jobs on a ``Supply`` in queue order."""
 
     def __init__(self, supply: Supply) -> None:
         self._supply = supply
         self.awaited: set[Group] = set()
-        """Those whose free slots the scheduler keeps for a job that waits for more."""
+        """Host groups whose free slots the scheduler reserves for a job that is waiting for more."""
         self.kept: set[Group] = set()
-        """Those that hold a part of a job whose other hosts a provider has yet to deliver."""
+        """Host groups reserved for a job whose remaining hosts a provider has yet to deliver."""
         self.in_the_way: dict[str, Room] = {}
         """Defective hosts of full pools, whose replacements would let a job start."""
         self._has_gpus = any(
-            one.kind.inventory and one.kind.inventory.gpus for one in supply.groups
+            group.kind.inventory and group.kind.inventory.gpus for group in supply.groups
         )
         self._closed: defaultdict[str, set[Group]] = defaultdict(set)
-        """By project: where its jobs stand behind one that waits."""
+        """The host groups where each project's jobs must queue behind a waiting job."""
         self._credited: set[Group] = set()
         self._options: dict[Gang, list[_Option]] = {}
         self._suitable: dict[Needs, _Option] = {}
         self._in_vain: dict[Gang, Lack] = {}
-        """What is free only shrinks, so these need no second try."""
+        """Gangs that did not fit. Free capacity only shrinks during a pass, so they are not retried."""
 
     def could_hold(self, gang: Gang) -> bool:
-        """Whether it would start if it had all nodes, and all pools at their limits, to itself."""
+        """Return whether the gang would fit in an empty cluster with all pools at their limits."""
         return bool(self._options_of(gang))
 
     def start(self, gang: Gang) -> Lack:
-        """Place all of it or nothing. Hosts that would not be enough are not added."""
+        """Place all of a gang's workers or none, and return the slots that running hosts cannot provide.
+
+        Hosts are added only if they are enough for the gang to start.
+        """
         if gang in self._in_vain:
             return self._in_vain[gang]
         options = self._options_of(gang)
         usable = self._open_to(gang, options)
-        # Any model of GPUs that is there goes before one that has to be started.
+        # Prefer existing hosts of any GPU model to starting new ones.
         for may_add in (False, True):
             for option in usable:
                 if (late := self._place(gang, option, may_add=may_add)) is not None:
@@ -204,7 +211,7 @@ class Packing:
         return Lack(outlook, gang.workers - self._credit(gang))
 
     def extend(self, gang: Gang, more: int) -> list[Lack]:
-        """Place up to ``more`` further workers of a job, on any hosts."""
+        """Place up to ``more`` additional workers, and return the slots that are coming and waiting."""
         late = 0
         for option in self._open_to(gang, self._options_of(gang._replace(workers=1)))[:1]:
             workers = min(more, _free(option, gang.gpus) + _addable(option, gang.gpus))
@@ -213,53 +220,63 @@ class Packing:
         return [Lack(Outlook.COMING, late), Lack(Outlook.WAITING, more)]
 
     def could_return(self, gang: Gang, ranks: Mapping[str, int]) -> bool:
-        """Whether only replacing these hosts makes room for the ranks that a job has on them, and that is enough."""
+        """Return whether replacing these hosts is necessary and sufficient to fit a job's ranks again.
+
+        ``ranks`` maps each host to the job's number of ranks on it.
+        """
         for option in self._options_of(gang):
-            sizes = {one.host.room.name: one.after for one in option.gains(gang)}
-            is_full = not any(one.pending > one.left for one in option.sources)
+            sizes = {gain.host.room.name: gain.after for gain in option.gains(gang)}
+            is_full = not any(source.pending > source.left for source in option.sources)
             if is_full and all(sizes.get(name, 0) >= count for name, count in ranks.items()):
                 return True
         return False
 
     def why_unservable(self, gang: Gang) -> str:
-        """For people."""
+        """Explain to the user why no combination of nodes and pools can hold the gang."""
         suitable, needs = self._suitable_for(gang.needs), self._strict(gang.needs)
         parts = []
-        if most := max((one.most(gang) for one in _parts(gang, suitable)), default=0):
+        if most := max((part.most(gang) for part in _parts(gang, suitable)), default=0):
             where = " on one node" * gang.one_node + " in its topology" * bool(gang.wish)
             wanted = counted(gang.workers, "GPU" if gang.gpus else "slot")
             parts.append(f"it needs {wanted}{where}, and nodes and pools offer {most:,} at most")
-        lacks = ((one.name, one.new.kind.lack(needs)) for one in self._supply.sources)
+        lacks = ((source.name, source.new.kind.lack(needs)) for source in self._supply.sources)
         parts += [why.replace("{}", f"pool {name}") for name, why in lacks if why][:MAX_NAMED_POOLS]
         return "; ".join(parts) or "no node suits it, and no pool may add one"
 
     def unsuited(self, needs: Needs) -> list[str]:
-        """The pools whose new hosts do not suit such jobs."""
-        return [one.name for one in self._supply.sources if one.new.kind.lack(self._strict(needs))]
+        """Return the names of the pools whose new hosts do not meet ``needs``."""
+        return [
+            source.name
+            for source in self._supply.sources
+            if source.new.kind.lack(self._strict(needs))
+        ]
 
     def _wait_for_hosts(self, gang: Gang, option: _Option) -> None:
-        """Keep the hosts that a job has so far, if it lacks only what pools will deliver or replace."""
+        """Reserve a gang's existing hosts if pools will deliver or replace all the rest that it needs."""
         if option.free_later(gang, replacing=True) < gang.workers:
             return
         if option.free_later(gang, replacing=False) < gang.workers:
             self.in_the_way |= {
-                one.host.room.name: one.host.room for one in option.idle_gains(gang)
+                gain.host.room.name: gain.host.room for gain in option.idle_gains(gang)
             }
         if not gang.one_node:
             self.kept.update(option.groups)
 
     def _keep_earlier_attempts(self, gang: Gang, options: list[_Option]) -> None:
-        """Keep what other zones or models have delivered. If all are short, they would else start hosts in turns."""
+        """Reserve the hosts that failing pools in other zones or GPU models have already delivered.
+
+        Otherwise, when all are short of capacity, they would take turns starting and releasing hosts.
+        """
         for option in () if gang.one_node else options:
-            if any(one.has_failed for one in option.sources):
+            if any(source.has_failed for source in option.sources):
                 self.kept.update(option.groups)
 
     def _open_to(self, gang: Gang, options: list[_Option]) -> list[_Option]:
         closed = self._closed.get(gang.needs.project)
-        return [one.without(closed) for one in options] if closed else options
+        return [option.without(closed) for option in options] if closed else options
 
     def _place(self, gang: Gang, option: _Option, *, may_add: bool) -> int | None:
-        """How many of its workers are on hosts that do not run yet; None if it does not fit."""
+        """Place a gang and return how many workers need hosts not yet running; None if it does not fit."""
         workers, gpus = gang.workers, gang.gpus
         if capped := option.capped(gang):
             return _spread_capped(capped, workers, gpus, may_add=may_add)
@@ -270,18 +287,18 @@ class Packing:
             if host := group.first_with(workers, gpus=gpus):
                 group.take(host, workers, gpus=gpus)
                 return workers if group.tier >= Tier.COMING else 0
-        large = [one for one in option.sources if one.new.kind.size(gpus=gpus) >= workers]
+        large = [source for source in option.sources if source.new.kind.size(gpus=gpus) >= workers]
         if source := may_add and _best(large, workers, gpus):
             return source.new.take(source.add(), workers, gpus=gpus)
         return None
 
     def _credit(self, gang: Gang) -> int:
-        """The free slots that a waiting job need not ask for. Each counts for one job."""
+        """Return the free slots to subtract from a waiting gang's demand, counting each only once."""
         if gang.one_node:
             return 0
         groups = set(self._suitable_for(gang.needs).groups) - self._credited
         self._credited |= groups
-        return min(gang.workers - 1, sum(one.free(gpus=gang.gpus) for one in groups))
+        return min(gang.workers - 1, sum(group.free(gpus=gang.gpus) for group in groups))
 
     def _strict(self, needs: Needs) -> Needs:
         return needs._replace(gpu=True) if needs.gpu_if_any and self._has_gpus else needs
@@ -289,22 +306,24 @@ class Packing:
     def _suitable_for(self, needs: Needs) -> _Option:
         if needs not in self._suitable:
             strict = self._strict(needs)
-            groups = [one for one in self._supply.groups if not one.kind.lack(strict)]
-            sources = [one for one in self._supply.sources if one.new in groups]
+            groups = [group for group in self._supply.groups if not group.kind.lack(strict)]
+            sources = [source for source in self._supply.sources if source.new in groups]
             self._suitable[needs] = _Option(groups, sources)
         return self._suitable[needs]
 
     def _options_of(self, gang: Gang) -> list[_Option]:
-        """Those that could hold it. As in the scheduler, it mixes models of GPUs only if none could hold it alone."""
+        """Return the options that could hold the gang, mixing GPU models only if no single one suffices."""
         if gang not in self._options:
             whole = self._suitable_for(gang.needs)
             if gang.gpus:
-                models = sorted({one.kind.gpu_model for one in whole.groups} - {""})
+                models = sorted({group.kind.gpu_model for group in whole.groups} - {""})
                 narrow = [_of_model(whole, model) for model in models]
-                narrow.sort(key=lambda one: -max((s.priority for s in one.sources), default=0))
+                narrow.sort(
+                    key=lambda option: -max((s.priority for s in option.sources), default=0)
+                )
             else:
-                # Hosts with GPUs are too dear to start for it, unless no others will do.
-                plain = [one for one in whole.sources if not one.new.kind.gpus]
+                # GPU hosts are too expensive to start for a CPU job, unless no others will do.
+                plain = [source for source in whole.sources if not source.new.kind.gpus]
                 narrow = [whole._replace(sources=plain)] if plain else []
             self._options[gang] = _holding(gang, narrow) or _holding(gang, [whole])
         return self._options[gang]
@@ -312,27 +331,32 @@ class Packing:
 
 def _holding(gang: Gang, options: list[_Option]) -> list[_Option]:
     return [
-        part for one in options for part in _parts(gang, one) if part.most(gang) >= gang.workers
+        part
+        for option in options
+        for part in _parts(gang, option)
+        if part.most(gang) >= gang.workers
     ]
 
 
 def _parts(gang: Gang, option: _Option) -> list[_Option]:
-    """Those of which one must hold the whole job."""
+    """Split an option by domain if the gang must stay within a single zone, rack or switch."""
     if gang.wish is None or not gang.wish.within:
         return [option]
     return list(option.by_domain(gang.wish.within).values())
 
 
 def _of_model(option: _Option, model: str) -> _Option:
-    return option.without({one for one in option.groups if one.kind.gpu_model not in ("", model)})
+    return option.without(
+        {group for group in option.groups if group.kind.gpu_model not in ("", model)}
+    )
 
 
 def _free(option: _Option, gpus: bool) -> int:
-    return sum(one.free(gpus=gpus) for one in option.groups)
+    return sum(group.free(gpus=gpus) for group in option.groups)
 
 
 def _addable(option: _Option, gpus: bool) -> int:
-    return sum(one.left * one.new.kind.size(gpus=gpus) for one in option.sources)
+    return sum(source.left * source.new.kind.size(gpus=gpus) for source in option.sources)
 
 
 def _spread(option: _Option, workers: int, gpus: bool) -> int:
@@ -353,27 +377,30 @@ def _spread(option: _Option, workers: int, gpus: bool) -> int:
 def _spread_capped(
     parts: list[tuple[_Option, int]], workers: int, gpus: bool, *, may_add: bool
 ) -> int | None:
-    """The same with a limit for each part, free slots first; None if they do not fit."""
+    """Place workers within each part's limit, using free slots before new hosts.
+
+    Return the number placed on hosts that are not running yet, or None if the workers do not fit.
+    """
     free = [min(most, _free(part, gpus)) for part, most in parts]
     room = [min(most, _free(part, gpus) + may_add * _addable(part, gpus)) for part, most in parts]
     if sum(room) < workers:
         return None
     shares = [0] * len(parts)
     for limits in (free, room):
-        for at, limit in enumerate(limits):
-            more = min(workers, limit - shares[at])
-            shares[at] += more
+        for index, limit in enumerate(limits):
+            more = min(workers, limit - shares[index])
+            shares[index] += more
             workers -= more
     return sum(_spread(part, share, gpus) for (part, _), share in zip(parts, shares, strict=True))
 
 
 def _best(sources: Sequence[Source], workers: int, gpus: bool) -> Source | None:
-    """Of the highest priority, the pool that leaves the fewest new slots empty, with the fewest hosts."""
+    """Choose the pool to grow: by highest priority, then fewest wasted slots, then fewest hosts."""
 
     def order(source: Source) -> tuple[int, int, int, str]:
         size = source.new.kind.size(gpus=gpus)
         hosts = math.ceil(workers / size)
         return -source.priority, hosts * size - workers, hosts, source.name
 
-    able = (one for one in sources if one.left and one.new.kind.size(gpus=gpus))
+    able = (source for source in sources if source.left and source.new.kind.size(gpus=gpus))
     return min(able, key=order, default=None)

@@ -1,7 +1,7 @@
-"""What the leader does next with each pool and its hosts. Pure, but for the ``Patience`` that it is given.
+"""The next scaling step for each pool and host. Pure, except that it updates the given timers.
 
-Only a host that a pool has asked for or adopted is ever touched. None is terminated while it votes, has a worker, or has the
-only copy of something.
+Only hosts that a pool requested or adopted are affected. No host is terminated while it is a voter, has a worker, or
+holds the only copy of some data.
 """
 
 from __future__ import annotations
@@ -36,19 +36,31 @@ from distroml.runtime.coordinator.scheduling.occupancy import is_alive
 
 BACKOFF: Final = Backoff(first_s=5.0, limit_s=300.0)
 FORGET_FAILURES_S: Final = 600.0
-"""After so long without a request, a pool's failures no longer count."""
+"""The time without a host request after which a pool's failure count is reset."""
 REPLACE_AFTER_S: Final = 20.0
-"""How long a host must be in a job's way, unless its pool gives up idle hosts sooner. A node restarts in less."""
+"""How long a defective host must block a job before it is replaced; longer than a node restart.
+
+The pool's ``idle_after_s`` applies instead if it is shorter.
+"""
 PROBATION_S: Final = 600.0
-"""A host that breaks this soon after it has joined makes its pool pause: the provider may deliver the same machine again."""
+"""The period after joining in which a host's failure makes its pool back off.
+
+The provider might otherwise deliver the same machine again.
+"""
 UNLISTED_S: Final = 180.0
-"""How long a host with an only copy must be missing from the provider's list. Some clouds omit one while it is being stopped."""
+"""How long a host with unreplicated data must be unlisted by its provider to count as gone.
+
+Some clouds omit a host from the list while it is being stopped.
+"""
 VOTES: Final = "it is a voter, so it stays"
 _S = HostStatus
 
 
 class Patience:
-    """For how long conditions have held, by this leader's own clock. A successor begins anew, which only delays."""
+    """Timers for how long conditions have held continuously, on this leader's clock.
+
+    A new leader restarts them, which only delays decisions.
+    """
 
     def __init__(self) -> None:
         self._now_s = 0.0
@@ -56,17 +68,17 @@ class Patience:
         self._since_s: dict[Hashable, float] = {}
 
     def turn(self, now_s: float) -> None:
-        """Begin a turn. A condition that the last one did not ask about has ended."""
+        """Start a new turn, resetting the timers of conditions that the last turn did not record."""
         self._now_s, self._before, self._since_s = now_s, self._since_s, {}
 
     def lasted(self, seconds: float, *condition: Hashable) -> bool:
-        """Note that a condition holds now, and return whether it has for so long."""
+        """Record that a condition holds now, and return whether it has held for ``seconds``."""
         self._since_s[condition] = self._before.get(condition, self._now_s)
         return self._now_s - self._since_s[condition] >= seconds
 
 
 class Situation(Struct, frozen=True, kw_only=True):
-    """What a turn knows."""
+    """The inputs of one autoscaling turn."""
 
     state: ClusterState
     forecast: Forecast
@@ -75,22 +87,22 @@ class Situation(Struct, frozen=True, kw_only=True):
     recovering: Mapping[str, float]
     """The nodes on which recovering jobs last ran, each with the longest of their backoffs."""
     with_ranks: Set[str]
-    """Where active jobs last ran, also paused ones."""
+    """The nodes on which active jobs, including paused ones, last ran."""
     voters: Set[str]
     report: Callable[[str], NodeReport | None]
     only_there: Callable[[str], str]
-    """What one of the ``leaving_nodes`` has that too few others have, such as ``checkpoints``; empty if nothing."""
+    """A function naming a leaving node's under-replicated data, such as ``checkpoints``, or empty."""
     vanished: Set[str] = frozenset()
-    """Hosts whose nodes were gone when their provider was asked, and that it did not list."""
+    """Hosts whose nodes are down and that were missing from the provider's last list."""
 
 
 class Plan(Struct, frozen=True):
-    """For one pool."""
+    """One pool's next actions: hosts to add, commands to propose, and hosts to vacate."""
 
     add: int
     commands: list[MoveHosts | NotePool]
     vacate: list[str]
-    """Drained hosts whose jobs are to save and end, so that the hosts can be replaced."""
+    """Drained hosts whose jobs should save and exit, so that the hosts can be replaced."""
 
 
 class _Move(NamedTuple):
@@ -113,7 +125,7 @@ def leaving_nodes(state: ClusterState) -> set[str]:
 
 
 def recovering_nodes(state: ClusterState) -> dict[str, float]:
-    """Compute ``Situation.recovering``."""
+    """Map each node on which a recovering job last ran to the longest backoff of such jobs."""
     backoffs: dict[str, float] = {}
     for job in state.jobs.values():
         if job.status is JobStatus.RECOVERING and job.generation:
@@ -123,14 +135,16 @@ def recovering_nodes(state: ClusterState) -> dict[str, float]:
 
 
 def requests_to_vacate(state: ClusterState, hosts: Set[str]) -> list[VacateGeneration]:
-    """Ask the jobs on these hosts to save and end, unless they are starting, moving or ending anyway."""
+    """Return commands for jobs on ``hosts`` to save and exit, unless starting, moving or stopping."""
     commands = []
     for job in state.jobs.values() if hosts else ():
         generation = job.generation
         trains = job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING) and not job.is_to_end
         if not trains or generation is None or generation.vacated or job.outgoing or job.ending:
             continue
-        if host := next((one.node for one in generation.members if one.node in hosts), None):
+        if host := next(
+            (member.node for member in generation.members if member.node in hosts), None
+        ):
             reason = (
                 f"generation {generation.number}: node {host} is drained and its pool is full, "
                 "so the run is asked to save and end, and resumes on the host's replacement"
@@ -142,7 +156,7 @@ def requests_to_vacate(state: ClusterState, hosts: Set[str]) -> list[VacateGener
 
 
 def plan(pool: Pool, now: Situation, patience: Patience) -> Plan:
-    """The next step of a pool."""
+    """Decide a pool's next actions: host status changes, backoff updates and new hosts."""
     hosts = _Hosts(pool, now, patience)
     together: defaultdict[tuple[HostStatus | None, _Move], list[str]] = defaultdict(list)
     for name, move in hosts.moves().items():
@@ -166,7 +180,7 @@ def plan(pool: Pool, now: Situation, patience: Patience) -> Plan:
 
 def _to_add(pool: Pool, now: Situation, patience: Patience) -> int:
     fewest, most = pool.limits
-    wanted = next(one.add for one in now.forecast.pools if one.name == pool.name)
+    wanted = next(demand.add for demand in now.forecast.pools if demand.name == pool.name)
     if wanted and not patience.lasted(pool.settings.grow_after_s, pool.name, "missing"):
         wanted = 0
     # A useless host that is kept for its files may stay for days, so it does not count towards the minimum.
@@ -178,7 +192,10 @@ def _to_add(pool: Pool, now: Situation, patience: Patience) -> int:
 
 
 def _sample(pool: Pool, now: Situation) -> Sample | None:
-    """Of the hosts of the present shape. The one that it has stays while any host is like it."""
+    """Return the resources of a healthy host of the pool's current shape, as a model for new hosts.
+
+    The recorded sample is retained while any host matches it.
+    """
     samples = []
     for name in pool.having(_S.RUNNING):
         node, report = now.state.nodes.get(name), now.report(name)
@@ -190,11 +207,14 @@ def _sample(pool: Pool, now: Situation) -> Sample | None:
 
 
 def _lack_of_gpus(pool: Pool, node: Node, report: NodeReport) -> str:
-    """That is a fault of one host. As a sample it would keep the pool from growing for good."""
-    found = report.inventory.gpus if node.gpus is None else sound_gpus(node)
-    if found is None or found >= pool.settings.gpus:
+    """Describe a host's shortfall against the pool's GPU count, or return an empty string.
+
+    Such a host is faulty. Using it as the pool's sample would stop the pool from ever growing.
+    """
+    count = report.inventory.gpus if node.gpus is None else sound_gpus(node)
+    if count is None or count >= pool.settings.gpus:
         return ""
-    return f"it has {found} of {pool.settings.gpus} GPUs"
+    return f"it has {count} of {pool.settings.gpus} GPUs"
 
 
 def _is_up(name: str, now: Situation) -> bool:
@@ -202,7 +222,7 @@ def _is_up(name: str, now: Situation) -> bool:
 
 
 def _defect(pool: Pool, name: str, now: Situation) -> str:
-    """Say why a host is to be replaced, even at the pool's minimum."""
+    """Return why a host must be replaced even at the pool's minimum size, or an empty string."""
     if not _is_up(name, now):
         return "its node is down"
     report = now.report(name)
@@ -212,11 +232,13 @@ def _defect(pool: Pool, name: str, now: Situation) -> str:
 
 
 class _Hosts:
+    """The status transitions of one pool's hosts in one turn."""
+
     def __init__(self, pool: Pool, now: Situation, patience: Patience) -> None:
         self._pool, self._now, self._patience = pool, now, patience
         fewest, most = pool.limits
         self._timeout_s = pool.settings.join_timeout_s
-        # No host that works is given up for one that is down.
+        # Count only live hosts, so that a working host is never released because of one that is down.
         running = [name for name in pool.having(_S.RUNNING) if _is_up(name, now)]
         self._beyond_most = len(pool.having(*COMING)) + len(running) - most
         useful = [name for name in running if not _defect(pool, name, now)]
@@ -234,7 +256,10 @@ class _Hosts:
         return {name: move for name, move in moves.items() if move}
 
     def to_vacate(self) -> list[str]:
-        """Compute ``Plan.vacate``. No job is interrupted while the provider is known not to deliver."""
+        """Return the drained hosts whose jobs should exit so that the hosts can be replaced.
+
+        No job is interrupted while the provider is failing.
+        """
         pool, now = self._pool, self._now
         if pool.trouble or pool.failures or now.state.level < Feature.HOST_REPLACEMENT:
             return []
@@ -279,11 +304,14 @@ class _Hosts:
         return leave._replace(reason=f"a host {problem}{within}", failed=True)
 
     def _terminate(self, name: str, reason: str) -> _Move:
-        """Give a host up without a drain before. The provider is called only once it has no only copy."""
+        """Return a move to TERMINATING. The provider is called only once the host's data is replicated."""
         return _Move(_S.TERMINATING, reason, only_copy=self._only_there(name))
 
     def _terminating(self, name: str, host: PoolHost) -> _Move | None:
-        """Hold the call back if the node has returned with files. One that a person gave up and that stays down goes."""
+        """Postpone a host's termination if its node has come back with unreplicated data.
+
+        A host that an operator gave up is terminated as long as its node stays down.
+        """
         if not host.only_copy and not _is_up(name, self._now):
             return None
         if self._stays_unlisted(name):
@@ -301,12 +329,12 @@ class _Hosts:
 
     def _gone(self, name: str, host: PoolHost) -> _Move:
         is_overdue = self._patience.lasted(self._timeout_s, name, "gone")
-        what = LATER_RESULTS if host.only_copy == LATER_RESULTS else self._only_there(name)
-        if name in self._now.vanished and (not what or self._stays_unlisted(name)):
+        only_copy = LATER_RESULTS if host.only_copy == LATER_RESULTS else self._only_there(name)
+        if name in self._now.vanished and (not only_copy or self._stays_unlisted(name)):
             return _Move(_S.TERMINATING, "the provider no longer has it")
-        if what and (is_overdue or host.only_copy):
-            reason = f"its node is down, and may have the only copy of its {what}"
-            return _Move(host.status, reason, only_copy=what)
+        if only_copy and (is_overdue or host.only_copy):
+            reason = f"its node is down, and may have the only copy of its {only_copy}"
+            return _Move(host.status, reason, only_copy=only_copy)
         if not is_overdue:
             return _Move(host.status, "its node is down")
         return _Move(_S.TERMINATING, f"its node was down for {self._timeout_s:g} s")
@@ -351,12 +379,14 @@ class _Hosts:
         is_unsure = report is None or report.applied_index < host.changed_index
         if is_unsure or name in self._now.occupied or self._has_workers(name):
             return _Move(_S.DRAINING, host.reason, only_copy=host.only_copy)
-        if what := self._only_there(name):
-            return _Move(_S.DRAINING, f"waiting for other nodes to have its {what}", only_copy=what)
+        if only_copy := self._only_there(name):
+            return _Move(
+                _S.DRAINING, f"waiting for other nodes to have its {only_copy}", only_copy=only_copy
+            )
         return _Move(_S.TERMINATING, "drained, and other nodes have all that it stored")
 
     def _has_broken(self, name: str) -> bool:
-        """Whether the machine itself is at fault, as opposed to a notice or a new shape."""
+        """Return whether the machine itself is faulty, rather than being reclaimed or outdated."""
         report, gpus = self._now.report(name), self._now.state.nodes[name].gpus or ()
         is_unfit = report is not None and bool(fault_in(report))
         return is_unfit or any(gpu.state is GpuState.QUARANTINED for gpu in gpus)
@@ -366,7 +396,10 @@ class _Hosts:
         return any(map(is_alive, report.workers)) if report else name in self._now.recovering
 
     def _is_in_the_way(self, name: str) -> bool:
-        """Whether a job has waited long enough for this host's replacement. After its backoff it may still restart there."""
+        """Return whether a job has waited long enough for this host to be replaced.
+
+        A recovering job's backoff is added to the wait, since the job may still restart there.
+        """
         if name not in self._now.forecast.replace:
             return False
         wait_s = min(self._pool.settings.idle_after_s, REPLACE_AFTER_S)

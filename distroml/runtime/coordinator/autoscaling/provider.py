@@ -1,4 +1,4 @@
-"""Runs a provider's command: one call in, one answer out, within a time limit."""
+"""Execution of a provider command as a subprocess, with JSON input and output and a timeout."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from distroml.model.nodes.provider_calls import Answer, Call
 
 MAX_ANSWER_BYTES: Final = 1024 * 1024
 MAX_ERROR_BYTES: Final = 500
-"""Of the end of its standard error, which is shown."""
+"""How much of the end of the command's stderr is included in error messages."""
 FLUSH_S: Final = 2.0
-"""How long its pipes are read after it has exited. What it has started may keep them open."""
+"""How long to read the pipes after the command exits; its children may hold them open."""
 
 
 class ProviderError(Exception):
-    """The outcome of a call is unknown."""
+    """A provider call failed, and may or may not have taken effect."""
 
 
 class _Pipes(asyncio.SubprocessProtocol):
@@ -47,13 +47,19 @@ class _Pipes(asyncio.SubprocessProtocol):
 
 
 class Provider:
-    """The command of a node's setting ``provider_command``."""
+    """A callable that runs the node's ``provider_command``."""
 
     def __init__(self, words: Sequence[str], environ: Mapping[str, str], timeout_s: float) -> None:
         self._words, self._environ, self._timeout_s = words, environ, timeout_s
 
     async def __call__(self, call: Call) -> Answer:
-        """Raises ``ProviderError``. A command that does not end in time, or is cancelled, is killed with its process group."""
+        """Run the command for one call and return its parsed response.
+
+        On timeout or cancellation the command's process group is killed.
+
+        Raises:
+            ProviderError: the command failed, timed out or printed an invalid response.
+        """
         name = f"the provider's {call.action}"
         try:
             exit_code, pipes = await self._run(call)
@@ -72,8 +78,8 @@ class Provider:
                 return msgspec.json.decode(pipes.output, type=Answer)
             except UNDECODABLE as error:
                 problem = f"printed no valid answer ({str(error)[:200]})"
-        said = printable(" ".join(pipes.errors.decode(errors="replace").split()))
-        raise ProviderError(f"{name} {problem}: {said}" if said else f"{name} {problem}")
+        stderr = printable(" ".join(pipes.errors.decode(errors="replace").split()))
+        raise ProviderError(f"{name} {problem}: {stderr}" if stderr else f"{name} {problem}")
 
     async def _run(self, call: Call) -> tuple[int | None, _Pipes]:
         process, pipes = await asyncio.get_running_loop().subprocess_exec(

@@ -37,12 +37,12 @@ def with_pools(plan: Schedule, state: ClusterState) -> Schedule:
 
 
 class _Remarks:
-    """Describes each pool once, and compares it once with each kind of needs."""
+    """A builder of pool status remarks for waiting jobs, cached per pool and per set of needs."""
 
     def __init__(self, state: ClusterState) -> None:
-        self._pools = sorted(state.pools.values(), key=lambda one: -one.settings.priority)
-        self._kinds = {one.name: template_of(one) for one in self._pools}
-        self._activities = {one.name: _activity(state, one) for one in self._pools}
+        self._pools = sorted(state.pools.values(), key=lambda pool: -pool.settings.priority)
+        self._kinds = {pool.name: template_of(pool) for pool in self._pools}
+        self._activities = {pool.name: _activity(state, pool) for pool in self._pools}
         self._lacks: dict[Needs, dict[str, str]] = {}
 
     def added_to(self, reason: str, job: Job) -> str:
@@ -84,7 +84,7 @@ def _activity(state: ClusterState, pool: Pool) -> str:
 
 
 def _condition(state: ClusterState, pool: Pool, name: str) -> str:
-    """Say why a host takes up a place in its pool without being of full use; empty otherwise."""
+    """Return why a host counts toward its pool's limit without being fully usable; otherwise empty."""
     host, node = pool.hosts[name], state.nodes.get(name)
     if host.only_copy:
         return "kept for files that no other node has"

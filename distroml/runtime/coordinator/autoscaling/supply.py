@@ -1,6 +1,6 @@
-"""The hosts that a forecast can place jobs on: those that run, those that are coming, and those that pools could add. Pure.
+"""The hosts available to a forecast: running, starting, and possible to add. Pure.
 
-Hosts that no job can tell apart form one ``Group``, so a job is compared with a few groups and not with a thousand hosts.
+Equivalent hosts form one ``Group``, so a job is compared with a few groups instead of a thousand hosts.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Heard(Struct, frozen=True, gc=False):
 
     inventory: Inventory = Inventory()
     closed: bool = False
-    """It is shutting down, or cannot start workers."""
+    """Whether the node is shutting down or cannot start workers."""
     breaks_nccl: bool = False
 
 
@@ -49,7 +49,10 @@ def heard_in(report: NodeReport) -> Heard:
 
 
 class ExternalPool(Struct, frozen=True, gc=False):
-    """Nodes that somebody else scales, such as the operator. New ones are like those that are up; while none is, they suit any job."""
+    """Nodes that an external system scales, such as the Kubernetes operator.
+
+    New nodes are assumed to match the running ones, or to suit any job if none is running.
+    """
 
     prefix: str
     slots: int
@@ -57,7 +60,7 @@ class ExternalPool(Struct, frozen=True, gc=False):
 
 
 class Tier(IntEnum):
-    """The order in which hosts are filled, which leaves as many of a pool's as possible unneeded."""
+    """The order in which hosts are filled, chosen to leave as many pool hosts idle as possible."""
 
     FIXED = 0
     BUSY = 1
@@ -68,38 +71,38 @@ class Tier(IntEnum):
 
 
 class Kind(Struct, frozen=True, kw_only=True):
-    """What a host has, whatever runs there."""
+    """A host's total capacity and capabilities, regardless of its load."""
 
     name: str
     slots: int
     gpus: int
     gpu_model: str = ""
-    """Empty if it is not known."""
+    """The GPU model; empty if unknown."""
     mig: bool = False
     breaks_nccl: bool = False
-    """It has lost a GPU, so the others serve only jobs of one worker."""
+    """Whether the host has lost a GPU, which limits its other GPUs to single-worker jobs."""
     inventory: Inventory | None = None
-    """None: it suits any job."""
+    """The host's labels, packages and secrets; None if it is assumed to suit any job."""
     aside_for: tuple[str, ...] = ()
     exclusions: tuple[Exclusion, ...] = ()
 
     def size(self, *, gpus: bool) -> int:
-        """The workers that it holds."""
+        """Return how many workers fit on an empty host, with one GPU each if ``gpus`` is set."""
         return min(self.slots, self.gpus) if gpus else self.slots
 
     def domain(self, tier: str) -> Domain | None:
-        """Its zone, rack or switch; None if it may be in any."""
+        """Return the host's zone, rack or switch, or None if it may be in any."""
         return None if self.inventory is None else location_of(self.inventory.labels).domain(tier)
 
     def lack(self, needs: Needs) -> str:
-        """Why it does not suit a job, with ``{}`` in place of its name; empty if it does."""
+        """Return why the host does not meet ``needs``, with ``{}`` for its name; empty if it does."""
         if self.inventory is None:
             return ""
         if why := why_unsuited(needs, self.name, self.inventory):
             return why
         is_excluded = any(
-            one.is_for_job(needs.job_id) or one.is_for_user(needs.project, needs.user)
-            for one in self.exclusions
+            exclusion.is_for_job(needs.job_id) or exclusion.is_for_user(needs.project, needs.user)
+            for exclusion in self.exclusions
         )
         if is_excluded or needs.project in self.aside_for or ALL_PROJECTS in self.aside_for:
             return "{} is set aside"
@@ -115,7 +118,7 @@ class Kind(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class Room:
-    """What is free on one host."""
+    """The free slots and GPUs of one host during a forecast."""
 
     name: str
     slots: int
@@ -152,10 +155,10 @@ class Group:
     def first_with(self, workers: int, *, gpus: bool) -> Room | None:
         if self._free[gpus] < workers:
             return None
-        return next((one for one in self._open if one.free(gpus=gpus) >= workers), None)
+        return next((room for room in self._open if room.free(gpus=gpus) >= workers), None)
 
     def take(self, room: Room, workers: int, *, gpus: bool) -> int:
-        """Place up to so many on a host, and return how many that were."""
+        """Place up to ``workers`` workers on a host, and return the number placed."""
         workers = min(workers, room.free(gpus=gpus))
         self._count(room, -1)
         room.slots -= workers
@@ -163,7 +166,7 @@ class Group:
         room.needed = True
         self._count(room, 1)
         if not room.slots:
-            del self._open[next(at for at, one in enumerate(self._open) if one is room)]
+            del self._open[next(at for at, other in enumerate(self._open) if other is room)]
         return workers
 
     def _count(self, room: Room, sign: int) -> None:
@@ -177,27 +180,27 @@ class Defective:
 
     room: Room
     group: Group | None
-    """None if it takes no ranks at all."""
+    """The host's group; None if the host accepts no ranks."""
     is_busy: bool
 
 
 @dataclass(slots=True, eq=False)
 class Source:
-    """A pool as a source of hosts."""
+    """A pool's ability to supply new hosts during a forecast."""
 
     name: str
     new: Group
     """The hosts that the forecast has added."""
     priority: int
     most: int
-    """How many it could add once its useless hosts are replaced and its provider delivers."""
+    """The hosts that the pool could add once unusable ones are replaced and its provider delivers."""
     left: int
-    """How many more it can add now."""
+    """The number of hosts that the pool can still add now."""
     pending: int = 0
-    """How many more it can add once its pause is over, and its lost and terminating hosts are gone."""
+    """The hosts that the pool can add once its backoff ends and lost or terminating hosts are gone."""
     defective: list[Defective] = field(default_factory=list)
     has_failed: bool = False
-    """Hosts that it has asked for lately did not come."""
+    """Whether the pool's recent requests for hosts failed."""
 
     def add(self) -> Room:
         room = Room("", self.new.kind.slots, self.new.kind.gpus)
@@ -208,13 +211,15 @@ class Source:
 
 
 class Supply(Struct, frozen=True):
+    """All host groups and pools that a forecast can use."""
+
     groups: list[Group]
-    """In the order of their tiers."""
+    """The host groups, sorted by tier."""
     sources: list[Source]
 
 
 def sample_of(node: Node, inventory: Inventory) -> Sample:
-    """What a node has. Its broken GPUs count, since another host of its kind has sound ones."""
+    """Summarize a node's resources as a model for new hosts, counting its broken GPUs as healthy."""
     if node.gpus is None:
         gpus = node.slots if inventory.gpus is None else inventory.gpus
         return Sample(slots=node.slots, gpus=gpus, gpu_model="", inventory=inventory)
@@ -229,16 +234,16 @@ def supply_of(
     needs: Collection[Needs],
     external: ExternalPool | None,
 ) -> Supply:
-    """The hosts with what the ``active`` jobs leave of them, grouped as finely as these ``needs`` tell them apart."""
+    """Return the capacity left by the ``active`` jobs, grouping hosts that are equal for ``needs``."""
     grouping = _Grouping(state.nodes, active, needs)
     owners = {name: pool for pool in state.pools.values() for name in pool.hosts}
     templates = {name: template_of(pool) for name, pool in state.pools.items()}
     defective: defaultdict[str, list[Defective]] = defaultdict(list)
-    like: Node | None = None
+    example_node: Node | None = None
     up = 0
     # By length first, so that numbered hosts are filled from the lowest.
     for name in sorted(state.nodes.keys() | owners.keys(), key=lambda name: (len(name), name)):
-        node, told, pool = state.nodes.get(name), heard.get(name, Heard()), owners.get(name)
+        node, summary, pool = state.nodes.get(name), heard.get(name, Heard()), owners.get(name)
         status = pool.hosts[name].status if pool else None
         if pool and status in COMING:
             grouping.add(name, templates[pool.name], Tier.COMING, pool.name)
@@ -247,14 +252,19 @@ def supply_of(
             continue
         owner, may_return = (pool.name if pool else ""), status is HostStatus.DRAINING
         if external and not pool and name.startswith(external.prefix):
-            owner, may_return, like, up = external.prefix, True, like or node, up + 1
+            owner, may_return, example_node, up = (
+                external.prefix,
+                True,
+                example_node or node,
+                up + 1,
+            )
         is_drained = node.status is NodeStatus.DRAINING
         is_busy, group = name in grouping.slots_used, None
-        is_closed = told.closed or (is_drained and not may_return)
+        is_closed = summary.closed or (is_drained and not may_return)
         if not is_closed and not (pool and is_drained_by_request(pool, node)):
             tier = Tier.BUSY if is_busy else Tier.IDLE
             tier = Tier.DRAINING if is_drained else tier if owner else Tier.FIXED
-            group = grouping.add(name, _kind_of(node, told), tier, owner)
+            group = grouping.add(name, _kind_of(node, summary), tier, owner)
         if pool and defect_of(pool, node, is_closed=is_closed):
             room = group.rooms[-1] if group else Room(name, 0, 0)
             defective[pool.name].append(Defective(room, group, is_busy))
@@ -263,11 +273,11 @@ def supply_of(
     for group in groups:
         usable[group.pool] += len(group.rooms)
     sources = [
-        _source(state, one, usable[name], defective[name]) for name, one in state.pools.items()
+        _source(state, pool, usable[name], defective[name]) for name, pool in state.pools.items()
     ]
     if external:
-        sources.append(_external_source(external, like, heard, up))
-    return Supply(groups + [one.new for one in sources], sources)
+        sources.append(_external_source(external, example_node, heard, up))
+    return Supply(groups + [source.new for source in sources], sources)
 
 
 class _Grouping:
@@ -285,24 +295,24 @@ class _Grouping:
                         # A rank on a GPU that is out of use takes none of those that count.
                         gpu = find_gpu(nodes, place.node, job.generation.gpu_of(place))
                         self._gpus_used[place.node] += gpu is None or gpu.is_usable
-        selectors = {one.selector for one in needs}
+        selectors = {job_needs.selector for job_needs in needs}
         terms = [term for selector in selectors for term in terms_of(selector)]
-        self._by_location = any(one.tiers for one in needs)
+        self._by_location = any(job_needs.tiers for job_needs in needs)
         self._labels = sorted({term.name for term in terms})
         self._named = {
             name for term in terms if term.name == NAME_LABEL for name in term.values or ()
         }
 
     def add(self, name: str, kind: Kind, tier: Tier, pool: str) -> Group:
-        has = kind.inventory or Inventory()
+        inventory = kind.inventory or Inventory()
         key = (
             (tier, pool, kind.slots, kind.gpus, kind.gpu_model, kind.mig, kind.aside_for),
             (kind.exclusions, kind.breaks_nccl),
             name if name in self._named else "",
-            location_of(has.labels) if self._by_location else None,
-            tuple(map(has.labels.get, self._labels)),
-            None if has.secrets is None else tuple(has.secrets.items()),
-            (tuple(has.packages.items()), has.gpus, has.projects),
+            location_of(inventory.labels) if self._by_location else None,
+            tuple(map(inventory.labels.get, self._labels)),
+            None if inventory.secrets is None else tuple(inventory.secrets.items()),
+            (tuple(inventory.packages.items()), inventory.gpus, inventory.projects),
         )
         if key not in self.groups:
             self.groups[key] = Group(kind, tier, pool)
@@ -311,12 +321,12 @@ class _Grouping:
         return self.groups[key]
 
 
-def _kind_of(node: Node, told: Heard) -> Kind:
-    """Of a node with several models of GPUs, the commonest one counts."""
-    inventory = told.inventory
+def _kind_of(node: Node, summary: Heard) -> Kind:
+    """Return a running node's capabilities, counting only its most common usable GPU model."""
+    inventory = summary.inventory
     gpus, model, mig = sample_of(node, inventory).gpus, "", False
     if node.gpus is not None:
-        usable = Counter((one.device.model, one.device.mig) for one in node.gpus if one.is_usable)
+        usable = Counter((gpu.device.model, gpu.device.mig) for gpu in node.gpus if gpu.is_usable)
         (model, mig), gpus = usable.most_common(1)[0] if usable else (("", False), 0)
         inventory = replace(inventory, gpus=len(node.gpus))
     return Kind(
@@ -325,7 +335,7 @@ def _kind_of(node: Node, told: Heard) -> Kind:
         gpus=gpus,
         gpu_model=model,
         mig=mig,
-        breaks_nccl=told.breaks_nccl,
+        breaks_nccl=summary.breaks_nccl,
         inventory=inventory,
         aside_for=(*node.failures.aside_for, *node.failures.faulty_for),
         exclusions=node.failures.exclusions,
@@ -334,16 +344,19 @@ def _kind_of(node: Node, told: Heard) -> Kind:
 
 def template_of(pool: Pool) -> Kind:
     """Describe a new host of a pool."""
-    said = pool.settings
+    settings = pool.settings
     sample = pool.sample or Sample(
-        slots=said.slots, gpus=said.gpus, gpu_model=said.gpu_model, inventory=Inventory()
+        slots=settings.slots,
+        gpus=settings.gpus,
+        gpu_model=settings.gpu_model,
+        inventory=Inventory(),
     )
-    gpus = min(sample.gpus, said.gpus) if sample.inventory.gpus is None else sample.gpus
+    gpus = min(sample.gpus, settings.gpus) if sample.inventory.gpus is None else sample.gpus
     return Kind(
         name=f"{pool.name}-",
         slots=sample.slots,
         gpus=gpus,
-        gpu_model=sample.gpu_model or said.gpu_model,
+        gpu_model=sample.gpu_model or settings.gpu_model,
         inventory=replace(
             sample.inventory, labels=pool.labels | sample.inventory.labels, gpus=gpus
         ),
@@ -352,13 +365,13 @@ def template_of(pool: Pool) -> Kind:
 
 def _source(state: ClusterState, pool: Pool, usable: int, defective: list[Defective]) -> Source:
     limit = pool.limits[1]
-    # Besides those that run, a host keeps its place in the pool for as long as it has an only copy.
-    kept = sum(
+    # A host that is down or leaving still counts toward the limit while it has unreplicated data.
+    retained = sum(
         host.status in GOING or name not in state.nodes or state.nodes[name].status in GONE
         for name, host in pool.hosts.items()
         if host.only_copy
     )
-    pending = limit - usable - kept - sum(one.group is None for one in defective)
+    pending = limit - usable - retained - sum(host.group is None for host in defective)
     is_paused = pool.backing_off or awaits_confirmation(state, pool)
     return Source(
         pool.name,

@@ -1,1 +1,1 @@
-"""When checkpoints are committed, retained and deleted."""
+"""Commit, retention and garbage collection of checkpoints."""

@@ -60,16 +60,16 @@ JOBS_PER_ROUND = 64
 DELETIONS_PER_ROUND = 256
 """Most deletions in one store per round."""
 RETRY = Backoff(first_s=30.0, limit_s=600.0)
-"""How long a store is left alone after it failed; doubles with each failure until something succeeds."""
+"""The backoff for a failing store, which doubles until an operation succeeds."""
 CONFIRMED_S = 2.0
-"""Age up to which a confirmation allows a deletion."""
+"""How long a confirmation that the state is current remains valid for deletions."""
 CALL_LIMIT_S = 300.0
 """How long a store may take to list or to delete a directory."""
 PROPOSE_TIMEOUT_S = 5.0
 ORPHANS_S = 60.0
 """How long until a run with orphans is scanned again."""
 THREADS = 1
-"""Per store. Deletions take turns: the store is there for training first."""
+"""Threads per store. Deletions run serially so that they do not compete with training."""
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -82,7 +82,7 @@ class _Scan(Struct, frozen=True):
     """The job's change index at that time; None if the store failed, in which case changes do not
     matter."""
     again_s: float | None
-    """When to scan again though nothing changed (monotonic); None: there is no need."""
+    """The monotonic time at which to rescan even without changes; None if that is unnecessary."""
     sweep_s: float | None = None
     """When the run's unfinished files are old enough to delete (monotonic); None if that is
     done."""
@@ -91,7 +91,7 @@ class _Scan(Struct, frozen=True):
 
 
 class _Trouble(Struct, frozen=True):
-    """A store that failed since the last success."""
+    """The backoff state of a failing store."""
 
     failures: int
     until_s: float
@@ -129,10 +129,10 @@ class Collector:
         self._threads = StoreThreads("garbage", THREADS)
         self._kicked = asyncio.Event()
         self._at_work: dict[str, asyncio.Task[None]] = {}
-        """By store."""
+        """The running collection task of each store."""
         self._scans: dict[str, _Scan] = {}
         self._troubles: dict[str, _Trouble] = {}
-        """By store."""
+        """The backoff state of each failing store."""
         self._deleting: set[str] = set()
         """Directories being deleted, including those of hung calls."""
         self._seen_since_s: dict[str, dict[str, float]] = {}
@@ -140,15 +140,15 @@ class Collector:
         self._noted: dict[str, tuple[Cutoff, ...]] = {}
         """The rollbacks that this node has written to the store, by job."""
         self._refused_s: dict[str, float] = {}
-        """When the deletion of each leftover last failed. It goes last then, so that it holds up no other."""
+        """The last failed deletion of each deleted job's files. These go last so as not to block others."""
         self._landed: set[str] = set()
         """Jobs that received files from other nodes since their last scan."""
         self.task: asyncio.Task[None] | None = None
         self.counts = {"deleted": 0, "failed": 0}
-        """Numbers of directories."""
+        """Counts of deleted directories and of failed operations."""
 
     def start(self) -> None:
-        """Begin the rounds."""
+        """Start collecting in the background."""
         self.task = asyncio.create_task(self._run(), name="collector")
 
     async def stop(self) -> None:
@@ -158,7 +158,7 @@ class Collector:
         self._threads.close()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
-        """Replica listener: start a round soon after a checkpoint is retired, and log the files that lose their record."""
+        """Trigger a round when a checkpoint is retired, and warn about files that are no longer tracked."""
         if any(event.type == "checkpoint_retired" for event in events):
             self._kicked.set()
         for event in events:
@@ -169,12 +169,14 @@ class Collector:
                 )
 
     def landed(self, path: str) -> None:
-        """A file came from another node, perhaps after its directory was deleted here;
-        thread-safe."""
+        """Schedule a rescan for a file received from another node. Thread-safe.
+
+        The file may have arrived after its directory was deleted here.
+        """
         self._landed.add(path.partition("/")[0])
 
     def is_deleting(self, directory: str) -> bool:
-        """Whether this node is deleting the directory, in any store."""
+        """Return whether this node is deleting the directory in any store."""
         return directory in self._deleting
 
     async def _run(self) -> None:
@@ -186,7 +188,7 @@ class Collector:
                 _log.exception("garbage could not be collected")
 
     async def round(self) -> None:
-        """Scan the runs that are due, as many as fit."""
+        """Run one collection round, within the per-round limits, and wait for it."""
         await asyncio.gather(*self._begin())
 
     def _begin(self) -> list[asyncio.Task[None]]:
@@ -196,18 +198,20 @@ class Collector:
         due: dict[str, list[Job]] = {}
         for job in sorted(filter(self._is_due, state.jobs.values()), key=self._scanned_at_s):
             due.setdefault(job.spec.checkpointing.store, []).append(job)
-        asked = deletions_due(state, self._node)
-        due |= {name: [] for name in asked if name not in due and self._may_clean(name)}
-        begun = []
+        requested = deletions_due(state, self._node)
+        due |= {name: [] for name in requested if name not in due and self._may_clean(name)}
+        tasks = []
         for name, jobs in due.items():  # whichever waits longest first
             shared = len(self._at_work.keys() - {LOCAL})
             if name not in self._at_work and (name == LOCAL or shared < SHARED_STORES_AT_ONCE):
-                waiting = sorted(asked.get(name, ()), key=lambda one: self._refused_s.get(one, 0.0))
+                waiting = sorted(
+                    requested.get(name, ()), key=lambda job_id: self._refused_s.get(job_id, 0.0)
+                )
                 forgotten = waiting[:JOBS_PER_ROUND]
                 task = asyncio.create_task(self._collect_in(name, jobs[:JOBS_PER_ROUND], forgotten))
                 self._at_work[name] = task
-                begun.append(task)
-        return begun
+                tasks.append(task)
+        return tasks
 
     def _forget_others(self, state: ClusterState) -> None:
         """Drop jobs and stores that the state does not know any more."""
@@ -215,15 +219,17 @@ class Collector:
             for job_id in known.keys() - state.jobs.keys():
                 del known[job_id]
         self._landed.difference_update(self._landed - state.jobs.keys())
-        self._refused_s = {one: s for one, s in self._refused_s.items() if one in state.leftovers}
+        self._refused_s = {
+            job_id: s for job_id, s in self._refused_s.items() if job_id in state.leftovers
+        }
         if self._troubles:
             used = {job.spec.checkpointing.store for job in state.jobs.values()}
-            used |= {one.store for one in state.leftovers.values()}
+            used |= {leftover.store for leftover in state.leftovers.values()}
             for name in self._troubles.keys() - used:
                 del self._troubles[name]
 
     async def _collect_in(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
-        """One round in one store; never raises."""
+        """Run one round in one store, logging errors instead of raising them."""
         try:
             await self._scan(jobs)
             if forgotten and self._may_clean(name):
@@ -237,17 +243,17 @@ class Collector:
 
     async def _scan(self, jobs: list[Job]) -> None:
         """List and clean runs of one store, up to the first failure in either."""
-        found: dict[str, dict[str, int]] = {}
+        listings: dict[str, dict[str, int]] = {}
         for job in jobs:
             listing = await self._list(job)
             if listing is None:
                 break
-            found[job.job_id] = listing
-        if not found:
+            listings[job.job_id] = listing
+        if not listings:
             return
         await self._confirm_now()
         left, begun = DELETIONS_PER_ROUND, begun_with(self._state())
-        for job_id, listing in found.items():
+        for job_id, listing in listings.items():
             known = self._state().jobs.get(job_id)
             if known is None:
                 continue
@@ -257,16 +263,23 @@ class Collector:
             left -= deleted
 
     async def _delete_leftovers(self, name: str, job_ids: list[str]) -> None:
-        """Delete what was asked for of these deleted jobs, up to the first failure, and confirm it in the log."""
+        """Carry out requested deletions of deleted jobs' files, and confirm them in the replicated log.
+
+        The first failure ends the batch.
+        """
         cleaner, deleted = cleaner_of(name, self._node), {}
         await self._confirm_now()
         for job_id in job_ids:
             await self._make_sure(name)
-            one = self._state().leftovers.get(job_id)
-            if one is None or one.deletion is None or cleaner not in one.deletion.pending:
+            leftover = self._state().leftovers.get(job_id)
+            if (
+                leftover is None
+                or leftover.deletion is None
+                or cleaner not in leftover.deletion.pending
+            ):
                 continue
-            paths = one.deletion.directories
-            if name != LOCAL and not one.size_bytes and (uid := self._state().uid):
+            paths = leftover.deletion.directories
+            if name != LOCAL and not leftover.size_bytes and (uid := self._state().uid):
                 paths += (f"{owners_directory(uid)}/{job_id}",)
             try:
                 for path in paths:
@@ -276,9 +289,9 @@ class Collector:
                 self._refused_s[job_id] = self._monotonic()
                 break
             _log.info("job %s: its files in %s are deleted as asked", job_id, name)
-            self.counts["deleted"] += len(one.deletion.directories)
+            self.counts["deleted"] += len(leftover.deletion.directories)
             self._troubles.pop(name, None)
-            deleted[job_id] = one.deletion.index
+            deleted[job_id] = leftover.deletion.index
         if deleted:
             await self._propose(ConfirmDeletions(node=cleaner, deleted=deleted), PROPOSE_TIMEOUT_S)
 
@@ -307,15 +320,17 @@ class Collector:
         return float("-inf") if scan is None else scan.at_s
 
     def _note_landed(self, job_id: str) -> None:
-        """Account for newly arrived files: earlier ones need a successful scan, later ones a
-        further scan."""
+        """Convert a job's "files arrived" flag into a rescan that stays due until a scan succeeds.
+
+        Files that arrive after this call set the flag again, and so cause another scan.
+        """
         if job_id in self._landed:
             self._landed.discard(job_id)
             if (scan := self._scans.get(job_id)) is not None:
                 self._scans[job_id] = replace(scan, again_s=self._monotonic())
 
     async def _list(self, job: Job) -> dict[str, int] | None:
-        """The run's directories; None if the store fails."""
+        """Return the run's checkpoint directories with their steps, or None if the store fails."""
         self._note_landed(job.job_id)
         try:
             name = job.spec.checkpointing.store
@@ -334,16 +349,16 @@ class Collector:
         seen = self._seen_since_s.get(job_id, {})
         seen = {name: seen.get(name, now_s) for name in found if name not in held}
         self._seen_since_s[job_id] = seen
-        gone = garbage(job, found, held, seen, now_s, grace_s=self._grace_s)
+        to_delete = garbage(job, found, held, seen, now_s, grace_s=self._grace_s)
         deleted, store_name = 0, job.spec.checkpointing.store
         try:
             store = self._stores.of(store_name)
             await self._note_rollbacks(store, job, found)
-            for one in gone[:most]:
+            for entry in to_delete[:most]:
                 await self._make_sure(store_name)
-                if self._is_garbage(job_id, one.directory, found[one.directory]):
-                    await self._call(store_name, partial(self._delete, store, one.directory))
-                    _log.info("job %s: %s is deleted: %s", job_id, one.directory, one.reason)
+                if self._is_garbage(job_id, entry.directory, found[entry.directory]):
+                    await self._call(store_name, partial(self._delete, store, entry.directory))
+                    _log.info("job %s: %s is deleted: %s", job_id, entry.directory, entry.reason)
                     deleted += 1
                     self.counts["deleted"] += 1
             parent = checkpoints_directory(job_id, job.run_id)
@@ -357,10 +372,12 @@ class Collector:
             self._failed(job, error)
             return None
         left = {
-            name: step for name, step in found.items() if name not in {g.directory for g in gone}
+            name: step
+            for name, step in found.items()
+            if name not in {g.directory for g in to_delete}
         }
         again_s = sweep_s = self._sweep_s(job, now_s, swept=over)
-        if len(gone) > most:
+        if len(to_delete) > most:
             again_s = now_s
         elif has_orphans(job, left, held):
             again_s = now_s + min(ORPHANS_S, max(self._grace_s, POLL_S))
@@ -371,7 +388,7 @@ class Collector:
     async def _note_rollbacks(
         self, store: CheckpointStore, job: Job, found: dict[str, int]
     ) -> None:
-        """Write down beside the run's checkpoints which of them must not be used, for those who have no log."""
+        """Write the run's rollbacks next to its checkpoints, for readers without the replicated log."""
         cutoffs = job.health.cutoffs
         if found and cutoffs and self._noted.get(job.job_id) != cutoffs:
             path = f"{checkpoints_directory(job.job_id, job.run_id)}/{ROLLBACKS_FILE}"
@@ -398,11 +415,10 @@ class Collector:
         self._confirmed_s = max(self._confirmed_s, asked_s)
 
     def _sweep_s(self, job: Job, now_s: float, *, swept: bool) -> float | None:
-        """When an ended run's unfinished files may be removed; None if it still runs or they are
-        gone.
+        """Return when to remove a finished run's partial files; None if it is active or they are gone.
 
         Args:
-            swept: whether this scan removed all of it, whatever its age.
+            swept: whether this scan removed all partial files, regardless of age.
         """
         if not job.terminal or swept:
             return None
@@ -425,7 +441,7 @@ class Collector:
         self._troubles[name] = _Trouble(failures, self._monotonic() + pause_s)
 
     def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:
-        """Whether a directory that was garbage at the last scan still is."""
+        """Recheck against the current state whether a directory is still garbage."""
         state = self._state()
         job = state.jobs.get(job_id)
         if job is None:

@@ -42,7 +42,7 @@ GIVE_UP_S = 60.0
 afresh. A generation's final one is tried for as long as its run waits."""
 MAX_WRITE_FAILURES = 256
 STORE_THREADS = 4
-"""Per store."""
+"""The number of threads per store."""
 WRITE_LIMIT_S = 120.0
 """How long one attempt may take, waiting for others at the same store included."""
 
@@ -51,7 +51,7 @@ _T = TypeVar("_T")
 
 
 class _Trouble(Struct, frozen=True):
-    """Attempts at one checkpoint that failed."""
+    """The history of failed attempts to commit one checkpoint."""
 
     since_s: float
     """Time of the first failure (monotonic)."""
@@ -104,13 +104,13 @@ class Committer:
         return self._failures
 
     def forget_failures(self) -> None:
-        """This node is no longer the leader; its successor tries for itself."""
+        """Clear the recorded failures on losing leadership; the next leader makes its own attempts."""
         self._failures.clear()
         self._troubles.clear()
         self._times_led += 1
 
     async def stop(self) -> None:
-        """Leave what is under way to the next leader."""
+        """Cancel pending commits, which the next leader will repeat."""
         await cancel_all(self._tasks)
         self._threads.close()
 
@@ -123,7 +123,7 @@ class Committer:
             self._start(self._commit(key, effect))
 
     def committed(self, job_id: str) -> None:
-        """The log has a new checkpoint of this job: it becomes the ``LATEST`` of its run."""
+        """Schedule an update of the run's ``LATEST`` pointer after a checkpoint was committed."""
         self._latest_due.add(job_id)
         if job_id not in self._publishing:
             self._publishing.add(job_id)
@@ -154,12 +154,12 @@ class Committer:
             self._done()
 
     async def _write(self, effect: WriteManifest) -> Outcome:
-        """One attempt: the manifest, then the proposal."""
+        """Make one attempt to write the manifest and propose the commit."""
         directory = checkpoint_directory(effect.job_id, effect.run_id, effect.step)
         if self._is_deleting(directory):  # a shard that was found there may be about to be deleted
             raise StoreError(f"Old files in {directory} are still being deleted.")
         state = self._state()
-        # Until then a leader of an older version may repeat this attempt, and must come to the same bytes.
+        # Below that level an older leader may repeat this attempt, and must write identical bytes.
         job = state.jobs.get(effect.job_id) if state.level >= Feature.PROJECT_IN_MANIFESTS else None
         checkpoint = await self._threads.run(
             effect.store,
@@ -184,7 +184,7 @@ class Committer:
         return await self._propose(command, PROPOSE_TIMEOUT_S)
 
     async def _note_wait(self, effect: WriteManifest, error: Exception) -> None:
-        """Have the job say that its final checkpoint waits for the store, unless it does already."""
+        """Record on the job, once, that its final checkpoint is waiting for the store."""
         state = self._state()
         job = state.jobs.get(effect.job_id)
         if job is not None and not job.unstored and state.level >= Feature.STORED_RESULTS:
@@ -215,9 +215,7 @@ class Committer:
         _remember(self._failures, key, reason)
 
     async def _publish_latest(self, job_id: str) -> None:
-        """Repeat until ``LATEST`` of the job names the newest checkpoint. Commits meanwhile cost one more round, not one
-        each.
-        """
+        """Point ``LATEST`` at the job's newest checkpoint, coalescing commits that arrive meanwhile."""
         try:
             while job_id in self._latest_due:
                 self._latest_due.discard(job_id)

@@ -1,4 +1,4 @@
-"""Which directories of a run in a checkpoint store nobody needs any more. Pure; ``collector`` carries it out.
+"""Rules for which of a run's checkpoint directories can be deleted. Pure; ``collector`` deletes.
 
 A directory is needed while the state lists its checkpoint, or another job starts from it. An
 unlisted directory is one of:
@@ -43,41 +43,51 @@ class Garbage(Struct, frozen=True):
 
 
 def directories_in(listing: Iterable[str], job: Job) -> dict[str, int]:
-    """Checkpoint directories of a run, with their steps, from paths of files in its store. Others are left alone."""
+    """Map a run's checkpoint directories to their steps, given file paths; ignore other paths."""
     parent = checkpoints_directory(job.job_id, job.run_id) + "/"
-    found: dict[str, int] = {}
+    steps: dict[str, int] = {}
     for path in listing:
         name = path.removeprefix(parent).partition("/")[0] if path.startswith(parent) else ""
         if (match := _DIRECTORY.match(name)) is not None:
-            found[parent + name] = int(match[1])
-    return found
+            steps[parent + name] = int(match[1])
+    return steps
 
 
 def begun_with(state: ClusterState) -> frozenset[str]:
-    """Directories that active jobs start from, whichever job wrote them."""
-    initial = (one.initial for one in state.jobs.values() if not one.terminal)
+    """Return the checkpoint directories that active jobs start from, whichever job wrote them."""
+    initial = (job.initial for job in state.jobs.values() if not job.terminal)
     return frozenset(
-        name for one in initial if one is not None for name in (one.directory, *one.refers_to)
+        name
+        for checkpoint in initial
+        if checkpoint is not None
+        for name in (checkpoint.directory, *checkpoint.refers_to)
     )
 
 
 def cleaner_of(store: str, node: str) -> str:
-    """What a node that cleans this store is called in a ``Deletion``."""
+    """Return the name that confirms deletions in a store: the node if local, otherwise ``LEADER``."""
     return node if store == LOCAL else LEADER
 
 
 def deletions_due(state: ClusterState, node: str) -> dict[str, list[str]]:
-    """By store: the deleted jobs whose files this node has to delete, those in shared stores if it leads."""
+    """Return, by store, the deleted jobs whose files this node (or the leader) must still delete."""
     due: dict[str, list[str]] = {}
-    for job_id, one in state.leftovers.items():
-        if one.deletion is not None and cleaner_of(one.store, node) in one.deletion.pending:
-            due.setdefault(one.store, []).append(job_id)
+    for job_id, leftover in state.leftovers.items():
+        if (
+            leftover.deletion is not None
+            and cleaner_of(leftover.store, node) in leftover.deletion.pending
+        ):
+            due.setdefault(leftover.store, []).append(job_id)
     return due
 
 
 def needed(job: Job, begun: frozenset[str]) -> frozenset[str]:
-    """Directories of the run that are not to be touched: listed, referred to, or in ``begun_with``."""
-    listed = (name for one in job.checkpoints for name in (one.directory, *one.refers_to))
+    """Return the protected directories: the job's checkpoints, those they refer to, and ``begun``."""
+    listed = (
+        name
+        for checkpoint in job.checkpoints
+        for name in (checkpoint.directory, *checkpoint.refers_to)
+    )
     return begun.union(listed)
 
 
@@ -90,7 +100,7 @@ def garbage(
     *,
     grace_s: float,
 ) -> tuple[Garbage, ...]:
-    """The directories in ``found`` to delete now, by step.
+    """Return the directories in ``found`` to delete now, in step order.
 
     Args:
         found: directories of the run with their steps, listed before ``job`` was read from an
@@ -100,23 +110,23 @@ def garbage(
         grace_s: how long orphans stay.
     """
     newest = job.newest_checkpoint()
-    gone: list[Garbage] = []
+    to_delete: list[Garbage] = []
     for directory, step in sorted(found.items(), key=lambda item: item[1]):
         if directory in held:
             continue
         passed = newest is not None and step < newest.step
         if directory in job.removed and (job.terminal or passed):
-            gone.append(Garbage(directory, "removed by request"))
+            to_delete.append(Garbage(directory, "removed by request"))
         elif job.imported or job.restored:
             continue
         elif newest is not None and passed:
-            gone.append(Garbage(directory, f"not kept, and older than step {newest.step}"))
+            to_delete.append(Garbage(directory, f"not kept, and older than step {newest.step}"))
         elif job.terminal and now_s - seen_since_s.get(directory, now_s) >= grace_s:
-            gone.append(Garbage(directory, f"never completed, and the job is {job.status}"))
-    return tuple(gone)
+            to_delete.append(Garbage(directory, f"never completed, and the job is {job.status}"))
+    return tuple(to_delete)
 
 
 def has_orphans(job: Job, found: Mapping[str, int], held: Collection[str]) -> bool:
-    """Whether there is something that will be garbage once its grace is over."""
+    """Return whether a finished job has directories that become garbage after the grace period."""
     ours = not (job.imported or job.restored)
     return job.terminal and ours and any(name not in held for name in found)

@@ -1,4 +1,4 @@
-"""How far the checkpoints of a running generation are, and what to do next about them.
+"""Progress of a generation's uncommitted checkpoints, and decisions to commit or abandon them.
 
 Pure; used by ``reconciler``. Everything is derived from the shards that agents list and from the committed
 checkpoints, so a new leader sees the same. Only steps after the newest commit of this generation are considered.
@@ -22,7 +22,7 @@ class OpenCheckpoint(Struct, frozen=True, kw_only=True):
 
     step: int
     shards: tuple[ShardFact, ...]
-    """In rank order; covers all ranks once the checkpoint is complete."""
+    """The durable shards in rank order; there is one per rank once the checkpoint is complete."""
     complete: bool
 
 
@@ -35,11 +35,11 @@ class Progress(Struct, frozen=True, kw_only=True):
 
     @property
     def complete(self) -> tuple[OpenCheckpoint, ...]:
-        return tuple(one for one in self.open if one.complete)
+        return tuple(checkpoint for checkpoint in self.open if checkpoint.complete)
 
 
 def progress(turn: Turn, run: Running) -> Progress:
-    """Where each uncommitted checkpoint of the generation stands."""
+    """Classify the generation's uncommitted checkpoints as open or dead."""
     number, checkpoints = run.generation.number, run.job.checkpoints
     if run.job.is_rolled_back(number):
         return Progress(open=(), dead={})
@@ -98,23 +98,26 @@ def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decisio
 
 
 def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None:
-    """What to do with checkpoints that were open when a planned change to generation ``number`` was made.
+    """Abandon the checkpoints still open after a planned change to generation ``number``.
 
-    Empty if there are none. None while they may still be committed; the outgoing generation is kept
+    Return the decisions, or None while the checkpoints may still be committed; the outgoing generation is retained
     until then.
     """
     seen_s = sighting_of(work.job, turn.facts).shards_since_s
     decisions = []
-    for one in progress(turn, work).open:
-        waited_s = turn.facts.observed_s - seen_s.get(one.step, turn.facts.observed_s)
+    for checkpoint in progress(turn, work).open:
+        waited_s = turn.facts.observed_s - seen_s.get(checkpoint.step, turn.facts.observed_s)
         if waited_s < turn.settings.commit_wait_s:
             return None
-        durable = f"{len(one.shards)} of {len(work.generation.members)} shards were durable"
+        durable = f"{len(checkpoint.shards)} of {len(work.generation.members)} shards were durable"
         why = f"{durable} when generation {number} took over"
         command = AbandonCheckpoint(
-            job_id=work.job.job_id, generation=work.generation.number, step=one.step, reason=why
+            job_id=work.job.job_id,
+            generation=work.generation.number,
+            step=checkpoint.step,
+            reason=why,
         )
-        reason = f"checkpoint of step {one.step} abandoned: {why}"
+        reason = f"checkpoint of step {checkpoint.step} abandoned: {why}"
         decisions.append(Decision(action=command, reason=reason))
     return decisions
 
@@ -122,7 +125,7 @@ def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None
 def write_decisions(
     turn: Turn, run: Running, complete: tuple[OpenCheckpoint, ...]
 ) -> list[Decision]:
-    """The effects that commit ``complete``, except those that are being written already."""
+    """Return a ``WriteManifest`` decision for each complete checkpoint not already being written."""
     facts = [run.ranks.get(member.rank) for member in run.generation.members]
     ended = all(fact is not None and fact.outcome is not None for fact in facts)
     return [
@@ -131,22 +134,24 @@ def write_decisions(
                 job_id=run.job.job_id,
                 run_id=run.job.run_id,
                 generation=run.generation.number,
-                step=one.step,
-                shards=one.shards,
+                step=checkpoint.step,
+                shards=checkpoint.shards,
                 store=run.job.spec.checkpointing.store,
                 best_metric=run.job.spec.checkpointing.best_metric,
                 last=ended,
             ),
-            reason=f"all {len(one.shards)} shards of step {one.step} are durable",
+            reason=f"all {len(checkpoint.shards)} shards of step {checkpoint.step} are durable",
         )
-        for one in complete
-        if (*run.key, one.step) not in turn.facts.writing
+        for checkpoint in complete
+        if (*run.key, checkpoint.step) not in turn.facts.writing
     ]
 
 
 def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
-    """Dead steps to abandon now: those first seen dead in this turn, and the last one if the job
-    would otherwise stay CHECKPOINTING."""
+    """Return the dead steps to abandon in this turn.
+
+    These are the newly dead ones, plus the last one if the job would otherwise stay CHECKPOINTING.
+    """
     seen = sighting_of(run.job, turn.facts).abandoned_since_s
     steps = {step for step in at.dead if seen.get(step) == turn.facts.observed_s}
     if at.dead and not at.open and run.job.status is JobStatus.CHECKPOINTING:
@@ -155,7 +160,7 @@ def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
 
 
 def _saved(turn: Turn, run: Running) -> dict[int, WorkerFact | Former]:
-    """Shards that each rank saved in the generation, including ranks that have left it by a planned change."""
+    """Return each rank's record of saved shards, including ranks that left by a planned change."""
     number = run.generation.number
     if number == run.job.generation_number:
         return dict(
@@ -188,7 +193,7 @@ def _dead(
     shards: Mapping[int, Mapping[int, ShardFact]],
     world_size: int,
 ) -> Iterator[tuple[int, str]]:
-    """Steps that can no longer be completed. If a step has several reasons, the last one wins."""
+    """Yield (step, reason) for checkpoints that cannot complete; a later reason overrides an earlier."""
     newest_whole = max((s for s, held in shards.items() if len(held) == world_size), default=-1)
     first_seen = sighting_of(run.job, turn.facts).shards_since_s
     for step, held in shards.items():

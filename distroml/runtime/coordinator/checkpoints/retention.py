@@ -1,4 +1,4 @@
-"""Which checkpoints of a run are kept and which go: pure functions of committed state and the spec's policy.
+"""Checkpoint retention, as pure functions of the committed state and the job's policy.
 
 Used by ``reconciler``: what is surplus is retired through the log, and its files go afterwards (``garbage``,
 ``collector``). Retention acts while a job is active; what a finished job left stays until somebody removes it.
@@ -18,23 +18,27 @@ from distroml.spec.health import audit_interval
 
 
 def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[int]:
-    """Steps of the checkpoints that the policy keeps: the newest, the periodic ones, and the best.
+    """Return the steps that the policy retains: the newest, the periodic and the best checkpoints.
 
-    A corrupt one is kept for as long as it would be among the newest: people may want to look at it, and it takes nobody's place.
+    A corrupt checkpoint is retained for inspection while it is among the newest, without counting toward the limit.
 
     Args:
-        checkpoints: by step.
+        checkpoints: sorted by step.
     """
-    complete = [one for one in checkpoints if one.status is CheckpointStatus.COMMITTED]
-    newest = {one.step for one in complete[-policy.keep_last :]}
+    complete = [
+        checkpoint for checkpoint in checkpoints if checkpoint.status is CheckpointStatus.COMMITTED
+    ]
+    newest = {checkpoint.step for checkpoint in complete[-policy.keep_last :]}
     every = policy.keep_every_n_steps
-    multiples = {one.step for one in complete if every and one.step % every == 0}
+    multiples = {
+        checkpoint.step for checkpoint in complete if every and checkpoint.step % every == 0
+    }
     best = set(best_steps(checkpoints, policy))
     oldest = min(newest, default=0)
     broken = {
-        one.step
-        for one in checkpoints
-        if one.status is CheckpointStatus.CORRUPT and one.step >= oldest
+        checkpoint.step
+        for checkpoint in checkpoints
+        if checkpoint.status is CheckpointStatus.CORRUPT and checkpoint.step >= oldest
     }
     # The state holds only this many; if there are too many periodic ones, the oldest are dropped.
     wanted = sorted(newest | multiples | best | broken, key=lambda step: (step in best, step))
@@ -42,28 +46,37 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
 
 
 def kept_for_audits(job: Job) -> frozenset[int]:
-    """Steps of its last verified state, and of the checkpoint that will succeed that, while an audit may still fail.
+    """Return the steps to retain in case an audit fails: the last verified checkpoint and the next.
 
-    The successor is simply the next one that is left, so it stays the same until it is verified.
+    The next one is the oldest remaining after the verified one, so the choice is stable until it is verified too.
     """
     newest, total = job.newest_checkpoint(), job.total_steps
     if newest is None or not newest.audited:
         return frozenset()
     verified = job.verified_checkpoint()
     steps = {verified.step} if verified else set()
-    good = (o for o in job.checkpoints if o.audited and o.status is CheckpointStatus.COMMITTED)
-    following = next((one.step for one in good if one.step > max(steps, default=-1)), None)
+    good = (
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.audited and checkpoint.status is CheckpointStatus.COMMITTED
+    )
+    following = next(
+        (checkpoint.step for checkpoint in good if checkpoint.step > max(steps, default=-1)), None
+    )
     if following and (not total or is_verified(following, total, audit_interval(job.spec))):
         steps.add(following)
     return frozenset(steps)
 
 
 def surplus(state: ClusterState, job: Job, *, is_over: bool = False) -> tuple[Checkpoint, ...]:
-    """Checkpoints of an active job that neither the policy nor anything else keeps, by step. If it ``is_over``, no audit follows."""
+    """Return the checkpoints of an active job that can be retired, in step order.
+
+    With ``is_over`` the run is finishing, so none are retained for audits.
+    """
     if len(job.checkpoints) <= job.spec.checkpointing.keep_last or job.imported:
         return ()
     wanted = kept(job.checkpoints, job.spec.checkpointing)
-    going = {one.step for one in job.checkpoints} - wanted
+    going = {checkpoint.step for checkpoint in job.checkpoints} - wanted
     if going and not is_over:
         going -= kept_for_audits(job)
     if going:
@@ -72,7 +85,7 @@ def surplus(state: ClusterState, job: Job, *, is_over: bool = False) -> tuple[Ch
 
 
 def describe_policy(policy: Checkpointing) -> str:
-    """The policy in words, such as ``the job keeps the last 5 checkpoints and those of every 1000 steps``."""
+    """Describe a retention policy, for example ``the job keeps the last 5 checkpoints``."""
     parts = [f"the last {policy.keep_last} checkpoints"]
     if policy.keep_every_n_steps:
         parts.append(f"those of every {policy.keep_every_n_steps} steps")

@@ -1,4 +1,4 @@
-"""What happens to a project that stores all that it may: its runs save once more and go back to the queue.
+"""Storage quota enforcement: the runs of a full project save once more and return to the queue.
 
 Pure. No commit is ever refused for a quota, so nothing is lost; and since the queue of such a project stands
 still (``scheduler``), each run outgrows the quota by its last saves only.
@@ -21,7 +21,7 @@ MAX_AGE_S: Final = 1.0
 
 
 class StorageMeter:
-    """Remembers ``full_projects`` between turns."""
+    """A short-lived cache of the projects that have reached their storage quota."""
 
     def __init__(self) -> None:
         self._measured = ClusterState()
@@ -29,8 +29,8 @@ class StorageMeter:
         self._full: frozenset[str] = frozenset()
 
     def note(self, events: Iterable[Event]) -> None:
-        """What a run has stored by its end counts before the next one starts."""
-        if any(one.type == "state" and one.data["status"] in TERMINAL for one in events):
+        """Expire the cache when a job finishes, so that its files count before the next job starts."""
+        if any(event.type == "state" and event.data["status"] in TERMINAL for event in events):
             self._at_s = float("-inf")
 
     def full(self, state: ClusterState, present: ClusterState, now_s: float) -> frozenset[str]:
@@ -41,22 +41,24 @@ class StorageMeter:
 
 
 def full_projects(state: ClusterState, present: ClusterState) -> frozenset[str]:
-    """The projects that have reached their quota of bytes, without the checkpoints that are about to be retired.
+    """Return the projects at their storage quota, not counting checkpoints about to be retired.
 
     Args:
         present: the part of ``state`` that turns consider (``queue_window``).
     """
     limits = {
-        name: one.quota.stored_bytes
-        for name, one in state.projects.items()
-        if one.quota.stored_bytes is not None
+        name: project.quota.stored_bytes
+        for name, project in state.projects.items()
+        if project.quota.stored_bytes is not None
     }
     if not limits:
         return frozenset()
     stored = project_bytes(state, limits)
     for job in present.active_jobs():
         if job.project in limits:
-            stored[job.project] -= sum(one.size_bytes for one in surplus(present, job))
+            stored[job.project] -= sum(
+                checkpoint.size_bytes for checkpoint in surplus(present, job)
+            )
     return frozenset(name for name, limit in limits.items() if stored[name] >= limit)
 
 

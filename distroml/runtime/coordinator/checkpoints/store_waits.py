@@ -20,19 +20,19 @@ from distroml.spec.store_urls import LOCAL
 def _retries_final_shard(fact: WorkerFact) -> str:
     """Return why a rank's final shard has failed, while the rank or its agent tries again; otherwise an empty string."""
     is_trying = fact.phase is WorkerPhase.FINISHING or (fact.outcome and fact.step in fact.copying)
-    if not is_trying or any(one.step == fact.step for one in fact.shards):
+    if not is_trying or any(shard.step == fact.step for shard in fact.shards):
         return ""
     return dict(fact.abandoned).get(fact.step, "")
 
 
 def is_retried(turn: Turn, run: Running, step: int, at: Progress) -> bool:
-    """Return whether the final checkpoint of ranks that have ended needs only a store that works."""
+    """Return whether finished ranks' final checkpoint can still succeed once the store recovers."""
     members = run.generation.members
-    present = [one for one in members if turn.survey.gone(one, may_move=True) is None]
-    if any(one.step == step for one in at.complete):
+    present = [member for member in members if turn.survey.gone(member, may_move=True) is None]
+    if any(checkpoint.step == step for checkpoint in at.complete):
         # In the nodes' own stores, a shard may have gone with its node.
         return run.job.spec.checkpointing.store != LOCAL or len(present) == len(members)
-    return any(_retries_final_shard(run.ranks[one.rank]) for one in present)
+    return any(_retries_final_shard(run.ranks[member.rank]) for member in present)
 
 
 def note_final_shard(turn: Turn, run: Running) -> list[Decision]:
@@ -52,8 +52,10 @@ def note_final_shard(turn: Turn, run: Running) -> list[Decision]:
 
 
 def is_only_storing(run: Running) -> bool:
-    """Return whether all ranks have done their work, and only its storing remains."""
-    done = [one for one in run.ranks.values() if one.outcome or one.phase is WorkerPhase.FINISHING]
+    """Return whether all ranks have finished and the run only waits for its results to be stored."""
+    done = [
+        fact for fact in run.ranks.values() if fact.outcome or fact.phase is WorkerPhase.FINISHING
+    ]
     return bool(run.job.unstored) and len(done) == len(run.generation.members)
 
 
@@ -77,14 +79,14 @@ def start_delay(
         return ""
     # After a failure, and on the only host, a script resumes from that host's disk.
     was_vacated = job.generation is not None and job.generation.vacated
-    for one in source.unstored:
-        is_recent = now.wall_s - one.since < STORE_WAIT_S
-        if not (one.is_queued and is_recent) or is_given_up(one.node, survey, now, settings):
+    for note in source.unstored:
+        is_recent = now.wall_s - note.since < STORE_WAIT_S
+        if not (note.is_queued and is_recent) or is_given_up(note.node, survey, now, settings):
             continue
         if source is not job:
-            return f"waiting for job {source.job_id} ({source.name}): {one.text}"
-        # A reclaimed host does not come back, so a job that had to leave it goes on at once.
-        is_there = survey.views[one.node].speaks
-        if was_vacated and is_there and any(host.node != one.node for host in survey.hosts):
+            return f"waiting for job {source.job_id} ({source.name}): {note.text}"
+        # A reclaimed host does not come back, so a job that had to leave it resumes immediately.
+        is_there = survey.views[note.node].speaks
+        if was_vacated and is_there and any(host.node != note.node for host in survey.hosts):
             return "it starts once its files are stored"
     return ""

@@ -1,1 +1,1 @@
-"""Which GPUs are free, and which of them each rank gets. Pure; ``scheduling`` decides on the nodes."""
+"""Tracking of free GPUs and their assignment to ranks. Pure; ``scheduling`` chooses the nodes."""

@@ -1,4 +1,4 @@
-"""Which GPUs of a node are taken: by the log's assignments, by processes that have yet to end, and by jobs that choose their own."""
+"""A node's occupied GPUs: assigned in the log, held by live processes, or chosen by jobs."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Rank = tuple[Job, Generation, Member]
 
 
 def ranks_by_node(jobs: Iterable[Job]) -> dict[str, list[Rank]]:
-    """The ranks that may use GPUs. One of an outgoing generation has its GPU until the planned change is made."""
-    found: defaultdict[str, list[Rank]] = defaultdict(list)
+    """Group the ranks that may use GPUs by node, including ranks of outgoing generations."""
+    ranks: defaultdict[str, list[Rank]] = defaultdict(list)
     for job in jobs:
         if job.status in ASSIGNED and takes_gpus(job.spec):
             for generation in filter(None, (job.generation, job.outgoing)):
                 for member in generation.members:
-                    found[member.node].append((job, generation, member))
-    return found
+                    ranks[member.node].append((job, generation, member))
+    return ranks
 
 
 def pool_of(
@@ -33,7 +33,13 @@ def pool_of(
     alive: Sequence[WorkerFact],
     waiting: Iterable[WorkerFact],
 ) -> GpuPool:
-    """A node's pool, from its ``ranks`` and its processes: those that keep their GPUs until they end, and the others."""
+    """Compute which of a node's GPUs are busy and which are reserved.
+
+    Args:
+        ranks: the ranks assigned to the node.
+        alive: processes that hold their GPUs until they exit.
+        waiting: spares and survivors, which yield their GPUs to other jobs if necessary.
+    """
     holders = {(fact.run_id, fact.rank) for fact in alive if fact.gpu}
     busy = {fact.gpu for fact in alive if fact.gpu}
     claiming = set()
@@ -45,40 +51,47 @@ def pool_of(
         elif job.spec.names_gpus:
             busy.update(named(gpus, names_of(job)))
         elif job.spec.script is not None:  # it sees all, and takes that of its local rank
-            busy.update(one.uuid for one in gpus[member.local_rank : member.local_rank + 1])
+            busy.update(gpu.uuid for gpu in gpus[member.local_rank : member.local_rank + 1])
         else:
             claiming.add((job.run_id, member.rank))
     # Adapters without assignments claim the first that they find unlocked, and report it with their first step.
-    busy.update([one.uuid for one in gpus if one.uuid not in busy][: len(claiming)])
+    busy.update([gpu.uuid for gpu in gpus if gpu.uuid not in busy][: len(claiming)])
     reserved = frozenset(fact.gpu for fact in waiting if fact.gpu)
     return GpuPool(gpus=gpus, busy=frozenset(busy), reserved=reserved)
 
 
 def as_confirmed(pool: GpuPool, report: NodeReport) -> GpuPool:
-    """With those GPUs as missing that only the log knows of. Survivors and spares have opened theirs already."""
+    """Return the pool with the GPUs that ``report`` does not confirm marked as missing.
+
+    Reserved GPUs are exempt, since survivors and spares have already opened them.
+    """
     gpus = (
-        one
-        if one.uuid in pool.reserved or _confirms(report, one.uuid)
-        else replace(one, missing=True)
-        for one in pool.gpus
+        gpu
+        if gpu.uuid in pool.reserved or _confirms(report, gpu.uuid)
+        else replace(gpu, missing=True)
+        for gpu in pool.gpus
     )
     return replace(pool, gpus=tuple(gpus), breaks_nccl=breaks_nccl(report))
 
 
 def breaks_nccl(report: NodeReport | None) -> bool:
-    """Whether a node has reported that NCCL starts in no new process there."""
+    """Return whether a node reports that new processes there cannot initialize NCCL."""
     return report is not None and report.gpus is not None and report.gpus.breaks_nccl
 
 
 def confirm_the_same(gpus: Iterable[Gpu], first: NodeReport, second: NodeReport) -> bool:
-    """Whether ``as_confirmed`` makes the same of two reports."""
+    """Return whether two reports agree on which GPUs are present and on whether NCCL works."""
     if breaks_nccl(first) != breaks_nccl(second):
         return False
-    return all(_confirms(first, one.uuid) == _confirms(second, one.uuid) for one in gpus)
+    return all(_confirms(first, gpu.uuid) == _confirms(second, gpu.uuid) for gpu in gpus)
 
 
 def _confirms(report: NodeReport, uuid: str) -> bool:
-    """A node that restarts may come back with other GPUs, as a pod does. CUDA may well work where ``nvidia-smi`` only fails."""
+    """Return whether a report confirms that a GPU is present.
+
+    A restarted node, such as a pod, may have different GPUs. If ``nvidia-smi`` fails without hanging, the GPU counts as
+    present because CUDA may still work.
+    """
     readings = report.gpus
     if readings is None:
         return report.ready
@@ -88,5 +101,5 @@ def _confirms(report: NodeReport, uuid: str) -> bool:
 
 
 def gives_way(fact: WorkerFact, jobs: Mapping[str, Job]) -> bool:
-    """Whether a process that is to stay is a spare or a survivor, which its agent ends if another job gets its GPU."""
+    """Return whether a process is a spare or survivor, which is killed if its GPU is reassigned."""
     return fact.generation == 0 or jobs[fact.job_id].status is JobStatus.RECOVERING

@@ -1,4 +1,4 @@
-"""What a job needs of GPUs, and what a node has of them."""
+"""A job's GPU requirements, and the selection of matching GPUs on one node."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from distroml.spec.gpus import VISIBLE_GPUS, is_model
 
 
 class GpuNeed(Struct, frozen=True, kw_only=True):
-    """The GPUs that a job's workers can use."""
+    """The constraints on which GPUs a job's workers can use."""
 
     words: str = ""
-    """See ``resources.gpu_model``."""
+    """The job's ``resources.gpu_model`` pattern."""
     model: str = ""
-    """The exact model; empty: it is not fixed."""
+    """The exact model required; empty if it is not fixed yet."""
     whole: bool = False
-    """NCCL must be able to connect them: not MIG instances, nor those beside a lost GPU."""
+    """Whether NCCL is needed, which excludes MIG instances and nodes that have lost a GPU."""
     kept: frozenset[str] = frozenset()
-    """Out of use or beside a lost one, but its survivors have their state on them and stay until they can hand it on."""
+    """Otherwise unusable GPUs that the job's survivors may use until they can transfer their state."""
     faulty: tuple[str, ...] = ()
-    """Set aside for this job."""
+    """The GPUs that are set aside for this job."""
 
     def suits(self, device: GpuDevice) -> bool:
         if (self.whole and device.mig) or self.model not in ("", device.model):
@@ -37,7 +37,7 @@ class GpuNeed(Struct, frozen=True, kw_only=True):
 
 
 def need_of(job: Job) -> GpuNeed | None:
-    """None unless the scheduler chooses its GPUs."""
+    """Return a job's GPU requirements, or None if the scheduler does not assign its GPUs."""
     if not job.spec.is_given_gpus:
         return None
     resources = job.spec.resources
@@ -50,16 +50,16 @@ def need_of(job: Job) -> GpuNeed | None:
 
 
 def names_of(job: Job) -> tuple[str, ...]:
-    """The GPUs that it chooses by itself, as far as its specification shows them."""
+    """Return the GPU indices or UUIDs that a job selects through its own environment variable."""
     text = str(job.spec.env.get(VISIBLE_GPUS, ""))
     return tuple(name.strip() for name in text.split(",")) if text else ()
 
 
 def named(gpus: Iterable[Gpu], names: Collection[str]) -> list[str]:
-    """The UUIDs of those that are among ``names``, by index or by the beginning of the UUID."""
+    """Return the UUIDs of the GPUs that ``names`` selects by index or UUID prefix."""
     prefixes = tuple(name for name in names if name.startswith(("GPU-", "MIG-")))
     return [
-        one.uuid for one in gpus if str(one.device.index) in names or one.uuid.startswith(prefixes)
+        gpu.uuid for gpu in gpus if str(gpu.device.index) in names or gpu.uuid.startswith(prefixes)
     ]
 
 
@@ -69,37 +69,37 @@ class GpuPool(Struct, frozen=True, kw_only=True):
     gpus: tuple[Gpu, ...] = ()
     busy: frozenset[str] = frozenset()
     reserved: frozenset[str] = frozenset()
-    """By survivors and spares. Like their slots these count as free, but they are given away last."""
+    """GPUs held by survivors and spares. They count as free, but are assigned last."""
     breaks_nccl: bool = False
-    """See ``GpuReadings``."""
+    """Whether new processes on the node cannot initialize NCCL; see ``GpuReadings``."""
 
     def is_closed_to(self, need: GpuNeed) -> bool:
-        """Whether such a job can have only the GPUs of its survivors here."""
+        """Return whether broken NCCL limits such a job to its survivors' GPUs on this node."""
         return self.breaks_nccl and need.whole
 
     def suitable(self, need: GpuNeed) -> list[Gpu]:
         if self.is_closed_to(need):
-            return [one for one in self.gpus if one.uuid in need.kept and need.may_have(one)]
-        return [one for one in self.gpus if need.may_have(one)]
+            return [gpu for gpu in self.gpus if gpu.uuid in need.kept and need.may_have(gpu)]
+        return [gpu for gpu in self.gpus if need.may_have(gpu)]
 
     def free(self, need: GpuNeed) -> list[GpuDevice]:
-        return [one.device for one in self.suitable(need) if one.uuid not in self.busy]
+        return [gpu.device for gpu in self.suitable(need) if gpu.uuid not in self.busy]
 
     def without(self, uuids: Iterable[str]) -> GpuPool:
         return replace(self, busy=self.busy.union(uuids))
 
     def choose(self, need: GpuNeed, count: int, beside: Collection[str] = ()) -> list[str]:
-        """``count`` free GPUs for ranks whose neighbours have those ``beside``; there must be enough.
+        """Choose ``count`` free GPUs that are well connected to each other and to those in ``beside``.
 
-        Each is the one with most NVLinks to those so far. A group begins in the smallest island of linked GPUs that holds
-        it, so that the large ones stay whole.
+        Each pick has the most NVLinks to the GPUs chosen so far. A group starts in the smallest linked island that fits
+        it, so that large islands stay whole. Enough GPUs must be free.
         """
-        left = [one for one in self.free(need) if one.uuid not in beside]
-        group = {one.device.index for one in self.gpus if one.uuid in beside}
+        candidates = [device for device in self.free(need) if device.uuid not in beside]
+        group = {gpu.device.index for gpu in self.gpus if gpu.uuid in beside}
         chosen: list[str] = []
 
         def order(device: GpuDevice) -> tuple[bool, int, bool, int, int]:
-            island = 1 + len({one.index for one in left}.intersection(device.links))
+            island = 1 + len({other.index for other in candidates}.intersection(device.links))
             missing = count - len(chosen)
             return (
                 device.uuid in self.reserved,
@@ -110,8 +110,8 @@ class GpuPool(Struct, frozen=True, kw_only=True):
             )
 
         for _ in range(count):
-            best = min(left, key=order)
-            left.remove(best)
+            best = min(candidates, key=order)
+            candidates.remove(best)
             group.add(best.index)
             chosen.append(best.uuid)
         return chosen

@@ -16,24 +16,24 @@ def gpus_for(
     kept: Mapping[int, str],
     prepared: Collection[str] = (),
 ) -> tuple[str, ...]:
-    """The GPU of each of ``members``; empty on a node whose GPUs are not known.
+    """Return a GPU UUID for each member, or an empty string where the node's GPUs are unknown.
 
     Args:
-        kept: by rank, what the processes have that stay: one cannot change its GPU.
-        prepared: the GPUs of the job's spares, which newcomers get first.
+        kept: the GPU of each rank whose process stays; a process cannot change its GPU.
+        prepared: the GPUs of the job's spares, which new ranks get first.
     """
     by_node: defaultdict[str, list[int]] = defaultdict(list)
     for member in members:
         by_node[member.node].append(member.rank)
-    found: dict[int, str] = {}
+    by_rank: dict[int, str] = {}
     for node, ranks in by_node.items():
         if (pool := pools.get(node)) is None:
             continue
-        found |= {rank: kept[rank] for rank in ranks if rank in kept}
+        by_rank |= {rank: kept[rank] for rank in ranks if rank in kept}
         new = [rank for rank in ranks if rank not in kept]
         own = [kept[rank] for rank in ranks if rank in kept]
-        ready = [one.uuid for one in pool.free(need) if one.uuid in prepared]
+        ready = [device.uuid for device in pool.free(need) if device.uuid in prepared]
         ready = [uuid for uuid in ready if uuid not in own][: len(new)]
         chosen = pool.choose(need, len(new) - len(ready), [*own, *ready])
-        found |= zip(new, [*ready, *chosen], strict=True)
-    return tuple(found.get(member.rank, "") for member in members)
+        by_rank |= zip(new, [*ready, *chosen], strict=True)
+    return tuple(by_rank.get(member.rank, "") for member in members)

@@ -1,4 +1,4 @@
-"""What a job that waits is told about GPUs."""
+"""Messages that explain why a job is waiting for GPUs."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
 
 
 def why_none_suits(need: GpuNeed, gpus: Sequence[Gpu] | None) -> str:
-    """Why a node could never hold a worker, with a place for the names of nodes; empty if it could."""
+    """Return why none of a node's GPUs meets ``need``, with ``{}`` for node names; otherwise empty."""
     if gpus is None:
         return "the model of the GPUs is not known on {}" if need.words else ""
-    if not gpus or any(need.suits(one.device) for one in gpus):
+    if not gpus or any(need.suits(gpu.device) for gpu in gpus):
         return ""
-    models = _literal(", ".join(sorted({one.device.model for one in gpus})))
-    if need.whole and all(one.device.mig for one in gpus):
+    models = _literal(", ".join(sorted({gpu.device.model for gpu in gpus})))
+    if need.whole and all(gpu.device.mig for gpu in gpus):
         return "only MIG instances on {}, which are for jobs with one worker"
     if need.model:
         return (
@@ -25,8 +25,8 @@ def why_none_suits(need: GpuNeed, gpus: Sequence[Gpu] | None) -> str:
 
 
 def out_of_use(need: GpuNeed, gpus: Sequence[Gpu]) -> str:
-    """How many of ``gpus`` would suit, were they not drained or broken; empty if none."""
-    count = sum(need.suits(one.device) and not need.may_have(one) for one in gpus)
+    """Return a message counting the suitable GPUs that are drained or broken; empty if none are."""
+    count = sum(need.suits(gpu.device) and not need.may_have(gpu) for gpu in gpus)
     if not count:
         return ""
     where = "'distroml gpus' and its incidents show" if need.faulty else "'distroml gpus' shows"

@@ -1,4 +1,4 @@
-"""How many ranks with GPUs some nodes could take as running jobs go or stay; for ``preemption``."""
+"""GPU capacity calculations for choosing which jobs to preempt."""
 
 from __future__ import annotations
 
@@ -14,16 +14,19 @@ from distroml.model.nodes.locations import Domain
 
 
 class GpuRoom(Struct, frozen=True):
-    """A rank needs its slot and its GPU on one node, so neither may be summed by itself."""
+    """The free slots and GPUs available to one job, by node.
+
+    A rank needs its slot and GPU on the same node, so neither can be summed separately.
+    """
 
     slots: dict[str, int]
-    """Those that are free, by node."""
+    """The number of free slots on each node."""
     suitable: dict[str, frozenset[str]]
-    """By node, where they are known."""
+    """The UUIDs of the suitable GPUs on each node whose GPUs are known."""
     gpus: dict[str, int]
-    """How many of those are free."""
+    """The number of free suitable GPUs on each node."""
     domains: dict[str, Domain] = {}
-    """By node, for a job that may have only ``most`` ranks in each."""
+    """Each node's domain, if the job is limited to ``most`` ranks per domain."""
     most: int = 0
 
     @property
@@ -38,11 +41,11 @@ class GpuRoom(Struct, frozen=True):
         return sum(min(self.most, count) for count in by_domain.values())
 
     def gpus_of(self, job: Job) -> Counter[str]:
-        """How many of the suitable GPUs it would free, by node."""
+        """Count, by node, the suitable GPUs that preempting ``job`` would free."""
         return Counter(node for node, uuid in _places(job) if self._counts(job, node, uuid))
 
     def changed(self, job: Job, sign: int) -> GpuRoom:
-        """Once ``job`` has gone (1), or stays after all (-1)."""
+        """Return the capacity after releasing (``sign`` 1) or restoring (-1) a job's allocation."""
         slots, gpus = Counter(node for node, _ in _places(job)), self.gpus_of(job)
         return replace(
             self,
@@ -53,10 +56,10 @@ class GpuRoom(Struct, frozen=True):
     def _counts(self, job: Job, node: str, uuid: str) -> bool:
         if node not in self.suitable:
             return node in self.slots
-        # A rank that has chosen its own is taken to have a suitable one.
+        # A rank that chose its own GPU is assumed to have a suitable one.
         return uuid in self.suitable[node] if uuid else takes_gpus(job.spec)
 
 
 def _places(job: Job) -> Iterator[tuple[str, str]]:
     if (generation := job.generation) is not None:
-        yield from ((one.node, generation.gpu_of(one)) for one in generation.members)
+        yield from ((member.node, generation.gpu_of(member)) for member in generation.members)

@@ -1,4 +1,4 @@
-"""Several nodes on one host may list the same GPUs. In each turn, only one of them offers each."""
+"""Division of GPUs among nodes that share a host, so that only one node offers each GPU."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
 
 
 def divided(pools: Mapping[str, GpuPool], free_slots: Mapping[str, int]) -> dict[str, GpuPool]:
-    """The pools, with each GPU left in that of one node.
+    """Return the pools with each shared GPU left in exactly one node's pool.
 
-    That is the node on which a process has it, or else on which it is out of use. The others go to the first node that has
-    slots for them, so that they stay together.
+    A GPU stays with the node where a process holds it, or else where it is out of use. The rest go to the first node
+    with free slots, so that they stay together.
     """
     listing: defaultdict[str, list[str]] = defaultdict(list)
     unusable = set()
     for node, pool in sorted(pools.items()):
-        for gpu in (one for one in pool.gpus if not one.missing or one.uuid in pool.busy):
+        for gpu in (gpu for gpu in pool.gpus if not gpu.missing or gpu.uuid in pool.busy):
             listing[gpu.uuid].append(node)
             if not gpu.is_usable:
                 unusable.add((node, gpu.uuid))
@@ -35,11 +35,11 @@ def divided(pools: Mapping[str, GpuPool], free_slots: Mapping[str, int]) -> dict
     if all(len(nodes) == 1 for nodes in listing.values()):
         return dict(pools)
     room, dropped = Counter(free_slots), set()
-    for uuid in sorted(listing, key=lambda one: len(listing[one]) > 1 and not tied_to(one)):
+    for uuid in sorted(listing, key=lambda uuid: len(listing[uuid]) > 1 and not tied_to(uuid)):
         owner = min(tied_to(uuid) or listing[uuid], key=lambda node: room[node] <= 0)
         room[owner] -= uuid not in pools[owner].busy and (owner, uuid) not in unusable
         dropped |= {(node, uuid) for node in listing[uuid] if node != owner}
     return {
-        node: replace(pool, gpus=tuple(one for one in pool.gpus if (node, one.uuid) not in dropped))
+        node: replace(pool, gpus=tuple(gpu for gpu in pool.gpus if (node, gpu.uuid) not in dropped))
         for node, pool in pools.items()
     }

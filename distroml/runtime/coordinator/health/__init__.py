@@ -1,1 +1,1 @@
-"""What the leader does about failures that do not crash: it records them, and keeps ranks off faulty and slow hosts."""
+"""The leader's response to anomalies: recording them, and avoiding faulty and slow hosts."""

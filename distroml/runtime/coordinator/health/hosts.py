@@ -17,48 +17,53 @@ from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.spec.health import audit_interval
 
 MAX_AVOIDED: Final = 8
-"""Each costs another attempt at a placement."""
+"""The most hosts that a job avoids; each costs another placement attempt."""
 
 
 def marked_hosts(job: Job, survey: Survey, wall_s: float) -> tuple[str, ...]:
-    """Those that it does without if it can: faulty before doubtful and slow ones, and its own before others."""
+    """Return the hosts that a job should avoid: faulty, then doubtful, then slow ones.
+
+    Within each group, the job's current hosts come first.
+    """
     if not survey.marked:
         return ()
-    own = {one.node for one in job.generation.members} if job.generation else set()
+    own = {member.node for member in job.generation.members} if job.generation else set()
     doubtful = [
-        name for name, one in survey.marked.items() if one.is_doubtful_for(job.project, wall_s)
+        name
+        for name, failures in survey.marked.items()
+        if failures.is_doubtful_for(job.project, wall_s)
     ]
     groups = (survey.faulty_for(job), doubtful, survey.slow_for(job.project, wall_s))
-    names = (name for group in groups for name in sorted(group, key=lambda one: one not in own))
+    names = (name for group in groups for name in sorted(group, key=lambda host: host not in own))
     return tuple(dict.fromkeys(names))[:MAX_AVOIDED]
 
 
 def readmissions(turn: Turn) -> list[Decision]:
-    """End the exclusions that have expired."""
+    """Return decisions that readmit the hosts whose exclusions have expired."""
     now = turn.now.wall_s
     return [
         Decision(
             action=ReadmitHost(name=name, now=now), reason=f"node {name}: an exclusion has expired"
         )
         for name, failures in turn.survey.marked.items()
-        if any(one.has_expired(now) for one in failures.exclusions)
+        if any(exclusion.has_expired(now) for exclusion in failures.exclusions)
     ]
 
 
 def asked_to_move(job: Job) -> list[Member]:
-    """The ranks that would be better off on other nodes."""
+    """Return the ranks that health checks have flagged to move to other nodes."""
     members = job.generation.members if job.generation and job.health.moving else ()
-    return [one for one in members if one.rank in job.health.moving]
+    return [member for member in members if member.rank in job.health.moving]
 
 
 def no_better(turn: Turn, job: Job, going: list[Member]) -> frozenset[str]:
-    """The nodes that are no place for these ranks to move to."""
+    """Return the nodes that moving ranks must not go to: slow nodes and their current ones."""
     slow = turn.survey.slow_for(job.project, turn.now.wall_s)
-    return frozenset(slow).union(one.node for one in going)
+    return frozenset(slow).union(member.node for member in going)
 
 
 def audits_are_outdated(turn: Turn, job: Job, generation: Generation) -> bool:
-    """Whether one of its hosts was set aside, or taken back, since its ranks were told how much to audit."""
+    """Return whether a generation's audit frequency no longer matches its use of faulty hosts."""
     if generation.health is None or job.spec.script is not None:
         return False
     exposed = turn.survey.marked and faulty_hosts(turn.nodes, job, generation)
@@ -66,7 +71,7 @@ def audits_are_outdated(turn: Turn, job: Job, generation: Generation) -> bool:
 
 
 def remark_on_hosts(turn: Turn, job: Job, generation: Generation) -> str:
-    """What the reason of a generation adds, with a semicolon before it."""
+    """Return a ``; ...`` suffix for a generation's reason if it uses faulty hosts; otherwise empty."""
     faulty = faulty_hosts(turn.nodes, job, generation) if turn.survey.marked else []
     if not faulty:
         return ""

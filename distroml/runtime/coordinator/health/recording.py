@@ -1,6 +1,6 @@
-"""Puts the anomalies that workers report into the log, before anything that depends on them. Pure.
+"""Recording of reported anomalies in the replicated log, ahead of dependent decisions. Pure.
 
-Agents report each until the log has it, and the log takes it once, so a new leader needs nothing from the old one.
+Agents repeat an anomaly until it is recorded, and recording is idempotent, so a new leader needs no handover.
 """
 
 from __future__ import annotations
@@ -16,69 +16,81 @@ from distroml.runtime.coordinator.lifecycle.resizing import can_do_without, room
 from distroml.runtime.coordinator.monitoring.facts import Facts
 
 MAX_PER_TURN: Final = 64
-"""Of one job."""
+"""The most anomalies recorded per job in one turn."""
 
 Reported = dict[str, dict[AnomalyKey, Anomaly]]
-"""By run."""
+"""Reported anomalies, by run id and anomaly key."""
 
 
 def reported(facts: Facts) -> Reported:
-    """By any worker, also one that has ended or whose node is lost."""
-    found: Reported = {}
+    """Collect the anomalies of all workers, including exited workers and those on lost nodes."""
+    by_run: Reported = {}
     for node in facts.nodes.values():
         for fact in node.report.workers if node.report else ():
             for anomaly in fact.anomalies:
-                found.setdefault(fact.run_id, {}).setdefault(anomaly.key, anomaly)
-    return found
+                by_run.setdefault(fact.run_id, {}).setdefault(anomaly.key, anomaly)
+    return by_run
 
 
 def unrecorded(job: Job, found: Reported) -> list[Anomaly]:
-    """The oldest first; within a step, one that ends the generation comes last."""
+    """Return a job's reported anomalies that are not yet recorded, oldest first.
+
+    Within a step, an anomaly that ends the generation comes last.
+    """
     if job.run_id not in found:
         return []
-    news = (
-        one
-        for one in found[job.run_id].values()
-        if 0 < one.generation <= job.generation_number and not job.health.has_recorded(one)
+    pending = (
+        anomaly
+        for anomaly in found[job.run_id].values()
+        if 0 < anomaly.generation <= job.generation_number and not job.health.has_recorded(anomaly)
     )
-    return sorted(news, key=lambda one: (one.key[:2], one.remedy.ends_generation, one.key))
+    return sorted(
+        pending, key=lambda anomaly: (anomaly.key[:2], anomaly.remedy.ends_generation, anomaly.key)
+    )
 
 
 def recorded_first(
     turn: Turn, job: Job, anomalies: Sequence[Anomaly], others: Callable[[], list[Decision]]
 ) -> list[Decision]:
-    """The decisions on a job that has ``unrecorded`` anomalies.
+    """Return decisions that record ``anomalies``, followed by the job's other decisions.
 
-    The ``others`` are not held up unless a remedy would overturn them, or a flood of anomalies would stop all supervision.
+    The others are withheld only if a remedy ends the generation or there are over ``MAX_PER_TURN`` anomalies. Always
+    withholding them would let a stream of anomalies stop all supervision.
     """
-    records = [_record(turn, job, one) for one in anomalies[:MAX_PER_TURN]]
-    if len(anomalies) > MAX_PER_TURN or any(one.remedy.ends_generation for one in anomalies):
+    records = [_record(turn, job, anomaly) for anomaly in anomalies[:MAX_PER_TURN]]
+    if len(anomalies) > MAX_PER_TURN or any(
+        anomaly.remedy.ends_generation for anomaly in anomalies
+    ):
         return records
-    # Manifests are written beside the log, and no checkpoint may lack a batch that the log does not know of.
-    skipped = [one.step for one in anomalies if one.skips]
+    # Manifests are written outside the log, so hold them back until the skipped batches are recorded.
+    skipped = [anomaly.step for anomaly in anomalies if anomaly.skips]
     return records + [
-        one
-        for one in others()
-        if not (skipped and isinstance(one.action, WriteManifest) and one.action.step >= skipped[0])
+        decision
+        for decision in others()
+        if not (
+            skipped
+            and isinstance(decision.action, WriteManifest)
+            and decision.action.step >= skipped[0]
+        )
     ]
 
 
 def _record(turn: Turn, job: Job, anomaly: Anomaly) -> Decision:
     run, work = running(job, turn.facts), at_work(job, turn.facts)
     finders = work if work.generation.number == anomaly.generation else run
-    ranks = {one.rank for one in anomaly.suspects if finders.key[1] == anomaly.generation}
-    suspects = [one for one in finders.generation.members if one.rank in ranks]
+    ranks = {suspect.rank for suspect in anomaly.suspects if finders.key[1] == anomaly.generation}
+    suspects = [member for member in finders.generation.members if member.rank in ranks]
     replaced = suspects if anomaly.remedy is Remedy.RESTART else ()
     has_gpus = any(map(finders.generation.gpu_of, suspects))
     command = RecordAnomaly(
         job_id=job.job_id,
         anomaly=anomaly,
-        # A rank's position reaches its agent later than what it has found.
+        # A rank's progress may reach its agent later than the anomaly.
         highest_step=max(run.highest_step, work.highest_step, anomaly.step - 1),
         culprits=tuple(
-            Culprit(one.node, finders.ranks[one.rank].worker)
-            for one in replaced
-            if one.rank in finders.ranks
+            Culprit(member.node, finders.ranks[member.rank].worker)
+            for member in replaced
+            if member.rank in finders.ranks
         ),
         can_spare_gpus=has_gpus and can_do_without(turn, job, suspects),
         why_they_stay=_why_they_stay(turn, job, anomaly, suspects),

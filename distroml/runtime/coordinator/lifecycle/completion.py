@@ -1,4 +1,4 @@
-"""How a run ends: ``FinishRun`` follows from the outcomes of all ranks, once the final checkpoint is settled.
+"""Completion of a run, once all ranks have an outcome and the final checkpoint is settled.
 
 Pure; used by ``reconciler``.
 """
@@ -30,7 +30,7 @@ DIGEST_CHARS = 12
 
 
 def outcomes_of(run: Running) -> dict[int, WorkerOutcome] | None:
-    """The outcome of each rank, or None while one is missing."""
+    """Return every rank's outcome, or None if any rank has none yet."""
     outcomes = {
         member.rank: fact.outcome
         for member in run.generation.members
@@ -40,7 +40,7 @@ def outcomes_of(run: Running) -> dict[int, WorkerOutcome] | None:
 
 
 def have_diverged(outcomes: Mapping[int, WorkerOutcome]) -> bool:
-    """Whether ranks ended with different states."""
+    """Return whether the ranks finished with different state digests."""
     return len({outcome.state_digest for outcome in outcomes.values()}) > 1
 
 
@@ -51,8 +51,8 @@ def finish(
     result: Result | None = None,
     because: Blame | None = None,
 ) -> Decision:
-    """End the run. If ``because`` names a failure, an incident is recorded."""
-    # It may tell of two failures, the first and the last.
+    """Return the decision that finishes a run; with ``because``, it also records an incident."""
+    # The reason may describe two failures, the first and the last.
     reason = shortened(reason, 2 * MAX_REASON_BYTES) + remarks_on(run, result)
     command = FinishRun(
         job_id=run.job.job_id,
@@ -72,7 +72,7 @@ def finish(
 def conclude(
     turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome], at: Progress
 ) -> Decision | None:
-    """The end of a run whose ranks all finished; None while it lacks its final checkpoint.
+    """Decide the final status of a run whose ranks all finished; None while it awaits a checkpoint.
 
     A script that ended right after a restart first has that recorded, and ends in the next turn.
     """
@@ -102,7 +102,7 @@ def conclude(
         not_finite_step=first_not_finite(outcomes.values()),
         skipped_steps=first.skipped_steps,
     )
-    was_stopped = any(one.stopped and not one.ended_early for one in outcomes.values())
+    was_stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
     if was_stopped or (problem and run.job.stop_requested):
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))
     if run.job.spec.script is not None:
@@ -133,7 +133,7 @@ def needs_final_checkpoint(turn: Turn, run: Running) -> bool:
 
 
 def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: str) -> Decision:
-    """How a run ends whose ranks saved their state before the last step: on request, or because its time was over."""
+    """Finish a run that stopped before its last step, on request or at its time limit."""
     where = place_text(outcome.step, run.job)
     if not run.job.stop_requested:
         reason = f"the time limit of {run.job.spec.time_limit_s} s was reached at {where}; {left}"
@@ -144,7 +144,7 @@ def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: 
 
 
 def place_text(step: int, job: Job) -> str:
-    """A place in the run, such as ``step 12 of 100``; without the total if it is unknown."""
+    """Format a position such as ``step 12 of 100``, omitting the total if it is unknown."""
     return f"step {step} of {job.total_steps}" if job.total_steps else f"step {step}"
 
 
@@ -157,7 +157,7 @@ def kept_text(job: Job) -> str:
 
 
 def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> Decision:
-    """The end of a run that failed while it was stopping."""
+    """Return the decision that cancels a run which failed while it was stopping."""
     where = place_text(max(run.highest_step, run.job.highest_step), run.job)
     reason = f"stopped on request at {where}; {_left_text(run.job, why)}"
     return finish(run, JobStatus.CANCELLED, reason, because=because)
@@ -166,7 +166,7 @@ def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> 
 def final_checkpoint_problem(
     turn: Turn, run: Running, outcome: WorkerOutcome, at: Progress
 ) -> str | None:
-    """Empty if all is well, else why there is no final checkpoint; None while undecided."""
+    """Return why the final checkpoint is missing, "" if it is committed, or None while pending."""
     step = outcome.checkpoint_step
     if step is None:
         return next(reversed(at.dead.values()), "the workers wrote none")
@@ -186,7 +186,7 @@ def final_checkpoint_problem(
 
 
 def _timeout_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
-    if any(one.step == step for one in at.complete):
+    if any(checkpoint.step == step for checkpoint in at.complete):
         return turn.settings.final_commit_wait_s
     copying = [
         member

@@ -1,7 +1,7 @@
-"""The end of a generation: who is to blame, and whether the run gets another one.
+"""Handling of a failed generation: what caused it, and whether the run restarts.
 
-Pure; used by ``reconciler``. ``evidence`` finds out what happened; this module decides the
-consequence: recover after a pause, take a corrupt checkpoint out of use, or give up.
+Pure; used by ``reconciler``. ``failure_cause`` determines what happened. This module decides whether to recover after a
+backoff, mark a checkpoint corrupt, or give up.
 """
 
 from __future__ import annotations
@@ -70,11 +70,11 @@ _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPh
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 _OF_A_PROCESS = (FailureKind.ERROR, FailureKind.EXIT, FailureKind.HANG, FailureKind.START_TIMEOUT)
 MAX_SUSPECTS = 8
-"""GPUs that one failure makes suspect. An error that more ranks have at once is hardly that of their GPUs."""
+"""The most GPUs that one failure marks suspect; a more widespread error is unlikely to be theirs."""
 
 
 def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evidence]:
-    """Signs of failure of the ranks of the generation, and of the one that it replaces."""
+    """Collect the signs of failure in a generation and in the one that it replaces."""
     return gather(
         run.job,
         run.generation,
@@ -87,7 +87,7 @@ def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evi
 
 
 def verdict_on(turn: Turn, run: Running, evidence: list[Evidence]) -> Blame | None:
-    """Which rank is to blame; None while only echoes of a failure are seen and the root cause may still show up."""
+    """Return the root cause, or None while only secondary errors are visible and it may yet appear."""
     outgoing = run.job.outgoing
     verdict = blame(evidence, run.generation, turn.now.wall_s, outgoing)
     failing_s = sighting_of(run.job, turn.facts).failing_since_s
@@ -116,7 +116,10 @@ def fail_when_known(turn: Turn, run: Running, evidence: list[Evidence]) -> list[
 def fail_generation(
     turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evidence]
 ) -> list[Decision]:
-    """End the generation: the run recovers, or has failed if it used up its restarts or no restart could help."""
+    """Return the decisions for a failed generation: recover, or fail the run.
+
+    The run fails if it has used up its restarts or no restart could help.
+    """
     job, number = run.job, run.generation.number
     marks = _marks(turn, run, evidence)
     verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
@@ -172,80 +175,92 @@ def _policy_of(turn: Turn, job: Job) -> RestartPolicy:
 
 
 def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evidence]) -> Blame:
-    """The verdict with the GPUs to probe. It is theirs if the first error was a device error, or on a quarantined GPU."""
+    """Add the GPUs that should be probed to a verdict.
+
+    The cause becomes a GPU failure if the first error was a device error or occurred on a quarantined GPU.
+    """
     cause = verdict.cause
     failed = sorted(
-        (one for one in evidence if one.gpu), key=lambda one: (one.rank != cause.rank, one.at)
+        (sign for sign in evidence if sign.gpu), key=lambda sign: (sign.rank != cause.rank, sign.at)
     )
-    places = [(one.node, one.gpu) for one in failed]
+    places = [(sign.node, sign.gpu) for sign in failed]
     # A script's error is dated at its exit, so a peer's may seem to be the first.
-    is_theirs = bool(failed) and (failed[0].rank == cause.rank or cause.kind is FailureKind.ERROR)
-    if not is_theirs and cause.kind in _OF_A_PROCESS and cause.node and cause.rank is not None:
+    is_gpu_fault = bool(failed) and (
+        failed[0].rank == cause.rank or cause.kind is FailureKind.ERROR
+    )
+    if not is_gpu_fault and cause.kind in _OF_A_PROCESS and cause.node and cause.rank is not None:
         number = (run.job.at_work or run.generation).number
         gpu = find_gpu(turn.nodes, cause.node, gpu_of(run.job, cause.rank, number))
         if gpu is not None and gpu.state is GpuState.QUARANTINED:
-            places, is_theirs = [(cause.node, gpu.uuid), *places], True
+            places, is_gpu_fault = [(cause.node, gpu.uuid), *places], True
     gpus = tuple(
         SuspectedGpu(node=node, uuid=uuid, index=gpu.device.index)
         for node, uuid in places[:MAX_SUSPECTS]
         if (gpu := find_gpu(turn.nodes, node, uuid))
     )
-    if not gpus or not is_theirs or cause.kind not in _OF_A_PROCESS:
+    if not gpus or not is_gpu_fault or cause.kind not in _OF_A_PROCESS:
         return replace(verdict, cause=replace(cause, gpus=gpus))
     cause = replace(cause, kind=FailureKind.GPU, gpus=gpus)
     return replace(verdict, cause=cause, reason=f"{verdict.reason} (on {named(gpus[0])})")
 
 
 def suspect_gpus(run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
-    """For device errors that end no generation, such as a newcomer's in a planned change."""
+    """Report GPUs as suspect after device errors that end no generation, such as a joining rank's."""
     reason = "a worker failed with a device error"
     reports = [
         ReportGpu(
-            node=one.node,
-            uuid=one.gpu,
+            node=sign.node,
+            uuid=sign.gpu,
             finding=Finding.SUSPECT,
             reason=reason,
             job_id=run.job.job_id,
         )
-        for one in evidence
-        if one.gpu
+        for sign in evidence
+        if sign.gpu
     ]
-    return [Decision(action=one, reason=reason) for one in reports[:MAX_SUSPECTS]]
+    return [Decision(action=report, reason=reason) for report in reports[:MAX_SUSPECTS]]
 
 
 def end_if_out_of_restarts(run: Running) -> list[Decision]:
-    """For a recovering job whose GPU was not at fault after all. Its incident is recorded already."""
+    """Fail a recovering job that has no restarts left now that its GPU has proved healthy.
+
+    The incident is already recorded.
+    """
     if not is_out_of_restarts(run.job):
         return []
     return [_give_up(run, run.job.spec.max_restarts, run.job.incidents[-1].reason, None)]
 
 
 def _steps_at_stake(turn: Turn, run: Running) -> int:
-    """The completed steps from which this failure's loss is counted.
+    """Return the step count against which this failure's lost work is measured.
 
     A recovery that fails before it trains stands where the incident before left off, whatever its ranks report: newcomers know
     only their checkpoint, and survivors may have steps that are counted as lost already.
     """
-    told = max(run.highest_step, at_work(run.job, turn.facts).highest_step)
+    reported_step = max(run.highest_step, at_work(run.job, turn.facts).highest_step)
     before = run.job.incidents[-1] if run.job.incidents else None
     if before is None or before.next_generation != run.generation.number:
-        return told
+        return reported_step
     has_stepped = any(fact.marks.stepped_at is not None for fact in run.ranks.values())
     if before.resume_step is None or before.recovered_at is not None or has_stepped:
-        return told
-    return max(told, before.resume_step) if told > before.highest_step else before.resume_step
+        return reported_step
+    return (
+        max(reported_step, before.resume_step)
+        if reported_step > before.highest_step
+        else before.resume_step
+    )
 
 
 def _give_up(run: Running, strikes: int, reason: str, verdict: Blame | None) -> Decision:
     first = run.job.first_strike if strikes else ""
-    told = f"gave up after {strikes} restart{'s'[: strikes != 1]} without progress: {reason}"
+    message = f"gave up after {strikes} restart{'s'[: strikes != 1]} without progress: {reason}"
     if first:
-        told += f"; the first time: {first}"
-    return finish(run, JobStatus.FAILED, told, because=verdict)
+        message += f"; the first time: {first}"
+    return finish(run, JobStatus.FAILED, message, because=verdict)
 
 
 def _backoff_s(turn: Turn, job: Job) -> float:
-    """Pause before the next generation of a run that made no progress; it doubles with every failure."""
+    """Return the delay before restarting a run that made no progress; it doubles with each failure."""
     settings = turn.settings
     return min(settings.backoff_limit_s, max(settings.backoff_base_s, job.backoff_s * 2))
 
@@ -276,7 +291,7 @@ def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decis
 
 
 def _waited_s(turn: Turn, run: Running) -> float:
-    """How long the preceding generations have been failing in a row because nodes are unavailable."""
+    """Return how long consecutive generations have been failing on an unreachable checkpoint."""
     since = turn.now.wall_s
     for incident in reversed(run.job.incidents):
         if incident.cause.kind is not FailureKind.CHECKPOINT_AWAY:
@@ -286,21 +301,24 @@ def _waited_s(turn: Turn, run: Running) -> float:
 
 
 def _checked(run: Running, verdict: Blame) -> Blame:
-    """An unusable checkpoint costs no restart, so a claim that names none is an error like any other."""
+    """Reclassify a checkpoint error as an ordinary error if the generation loaded no checkpoint.
+
+    Checkpoint errors do not count as restarts, so a false one would otherwise be retried forever.
+    """
     if verdict.cause.kind in CHECKPOINT_ERRORS and _source(run) is None:
         return replace(verdict, cause=replace(verdict.cause, kind=FailureKind.ERROR))
     return verdict
 
 
 def _source(run: Running) -> Checkpoint | None:
-    """The checkpoint that the generation started from."""
+    """Return the checkpoint that the generation started from, if any."""
     return run.job.source_of(run.generation)
 
 
 def late_start(turn: Turn, run: Running) -> Blame | None:
-    """The blame for a generation that is not training in time; None while it has time left.
+    """Return a start timeout verdict, or None if the generation has started or still has time.
 
-    Those furthest behind keep the others waiting.
+    The ranks that are furthest behind are blamed, since they keep the others waiting.
     """
     sighting = sighting_of(run.job, turn.facts)
     # During a planned change the other ranks keep training, and the status changes with their
@@ -314,36 +332,39 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     ]
     if waited_s < turn.settings.start_deadline_s or not late:
         return None
-    gets_on = turn.now.monotonic_s - sighting.still_since_s < turn.settings.start_deadline_s
+    is_advancing = turn.now.monotonic_s - sighting.still_since_s < turn.settings.start_deadline_s
     may_install = run.job.spec.script or run.job.spec.has_own_stack
-    if may_install and gets_on and waited_s < turn.settings.script_start_deadline_s:
+    if may_install and is_advancing and waited_s < turn.settings.script_start_deadline_s:
         return None
-    if not run.job.spec.script and gets_on and any(map(_advances, run.ranks.values())):
+    if not run.job.spec.script and is_advancing and any(map(_advances, run.ranks.values())):
         return None
     where = [
         f"rank {m.rank} on node {m.node} is {run.ranks[m.rank].phase if m.rank in run.ranks else 'unknown'}"
         for m in late
     ]
     reason = f"not all workers train after {waited_s:.0f} s: {', '.join(where)}"
-    came = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
-    behind = [m for m in late if came[m.rank] == min(came.values())]
+    stages = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
+    behind = [m for m in late if stages[m.rank] == min(stages.values())]
     return made_up(turn, run, FailureKind.START_TIMEOUT, reason, behind)
 
 
 def _advances(fact: WorkerFact) -> bool:
-    """Whether an adapter's rank has begun to initialize, read, send or receive state. From then on only a standstill is limited."""
+    """Return whether an adapter's rank has started to initialize, load or transfer state.
+
+    From then on the start deadline limits only the time without progress.
+    """
     return fact.phase in (WorkerPhase.CONNECTING, WorkerPhase.RESTORING) and fact.signs_of_life > 0
 
 
 def _startup_stage(fact: WorkerFact | None) -> int:
-    """How far a rank that is not yet training has got."""
+    """Return a number that orders starting ranks by how far they have progressed."""
     if fact is None or fact.phase not in _ON_THE_WAY:
         return 0
     return 1 + _ON_THE_WAY.index(fact.phase) + (len(fact.rendezvous) > 0)
 
 
 def hanging(turn: Turn, run: Running) -> Blame | None:
-    """The blame for a rank that keeps the others waiting; None while none does."""
+    """Return a hang verdict against a rank that keeps the others waiting, or None."""
     speaking = turn.survey.views
     seen = {
         member.rank: run.ranks[member.rank]
@@ -361,39 +382,44 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     if run.job.spec.hang_limit_s is not None:
         limits = replace(limits, limit_s=run.job.spec.hang_limit_s)
     elif _policy_of(turn, run.job) is not RestartPolicy.PROGRESS:
-        return None  # it may only wait, or be in a debugger
+        return None  # the script may just be waiting, or be in a debugger
     if run.job.spec.script is not None:
-        found = find_idle(seen, still_s, scripts.hang_limits(run.job, limits))
+        hang = find_idle(seen, still_s, scripts.hang_limits(run.job, limits))
     else:
-        found = find_hang(seen, still_s, limits)
-    if found is None and run.generation.running_at is not None:
-        found = find_mute(seen, limits)
-    if found is None:
+        hang = find_hang(seen, still_s, limits)
+    if hang is None and run.generation.running_at is not None:
+        hang = find_mute(seen, limits)
+    if hang is None:
         return None
-    culprit = next(m for m in run.generation.members if m.rank == found.rank)
-    reason = f"worker {culprit.rank} on node {culprit.node} {found.description}"
+    culprit = next(m for m in run.generation.members if m.rank == hang.rank)
+    reason = f"worker {culprit.rank} on node {culprit.node} {hang.description}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
-    if scripts.holds_state(seen[found.rank]):
-        # Such a script would pass for a survivor, since a thread of its own responds. Any that does not wait may be the one.
+    if scripts.holds_state(seen[hang.rank]):
+        # A hung script would pass for a survivor, since its background thread responds. Blame every rank that is not
+        # waiting.
         others = (m for m in run.generation.members if m is not culprit and m.rank in seen)
         busy = [m for m in others if seen[m.rank].waiting_s <= 0 and STANDSTILL in reason]
         verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit, *busy])
-    elif found.only_script:  # its worker kills it and keeps the standby process
-        cause = replace(verdict.cause, pid=seen[found.rank].program_pid)
+    elif hang.only_script:  # its worker kills it and keeps the standby process
+        cause = replace(verdict.cause, pid=seen[hang.rank].program_pid)
         verdict = replace(verdict, cause=cause, culprits=())
-    return replace(verdict, observed_at=turn.now.wall_s - found.since_s)
+    return replace(verdict, observed_at=turn.now.wall_s - hang.since_s)
 
 
 def lost_at_the_end(
     turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> Blame | None:
-    """The blame for ranks that finished and were lost with their node before their last shard was anywhere else.
+    """Return a verdict for finished ranks whose node was lost before their last shard was replicated.
 
-    The state that the run ended with is gone with them, so it has to be recomputed; None while a
-    node may come back.
+    The final state must then be recomputed. Return None if no shard was lost or a node may still come back.
     """
     step = outcomes[min(outcomes)].checkpoint_step
-    durable = {shard.rank for one in at.open if one.step == step for shard in one.shards}
+    durable = {
+        shard.rank
+        for checkpoint in at.open
+        if checkpoint.step == step
+        for shard in checkpoint.shards
+    }
     lost = [
         (member, gone)
         for member in run.generation.members
@@ -417,7 +443,7 @@ def _may_come_back(turn: Turn, node: str) -> bool:
 
 
 def unasked_stop(turn: Turn, run: Running) -> Blame:
-    """The verdict on workers that stopped cleanly without being asked to."""
+    """Return a verdict for workers that stopped cleanly without a stop request."""
     reason = f"{ranks_text(sorted(run.ranks))} stopped at step {run.highest_step} without a request"
     return made_up(turn, run, FailureKind.ERROR, reason, run.generation.members)
 
@@ -425,7 +451,7 @@ def unasked_stop(turn: Turn, run: Running) -> Blame:
 def made_up(
     turn: Turn, run: Running, kind: FailureKind, reason: str, blamed: Iterable[Member]
 ) -> Blame:
-    """A verdict without evidence against a single worker."""
+    """Build a verdict against ``blamed`` for a failure that the leader detected, such as a timeout."""
     guilty = list(blamed)
     ranks = {member.rank for member in guilty}
     seen = seats(run.job, run.generation, turn.facts)
@@ -450,5 +476,5 @@ def made_up(
 
 
 def is_beyond_start(fact: WorkerFact) -> bool:
-    """Whether a worker came as far as training."""
+    """Return whether a worker is training, finishing or finished."""
     return fact.outcome is not None or fact.phase in _BEYOND_START

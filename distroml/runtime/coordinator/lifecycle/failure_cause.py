@@ -1,7 +1,7 @@
-"""Why a generation is over: finds one ``Cause`` in the facts about its ranks, and describes it in a sentence.
+"""Root cause analysis of a failed generation, from the reported state of its ranks.
 
-Pure; used by ``reconciler``. Each rank gives at most one ``Evidence``. When one rank dies, the collectives
-of the others break within milliseconds, so most evidence is *echo*; the cause is the first that is not.
+Pure; used by ``reconciler``. Each rank yields at most one ``Evidence``. When a rank dies, the others' collectives break
+within milliseconds. Such secondary errors are called *echoes*; the cause is the first failure that is not one.
 """
 
 from __future__ import annotations
@@ -40,9 +40,12 @@ MAX_LINE_BYTES = 400
 MAX_CULPRITS = 128
 """Most processes that are blamed at once. If more fail together they are dead anyway, and nobody has to kill them."""
 STILL_S = 2.0
-"""Ranks that advanced within this time count as training."""
+"""The time since the last progress within which ranks still count as training."""
 MAX_REASON_BYTES = MAX_ERROR_BYTES + 256
-"""Has room for a whole error and where it happened. Together these limits are well under ``commands.MAX_ENTRY_BYTES``."""
+"""The size limit of a reason, enough for a whole error and its location.
+
+Together these limits are well under ``commands.MAX_ENTRY_BYTES``.
+"""
 
 
 class Evidence(Struct, frozen=True, kw_only=True):
@@ -54,7 +57,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     description: str
     """End of a sentence that starts with the worker or the node."""
     at: float
-    """Unix seconds, as the leader's clock shows them; orders the evidence."""
+    """The Unix time of the failure on the leader's clock, by which evidence is ordered."""
     felt_at: float | None = None
     """When the other ranks stalled, if they kept training for long after the failure."""
     echo: bool = False
@@ -63,21 +66,21 @@ class Evidence(Struct, frozen=True, kw_only=True):
     joins: bool = False
     """True for a rank that a planned change would add; the training ranks do not depend on it."""
     culprit: Culprit | None = None
-    """The process, where it is known."""
+    """The failed process, if known."""
     fact: WorkerFact | None = None
     gpu: str = ""
     """UUID of the rank's GPU, if it has failed with a device error."""
 
 
 class Blame(Struct, frozen=True, kw_only=True):
-    """The verdict over a failed generation."""
+    """The verdict on a failed generation: its root cause, and the processes and ranks affected."""
 
     cause: Cause
     collateral: tuple[int, ...]
     culprits: tuple[Culprit, ...] = ()
     observed_at: float
     reason: str
-    """Without the ``generation 4:`` in front."""
+    """The failure's description, without a prefix such as ``generation 4:``."""
     echoes_only: bool
     """True while no root cause is known."""
 
@@ -92,8 +95,7 @@ def gather(
     wall_s: float,
     may_move: bool = False,
 ) -> list[Evidence]:
-    """All signs of failure of the ranks of ``generation``, by rank; during a planned change also those of the generation
-    before.
+    """Collect the signs of failure in ``generation`` and, during a planned change, the outgoing one.
 
     Args:
         wall_s: the present (Unix seconds).
@@ -102,14 +104,14 @@ def gather(
     known = seats(job, generation, facts)
     before = ranks_of(job, job.outgoing, facts) if job.outgoing else {}
     scene = _Scene(job, generation, facts, survey, settings, wall_s, may_move)
-    found: list[Evidence] = []
+    signs: list[Evidence] = []
     for member in generation.members:
         joins = job.outgoing is not None and member.rank in generation.joining
         evidence = _against(scene, member, known.get(member.rank))
         if evidence is not None:
-            found.append(replace(evidence, joins=joins))
-    if found and all(one.echo for one in found):
-        found += _of_nodes_cut_off(scene, known, {one.rank for one in found})
+            signs.append(replace(evidence, joins=joins))
+    if signs and all(sign.echo for sign in signs):
+        signs += _of_nodes_cut_off(scene, known, {sign.rank for sign in signs})
     places = {(member.rank, member.node) for member in generation.members}
     for member in job.outgoing.members if job.outgoing else ():
         fact = before.get(member.rank)
@@ -119,14 +121,16 @@ def gather(
             evidence = _against(scene, member, fact)
             # A rank that left the generation after its last step is no longer needed.
             if evidence is not None and (fact.parked_at is None or evidence.gpu):
-                found.append(evidence)
-    return found
+                signs.append(evidence)
+    return signs
 
 
 _STARTING = (WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
 class _Scene(Struct, frozen=True):
+    """The inputs shared by the functions that collect evidence about one generation."""
+
     job: Job
     generation: Generation
     facts: Facts
@@ -137,6 +141,7 @@ class _Scene(Struct, frozen=True):
 
 
 def _against(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence | None:
+    """Return the evidence that one rank has failed, or None if there is none."""
     if fact is not None and fact.outcome is not None:
         return None  # its work is done and its last shard durable, whatever became of it since
     starting = fact is None or fact.phase in _STARTING
@@ -185,13 +190,13 @@ def blame(
 
 
 def all_ranks(generation: Generation, outgoing: Generation | None) -> list[int]:
-    """The ranks of a generation and of the one that it replaces."""
+    """Return the sorted ranks of a generation and of the one that it replaces."""
     both = generation.members + (outgoing.members if outgoing else ())
     return sorted({member.rank for member in both})
 
 
 def describe_end(fact: WorkerFact) -> str:
-    """How a worker ended, such as ``killed by SIGKILL``."""
+    """Describe how a worker ended, for example ``killed by SIGKILL``."""
     if fact.failure is not None:
         error = shortened(fact.failure.error, MAX_ERROR_BYTES)
         return f"lost its peers: {error}" if _is_echo(fact) else f"failed: {error}"
@@ -209,7 +214,7 @@ def describe_end(fact: WorkerFact) -> str:
 
 
 def signal_name(exit_code: int) -> str:
-    """The signal of a negative exit code, such as ``SIGKILL``."""
+    """Return the signal name for a negative exit code, such as ``SIGKILL``."""
     try:
         return signal.Signals(-exit_code).name
     except ValueError:
@@ -217,22 +222,22 @@ def signal_name(exit_code: int) -> str:
 
 
 def clip_front(text: str, limit_bytes: int) -> str:
-    """The end of ``text``, at most ``limit_bytes`` in UTF-8: a traceback ends with what matters."""
+    """Return at most the last ``limit_bytes`` of ``text`` in UTF-8, the useful part of a traceback."""
     return text.encode()[-limit_bytes:].decode(errors="ignore")
 
 
 def ranks_text(ranks: Sequence[int]) -> str:
-    """Such as ``rank 2`` or ``ranks 2, 3``."""
+    """Format ranks as ``rank 2`` or ``ranks 2, 3``."""
     return f"rank{'s'[: len(ranks) != 1]} {', '.join(map(str, ranks))}"
 
 
 def _of_nodes_cut_off(
     scene: _Scene, known: Mapping[int, WorkerFact], out: set[int]
 ) -> Iterator[Evidence]:
-    """Evidence against ranks whose node disconnected while other ranks lost their peers: the two
-    confirm each other.
+    """Yield evidence against ranks whose node disconnected while other ranks lost their peers.
 
-    The failure detector alone would have to wait, since a closed connection by itself says little.
+    The two signs confirm each other. The failure detector alone would have to wait, since a closed connection proves
+    little.
     """
     for member in scene.generation.members:
         node = scene.facts.nodes.get(member.node)
@@ -242,20 +247,21 @@ def _of_nodes_cut_off(
 
 
 def _trains_on(scene: _Scene) -> bool:
-    """Whether a lost node's ranks are still training despite its silent agent: the others could not
-    advance without them."""
+    """Return whether a lost node's ranks must still be training, because the other ranks advance."""
     generation = scene.job.at_work or scene.generation
     views = scene.survey.views
     speaking = {name for name, view in views.items() if view.speaks}
     lost = [m for m in generation.members if m.node not in speaking]
     seen = ranks_of(scene.job, generation, scene.facts)
-    heard = [seen.get(m.rank) for m in generation.members if m.node in speaking]
-    if not heard or any(one is None or not _is_at_work(one) for one in heard):
+    reported = [seen.get(m.rank) for m in generation.members if m.node in speaking]
+    if not reported or any(fact is None or not _is_at_work(fact) for fact in reported):
         return False
     silent_s = max((_silent_s(scene, member) for member in lost), default=0.0)
     still_s = scene.facts.observed_s - sighting_of(scene.job, scene.facts).still_since_s
-    slowest_s = max((one.timing.slowest_s for one in heard if one and one.timing), default=0.0)
-    finished = any(one and one.outcome for one in heard)  # finishing needs all ranks
+    slowest_s = max(
+        (fact.timing.slowest_s for fact in reported if fact and fact.timing), default=0.0
+    )
+    finished = any(fact and fact.outcome for fact in reported)  # finishing needs all ranks
     advances = finished or still_s < max(STILL_S, 2 * slowest_s)
     return advances and silent_s < scene.settings.agent_grace_s
 
@@ -289,7 +295,10 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
 
 
 def _with_gpu(job: Job, evidence: Evidence) -> Evidence:
-    """A device error is no echo, even if a collective raised it, and its process cannot use the GPU again."""
+    """Attribute the evidence to the rank's GPU if its error is a device error.
+
+    A device error is never secondary, even if a collective raised it, and its process cannot use the GPU again.
+    """
     fact = evidence.fact
     assert fact is not None
     gpu = gpu_of(job, evidence.rank, fact.generation)
@@ -306,13 +315,14 @@ def _with_gpu(job: Job, evidence: Evidence) -> Evidence:
 
 
 def gpu_of(job: Job, rank: int, number: int) -> str:
-    """The GPU of a rank in the generation ``number``, or else in the newest. It is the log's word, not the worker's."""
+    """Return the GPU that the log assigns to a rank in generation ``number``, or else the newest."""
     outgoing = job.outgoing
     generation = outgoing if outgoing and outgoing.number == number else job.generation
     return generation.gpu_of_rank(rank) if generation else ""
 
 
 def _last_words(fact: WorkerFact) -> str:
+    """Return the error output of a failed worker that should be searched for device errors."""
     if fact.failure is not None:
         chain = (line for line in fact.failure.traceback.splitlines() if not line[:1].isspace())
         return "\n".join((fact.failure.error, *chain))
@@ -338,7 +348,7 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
 
 
 def _has_lost_state(fact: WorkerFact) -> bool:
-    """Whether a rank is sound itself, and reports that its generation cannot continue."""
+    """Return whether a healthy rank reports that its generation has no state to resume from."""
     return fact.bereft and fact.phase is WorkerPhase.PARKED
 
 
@@ -350,6 +360,7 @@ def _kind_of_end(fact: WorkerFact) -> FailureKind:
 
 
 def _is_echo(fact: WorkerFact) -> bool:
+    """Return whether a worker's failure is only a consequence of a peer's failure."""
     failure = fact.failure
     if failure is None:
         return fact.phase is WorkerPhase.PARKED and not fact.bereft and fact.exit_code is None
@@ -395,7 +406,7 @@ def _of_absence(
     facts: Facts,
     settings: ReconcilerSettings,
 ) -> Evidence | None:
-    """Evidence from an agent that knows of the generation but does not list the worker."""
+    """Return evidence if an agent knows of the generation but has not listed the worker in time."""
     node = facts.nodes.get(member.node)
     report = node.report if node else None
     if node is None or report is None or not node.holds(member):

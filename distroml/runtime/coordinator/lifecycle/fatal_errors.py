@@ -1,10 +1,9 @@
-"""Whether an error is bound to recur: an invalid spec or dataset, or the same exception at the same step
-or repeatedly.
+"""Detection of errors that no retry can fix: an invalid spec or dataset, or a repeating exception.
 
-Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader decides
-alike. A retry costs little, and giving up too early costs the run. So in doubt the run is tried
-again: whatever may be transient (memory, disks, the network, other processes) keeps its restarts,
-and so does every failure without an exception. Whether other hosts are tried first is up to ``retries``.
+Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader makes the same decision. A
+retry is cheap, while giving up too early loses the run. So errors that may be transient (memory, disks, the network,
+other processes) are retried, as is every failure without an exception. ``retries`` decides whether other hosts are
+tried first.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ MAX_SAME_IN_A_ROW = 3
 """This many failures in a row with the same error end a run, even if it completes steps in
 between."""
 COMPARED_CHARACTERS = 800
-"""The log has only a part of a long error, and numbers in it may have had other lengths."""
+"""How much of two errors is compared; long ones are truncated in the log, at varying points."""
 
 _WRONG_SPEC = tuple(f"{kind.__name__}: " for kind in all_kinds(InvalidSpec))
 _WRONG_DATA = re.compile(
-    rf"^(?:distroml\.errors\.)?((?:{'|'.join(one.__name__ for one in all_kinds(InvalidDataset))}): .*)",
+    rf"^(?:distroml\.errors\.)?((?:{'|'.join(error_type.__name__ for error_type in all_kinds(InvalidDataset))}): .*)",
     re.MULTILINE,
 )
-"""A traceback names the module too."""
+"""A pattern for dataset errors, with the optional module prefix that tracebacks add."""
 _TRANSIENT = re.compile(
     r"out of memory|can't allocate|cannot allocate|MemoryError|ALLOC_FAILED|no space left|quota exceeded"
     r"|too many open files|resource temporarily unavailable|resource busy|text file busy"
@@ -69,11 +68,11 @@ _CHANGING = (
     (re.compile(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b", re.IGNORECASE), "<id>"),
     (re.compile(r"\btmp[a-z0-9_]{6,}"), "<tmp>"),
 )
-"""What differs from one time to the next in the text of the same error."""
+"""Substitutions for the parts of an error message that vary between occurrences."""
 
 
 def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
-    """Why no retry can help, beginning with the error itself; None if one might.
+    """Return the error and why no retry can help, or None if a retry might.
 
     Args:
         cause: the root cause of the failure, not an echo.
@@ -88,9 +87,9 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
     if error.startswith(_WRONG_SPEC) and not has_trained:
         return f"{_quoted(cause)}; the specification is wrong, so no retry can help"
     if _WRONG_DATA.match(error):
-        # A DataLoader raises it again with other words; the file's name is in the last.
-        told = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
-        return f"{_quoted(replace(cause, error=told))}; no retry can help"
+        # A DataLoader re-raises the error with another message; the last match names the file.
+        original = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
+        return f"{_quoted(replace(cause, error=original))}; no retry can help"
     if _is_transient(cause):
         return None
     if _has_come_before(job, cause, highest_step):
@@ -104,7 +103,7 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
 
 
 def may_be_the_hosts(job: Job, cause: Cause) -> bool:
-    """Whether an error that would only come again on its host might not come on another."""
+    """Return whether a repeatable error might be specific to its host."""
     error = cause.error or ""
     is_refusal = error.startswith(_WRONG_SPEC) or _WRONG_DATA.match(error) is not None
     if is_refusal or runs_the_program(job.spec):
@@ -114,12 +113,12 @@ def may_be_the_hosts(job: Job, cause: Cause) -> bool:
 
 
 def untried(fatal: str, waited_s: float) -> str:
-    """The reason of a run that ends although other hosts might have helped."""
+    """Reword a fatal reason to say that other hosts might have helped but had no capacity."""
     return f"{_NO_RETRY.sub('', fatal)}; other nodes had no capacity for it within {waited_s:.0f} s"
 
 
 def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
-    """Whether the run failed with the same error at the same step, and has not got past that since."""
+    """Return whether the run already failed with this error at this step and has not passed it since."""
     reached = highest_step
     for incident in reversed(job.incidents):
         # Others may have completed the step that this rank failed after.
@@ -132,27 +131,29 @@ def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
 
 
 def _keeps_coming(job: Job, cause: Cause) -> bool:
-    """Whether the last failures all had this error, at whatever steps.
+    """Return whether the last ``MAX_SAME_IN_A_ROW`` failures had this error, at any steps.
 
     Survivors may complete a step each time before a replacement fails, so progress alone does not show a way out.
     """
-    failures = [one.cause for one in job.incidents if one.cause.kind not in BLAMELESS]
+    failures = [
+        incident.cause for incident in job.incidents if incident.cause.kind not in BLAMELESS
+    ]
     last = failures[1 - MAX_SAME_IN_A_ROW :]
     return len(last) == MAX_SAME_IN_A_ROW - 1 and all(
-        are_the_same(one, cause) and not _is_transient(one) for one in last
+        are_the_same(earlier, cause) and not _is_transient(earlier) for earlier in last
     )
 
 
-def are_the_same(one: Cause, other: Cause) -> bool:
-    """Whether two failures had one error, wherever and whenever."""
-    if one.kind is not other.kind:
+def are_the_same(cause: Cause, other: Cause) -> bool:
+    """Return whether two failures have the same error, ignoring nodes, pids, addresses and times."""
+    if cause.kind is not other.kind:
         return False
-    nodes = tuple({node for node in (one.node, other.node) if node})
-    return _comparable(one, nodes) == _comparable(other, nodes)
+    nodes = tuple({node for node in (cause.node, other.node) if node})
+    return _comparable(cause, nodes) == _comparable(other, nodes)
 
 
 def _comparable(cause: Cause, nodes: tuple[str, ...]) -> str:
-    """The text of an error without what differs each time: addresses, times, and who it was."""
+    """Normalize an error message by masking addresses, times, pids and node names."""
     text = cause.error or ""
     if cause.pid is not None:
         text = re.sub(rf"(?<!\d){cause.pid}(?!\d)", "<pid>", text)
@@ -167,17 +168,18 @@ def _comparable(cause: Cause, nodes: tuple[str, ...]) -> str:
 
 
 def _is_transient(cause: Cause) -> bool:
-    """Whether the error, or one in its chain, may be transient. Source lines in the traceback are
-    ignored."""
+    """Return whether the error or one in its chain may be transient, ignoring quoted source lines."""
     lines = (cause.traceback or "").splitlines()
-    told = [line for line in lines if line and not line[0].isspace()]
-    told = [
-        line for line in told if not line.startswith(("Traceback ", "During handling", "The above"))
+    messages = [line for line in lines if line and not line[0].isspace()]
+    messages = [
+        line
+        for line in messages
+        if not line.startswith(("Traceback ", "During handling", "The above"))
     ]
-    return any(_TRANSIENT.search(line) for line in (cause.error or "", *told))
+    return any(_TRANSIENT.search(line) for line in (cause.error or "", *messages))
 
 
 def _quoted(cause: Cause) -> str:
-    """The error on one line, with who reported it: other nodes may have what this one lacks."""
+    """Format the error on one line with its rank and node, since it may be specific to that node."""
     text = " ".join((cause.error or "").split()).rstrip(".")
     return f"{text} (worker {cause.rank} on node {cause.node})"

@@ -77,7 +77,7 @@ _AT_WORK = (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
 def request_of(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey, *, nominated: bool
 ) -> Request:
-    """What a job that is ``WAITING`` asks the scheduler for."""
+    """Build the scheduler request for a queued or recovering job."""
     recovering = job.status is JobStatus.RECOVERING
     resources = job.spec.resources
     left = _left_of(job, facts, seen) if recovering else ()
@@ -129,7 +129,7 @@ def request_of(
 def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Request:
     """Ask for the job's former nodes, whose disks may have its saves, and wait for those whose slots are not free yet."""
     members = job.generation.members if job.generation else ()
-    former = tuple(dict.fromkeys(one.node for one in members))
+    former = tuple(dict.fromkeys(member.node for member in members))
     awaited = [node for node in freeing if node in former or not former][:MAX_NAMED_NODES]
     held = f"slots are about to be free on {', '.join(awaited)}" if awaited else ""
     avoided = request.avoided if request.leaves else ()
@@ -139,7 +139,7 @@ def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Re
 
 
 def _with_gpus(request: Request, need: GpuNeed, job: Job, left: _Left, seen: Survey) -> Request:
-    survivors = [(one.node, fact.gpu) for one, fact in left if _keeps_its_place(job, fact)]
+    survivors = [(member.node, fact.gpu) for member, fact in left if _keeps_its_place(job, fact)]
     kept = frozenset(
         uuid
         for node, uuid in survivors
@@ -155,7 +155,11 @@ def _with_gpus(request: Request, need: GpuNeed, job: Job, left: _Left, seen: Sur
 
 
 def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
-    """False for spares. Nor may the newcomer of a failed planned change displace a rank that has pieces."""
+    """Return whether a process counts as a survivor that retains its rank.
+
+    Spares do not. Neither does a new process from a failed planned change, which must not displace a rank that holds
+    sharded state.
+    """
     if has_pieces(job.spec) and job.generation is not None and job.generation.planned:
         return _has_state(fact)
     return fact.generation > 0
@@ -165,7 +169,7 @@ _Left = tuple[tuple[Member, WorkerFact], ...]
 
 
 def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
-    """A failed generation's survivors, with their former ranks, and its spares, on usable nodes."""
+    """Return a failed generation's survivors, with their former ranks, and its spares on usable nodes."""
     incarnations = {host.node: host.incarnation for host in seen.hosts}
     return tuple(
         (Member(fact.rank, 0, name, incarnations[name]), fact)
@@ -177,7 +181,7 @@ def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
 
 
 def _without_damaged_state(job: Job, fact: WorkerFact) -> WorkerFact:
-    """The process as it will be: it drops a state from before a rollback, whether it knows of that yet or not."""
+    """Return ``fact`` without state from before a rollback, which the process is going to discard."""
     if not job.is_rolled_back(fact.generation) or not _has_state(fact):
         return fact
     phase = fact.phase if fact.phase not in _AT_WORK else WorkerPhase.PARKED
@@ -185,7 +189,10 @@ def _without_damaged_state(job: Job, fact: WorkerFact) -> WorkerFact:
 
 
 def _may_keep_gpu(job: Job, seen: Survey, node: str, fact: WorkerFact) -> bool:
-    """One that is out of use only for the sake of the state on it, and not if it is known to be broken."""
+    """Return whether a surviving process may continue on its GPU.
+
+    A GPU that is out of use is allowed only to preserve the state on it, and never if it is quarantined.
+    """
     if _cannot_start_nccl(job, seen, node):
         # NCCL opens all GPUs once in each process, so only one that has trained can connect again.
         has_trained = _has_state(fact) if job.spec.script is None else holds_state(fact)
@@ -209,14 +216,17 @@ def _has_state_on(job: Job, left: _Left, node: str) -> bool:
 
 
 def has_unsaved_steps(turn: Turn, job: Job) -> bool:
-    """Whether a recovering job has more than its last commit: in survivors, or in a checkpoint that is being committed."""
+    """Return whether a recovering job has progress beyond its last commit.
+
+    That progress is in its survivors or in a checkpoint that is being committed.
+    """
     done = _survivors_step(_left_of(job, turn.facts, turn.survey)) or 0
     committing = _awaited(job, turn.facts, turn.now, turn.settings, None) is not None
     return committing or done > job.steps_in(job.origin())
 
 
 def _survivors_step(left: _Left) -> int | None:
-    """Most steps that any survivor completed; None where none has a state."""
+    """Return the highest step that any survivor completed, or None if none has state."""
     return max((fact.step for _, fact in left if _has_state(fact)), default=None)
 
 
@@ -225,7 +235,7 @@ def _has_state(fact: WorkerFact) -> bool:
 
 
 def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: _Left) -> str:
-    """Why a recovering job may not start yet although there may be slots; empty if it may."""
+    """Return why a recovering job must wait even if slots are free, or an empty string."""
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s
     if waited_s < job.backoff_s:
         return f"it restarts {job.backoff_s:.1f} s after the failure"
@@ -238,9 +248,10 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: 
 def _held_if_short(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey
 ) -> str:
-    """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours.
+    """Return why a job should briefly wait for slots that are about to be free, or an empty string.
 
-    And a job on one node or in one domain that misses the slot of the rank that failed would leave all its survivors behind.
+    A dataset job takes what is free and never grows, so it would miss such a slot for hours. A job confined to one node
+    or domain that missed its failed rank's slot would have to abandon all its survivors.
     """
     freeing = seen.freeing
     failed = job.generation if job.status is JobStatus.RECOVERING else None
@@ -248,7 +259,7 @@ def _held_if_short(
         freeing = tuple(node for node in freeing if node == failed.members[0].node)
     elif failed and (wish := wish_of(job.spec)) and wish.within:
         own = seen.location(failed.members[0].node).domain(wish.within)
-        freeing = tuple(one for one in freeing if seen.location(one).domain(wish.within) == own)
+        freeing = tuple(node for node in freeing if seen.location(node).domain(wish.within) == own)
     elif not runs_the_program(job.spec):
         return ""
     if not freeing:
@@ -261,50 +272,55 @@ def _held_if_short(
 def _awaited(
     job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, done: int | None
 ) -> int | None:
-    """The newest step whose commit is awaited; None if the survivors' ``done`` steps already reach
-    it."""
+    """Return the newest step beyond ``done`` whose commit the recovery should wait for, or None."""
     if now.monotonic_s - sighting_of(job, facts).since_s >= settings.commit_wait_s:
         return None
     assert job.generation is not None  # the job is recovering
-    number, goes_on = job.generation.number, job.generation.resume_step
+    number, resume_step = job.generation.number, job.generation.resume_step
     committing = [
         step
-        for job_id, of, step in facts.writing
+        for job_id, generation, step in facts.writing
         # Include the previous generation's checkpoints if the log would accept them: the failed one
         # may never have started.
         if job_id == job.job_id
-        and not job.is_rolled_back(of)
-        and (of == number or (of == number - 1 and (job.generation.planned or step <= goes_on)))
+        and not job.is_rolled_back(generation)
+        and (
+            generation == number
+            or (generation == number - 1 and (job.generation.planned or step <= resume_step))
+        )
     ]
     # Survivors resume from their own steps; the commit may come when they do (see the state machine).
     return max((step for step in committing if done is None or done < step), default=None)
 
 
 def on_waiting(turn: Turn, job: Job) -> list[Decision]:
-    """For a QUEUED job: form a generation once the scheduler has found slots for its ranks."""
+    """Form a generation for a QUEUED job once the scheduler has found slots for its ranks."""
     placement = turn.schedule.placements.get(job.job_id)
     return [_form(turn, job, placement, None)] if placement else []
 
 
 def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
-    """The highest step that a surviving rank is certain to have; None if they may have no complete state.
+    """Return the highest step that a placed survivor is sure to have; None if state may be incomplete.
 
     If only some of a node's survivors stay, its agent chooses which.
     """
-    kept: _Left = ()
+    survivors: _Left = ()
     left = _left_of(job, turn.facts, turn.survey)
-    staying = [one.node for one in placement.members if one.rank not in placement.joining]
+    staying = [member.node for member in placement.members if member.rank not in placement.joining]
     for node in set(staying):
-        here = [one for one in left if one[0].node == node and one[1].generation > 0]
-        here.sort(key=lambda one: _survivors_step((one,)) or 0)
-        kept += tuple(here[: staying.count(node)])
-    return _survivors_step(kept) if _have_all_pieces(job, kept) else None
+        here = [
+            survivor for survivor in left if survivor[0].node == node and survivor[1].generation > 0
+        ]
+        here.sort(key=lambda survivor: _survivors_step((survivor,)) or 0)
+        survivors += tuple(here[: staying.count(node)])
+    return _survivors_step(survivors) if _have_all_pieces(job, survivors) else None
 
 
 def _have_all_pieces(job: Job, survivors: _Left) -> bool:
-    """Whether that is known: pieces are under way until a generation trains.
+    """Return whether the survivors are known to hold every piece of the state.
 
-    Either answer is safe. The ranks resume from the newest complete state that they find, and leave if it is less than promised.
+    That is unknown until a generation trains, since pieces may be in transit. Either result is safe: ranks resume from
+    the newest complete state that they find, and leave if it is older than promised.
     """
     if not has_pieces(job.spec):
         return True
@@ -316,7 +332,7 @@ def _have_all_pieces(job: Job, survivors: _Left) -> bool:
 
 
 def on_recovering(turn: Turn, job: Job) -> list[Decision]:
-    """For a RECOVERING job: commit what was complete when the generation failed, then form the next one."""
+    """Commit a RECOVERING job's complete checkpoints, then form its next generation."""
     run = running(job, turn.facts)
     initial = job.origin()
     if initial is not None and initial is job.initial and initial.reason:
@@ -328,7 +344,9 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
         return writing
     done = _steps_kept(turn, job, placement)
     if any(
-        one.action.step > (done or 0) for one in writing if isinstance(one.action, WriteManifest)
+        decision.action.step > (done or 0)
+        for decision in writing
+        if isinstance(decision.action, WriteManifest)
     ):
         return writing  # commit first, then resume from it
     if _awaited(job, turn.facts, turn.now, turn.settings, done) is not None:
@@ -338,7 +356,7 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
     if job.spec.script is not None:
-        # Survivors in place have read their ranks for good.
+        # Scripts that survive in place have already read their ranks, which therefore cannot change.
         stays = any(holds_state(fact) for _, fact in _left_of(job, turn.facts, turn.survey))
         stays &= not (job.last_attempt and job.last_attempt.given_up)
         placement, done = placement if stays else side_by_side(placement), None
@@ -378,12 +396,12 @@ def _formed(turn: Turn, job: Job, generation: Generation, *, out_of_turn: bool =
 
 
 def _locations(turn: Turn, placement: Placement) -> dict[str, Location]:
-    found = {one.node: turn.survey.location(one.node) for one in placement.members}
-    return found if len(set(found.values())) > 1 else {}
+    locations = {member.node: turn.survey.location(member.node) for member in placement.members}
+    return locations if len(set(locations.values())) > 1 else {}
 
 
 def _assigned(gpus: tuple[str, ...]) -> tuple[str, ...]:
-    """No entries where no node's GPUs are known, as below the level that has them."""
+    """Return ``gpus``, or an empty tuple if none is known, as at levels without GPU assignment."""
     return gpus if any(gpus) else ()
 
 
@@ -418,21 +436,21 @@ def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> 
 
 
 def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
-    nodes = [one.node for one in owned.placement.members]
+    nodes = [member.node for member in owned.placement.members]
     locations = by_rank(_locations(turn, owned.placement), nodes)
     layout = layout_of(job.spec, nodes, owned.owners, locations)
-    moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
+    moves = owned.reason if job.datasets else ""  # other jobs have no dataset files to fetch again
     wish = wish_of(job.spec)
     where = whereabouts(wish, [turn.survey.location(node) for node in nodes]) if wish else ""
     passes = OUT_OF_TURN if owned.placement.out_of_turn else ""
     remarks = (where, passes, moves, layout.warning(saves=job.spec.saves))
-    return "".join(f"; {one}" for one in remarks if one)
+    return "".join(f"; {remark}" for remark in remarks if remark)
 
 
 def _initial_text(job: Job) -> str:
     wanted, initial = job.spec.init_from, job.initial
     assert wanted is not None
-    assert initial is not None  # the one follows from the other
+    assert initial is not None  # set whenever ``init_from`` is
     what = "the model in " if wanted.weights_only else ""
     return f"{what}the checkpoint of step {initial.step} of job {wanted.job}"
 
@@ -441,7 +459,7 @@ def _initial_text(job: Job) -> str:
 
 
 def change(turn: Turn, run: Running) -> list[Decision]:
-    """Begin a planned change: ranks or spares of a running job belong elsewhere, and there is capacity for them."""
+    """Start a planned change if a running job's ranks, spares or audit frequency should change."""
     job, placement = run.job, turn.changes.get(run.job.job_id)
     if placement is None:
         is_due = audits_are_outdated(turn, job, run.generation) and is_settled(turn, job)
@@ -466,13 +484,13 @@ def change(turn: Turn, run: Running) -> list[Decision]:
 
 def _gpus_left(turn: Turn, run: Running, placement: Placement) -> str:
     members, survey = run.generation.members, turn.survey
-    left = (one for one in members if survey.gpu_of(run.job, one) not in placement.gpus)
+    left = (member for member in members if survey.gpu_of(run.job, member) not in placement.gpus)
     names = unusable_gpus(survey, run.job, left)
     return f"; it leaves {names}" if names else ""
 
 
 def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
-    """Give up a planned change that no rank has made yet. The ranks that train continue."""
+    """Cancel a planned change before any rank has switched, so that the training ranks continue."""
     outgoing = run.job.outgoing
     if outgoing is None:
         return []

@@ -1,16 +1,19 @@
-"""Moves ranks away from their nodes when no other rank has their state: they save it, and the run
-resumes elsewhere.
+"""Migration through a checkpoint, for ranks that must move but cannot hand over their state.
 
-Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
-which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
-at once; and none can if only nodes with workers of another version have capacity. Nor is it
-enough that some stay if all holders of a piece leave, and a job on one node, or one that has no room in its domain, moves as a whole.
-Then ``VacateGeneration`` has the ranks stop
-at a step boundary and save a checkpoint there. Once that is
-committed, the generation ends, and the next one begins with it as soon as there is capacity. Whoever
-dies meanwhile, the log knows which checkpoint is complete.
+Pure; used by ``reconciler``. A planned change (``resizing``) needs ranks that stay and transfer the state. That is
+impossible if:
 
-A script that recovers in place needs none of that: its ranks are replaced as after a failure, while others stay with the state.
+- the job's only rank is drained, or all its nodes shut down at once;
+- only nodes with another worker version have capacity;
+- all holders of some piece leave;
+- the job must move as a whole, because it runs on one node or its domain is full.
+
+``VacateGeneration`` then makes the ranks stop at a step boundary and save a checkpoint. Once that is committed the
+generation ends, and the next one resumes from it when there is capacity. The log records which checkpoint is complete,
+so a crash during migration is safe.
+
+A script that recovers in place needs no checkpoint: its ranks are replaced as after a failure, while the others hold
+the state.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import (
 
 
 def has_no_successor(turn: Turn, run: Running) -> bool:
-    """Whether the ranks have to leave their nodes and no other process could take over their state."""
+    """Return whether ranks must leave their nodes now with no process able to take over their state."""
     spec, members = run.job.spec, run.generation.members
     if turn.survey.evicting.isdisjoint(member.node for member in members):
         return False
@@ -57,7 +60,9 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     if run.job.outgoing is not None or (planned and not planned.keeps_ranks_of(run.generation)):
         return False
     views = [turn.survey.views.get(member.node) for member in members]
-    lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
+    lasting = [
+        member for member, view in zip(members, views, strict=True) if not (view and view.leaving)
+    ]
     stops = len(lasting) < len(members)
     if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
         return True  # what is not saved now is lost, whether there is capacity elsewhere or not
@@ -78,8 +83,10 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
         ):
             return False
         held = Counter(member.node for member in staying)
-        anew = by_version(replace(one, free=one.free + held[one.node]) for one in hosts).values()
-        most = max((most_ranks(wish_of(spec), alike) for alike in anew), default=0)
+        host_groups = by_version(
+            replace(host, free=host.free + held[host.node]) for host in hosts
+        ).values()
+        most = max((most_ranks(wish_of(spec), group) for group in host_groups), default=0)
         return most >= spec.resources.fewest or (stops and spec.script is not None)
     free = free_slots(hosts)
     if spec.script is not None:
@@ -101,16 +108,16 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
 
 
 def _open_to(turn: Turn, run: Running, staying: Sequence[Member]) -> list[Host]:
-    """What is free for the next generation. A rank that leaves only its GPU frees its slot for that."""
+    """Return the hosts available to the next generation, counting slots freed by a change of GPU."""
     hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
     if (need := need_of(run.job)) is None:
         return list(hosts)
-    freed = Counter(one.node for one in run.generation.members if one not in staying)
-    return [replace(one, free=one.free + freed[one.node]).with_gpus(need) for one in hosts]
+    freed = Counter(member.node for member in run.generation.members if member not in staying)
+    return [replace(host, free=host.free + freed[host.node]).with_gpus(need) for host in hosts]
 
 
 def _room(turn: Turn, run: Running, staying: Sequence[Member]) -> int:
-    """How many newcomers could join ``staying``."""
+    """Return how many new ranks could join ``staying``."""
     members, wish, survey = run.generation.members, wish_of(run.job.spec), turn.survey
     hosts = by_version(_open_to(turn, run, staying)).get(survey.worker_protocol(members) or 0, [])
     barred = outside(wish, hosts, survey.locations_of(members))
@@ -119,14 +126,14 @@ def _room(turn: Turn, run: Running, staying: Sequence[Member]) -> int:
 
 
 def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
-    """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
+    """Request that the ranks save a checkpoint and exit, if they must move and have not been asked."""
     if run.generation.vacated or not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
         return []
     if going := _to_replace(turn, run):
         return _replace(turn, run, going)
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
-    if any(one and one.node.drain_deadline and one.notice_s is None for one in views):
-        return []  # its next report tells all nodes the deadline, which a script asks for at once
+    if any(view and view.node.drain_deadline and view.notice_s is None for view in views):
+        return []  # wait until a report carries the deadline, which a script queries immediately
     number = run.generation.number
     then = "a checkpoint is saved, and the run resumes elsewhere"
     if run.job.spec.script is not None:
@@ -137,23 +144,29 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
 
 
 def _saves_to_move(turn: Turn, run: Running) -> bool:
-    """Whether ranks that asked for other nodes have the only copy of a piece, and all ranks beside them could go too."""
-    job, asking = run.job, {one.node for one in asked_to_move(run.job)}
+    """Return whether ranks flagged to move must do so through a checkpoint, and have somewhere to go.
+
+    That is the case if their nodes hold the only copy of a piece, and all ranks on those nodes fit elsewhere.
+    """
+    job, asking = run.job, {member.node for member in asked_to_move(run.job)}
     if not asking or job.job_id in turn.changes or job.is_to_end or not is_settled(turn, job):
         return False
-    going = [one for one in run.generation.members if one.node in asking]
-    staying = [one for one in run.generation.members if one not in going]
+    going = [member for member in run.generation.members if member.node in asking]
+    staying = [member for member in run.generation.members if member not in going]
     is_needed = not staying or not hold_all_pieces(job.spec, run.generation, staying)
     return is_needed and room_elsewhere(turn, job, going) >= len(going)
 
 
 def _to_replace(turn: Turn, run: Running) -> list[Member]:
-    """The ranks that can leave while others keep the state in place. If all are to leave, the last one follows in a second move."""
+    """Return the script ranks that can be replaced while the others hold the state in place.
+
+    If all ranks must leave, the last one follows in a second move.
+    """
     members, survey = run.generation.members, turn.survey
     if run.job.spec.resources.one_node or not any(map(holds_state, run.ranks.values())):
         return []
-    going = [one for one in members if survey.to_move(run.job, one)]
-    staying = [one for one in members if one not in going]
+    going = [member for member in members if survey.to_move(run.job, member)]
+    staying = [member for member in members if member not in going]
     if survey.worker_protocol(members) is None or _room(turn, run, staying) < len(going):
         return []
     if staying:
@@ -163,9 +176,12 @@ def _to_replace(turn: Turn, run: Running) -> list[Member]:
 
 
 def _replace(turn: Turn, run: Running, going: Sequence[Member]) -> list[Decision]:
-    """Nothing until all ranks have made a step: a newcomer of the last recovery may not have the state yet."""
+    """Fail the generation in order to replace the ranks in ``going`` by recovery in place.
+
+    This waits until all ranks have completed a step, since a process from the last recovery may not have the state yet.
+    """
     facts = [run.ranks.get(member.rank) for member in run.generation.members]
-    if not all(one and holds_state(one) and one.marks.stepped_at is not None for one in facts):
+    if not all(fact and holds_state(fact) and fact.marks.stepped_at is not None for fact in facts):
         return []
     reason = f"{_left(turn, run, going)}; the others keep the state in place"
     return fail_generation(turn, run, made_up(turn, run, FailureKind.NODE_LEFT, reason, going), [])
@@ -174,7 +190,7 @@ def _replace(turn: Turn, run: Running, going: Sequence[Member]) -> list[Decision
 def end_when_vacated(
     turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> list[Decision]:
-    """The end of a generation whose ranks have ended as asked; nothing while their checkpoint is being committed."""
+    """End a generation whose ranks have vacated, once their checkpoint is committed or has failed."""
     outcome = outcomes[min(outcomes)]
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"

@@ -1,4 +1,4 @@
-"""What the reason of an ended run says about its numbers: that they were not finite, and what bitwise reproducibility depends on. Pure."""
+"""Notes in a finished run's reason about non-finite values and bitwise reproducibility. Pure."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from distroml.model.reports import first_not_finite
 from distroml.runtime.coordinator.decisions import Running
 
 MAX_PLATFORMS_BYTES = 400
-"""The result has all of them."""
+"""The size limit of the note on platforms; the job's result lists them all."""
 
 
 def remarks_on(run: Running, result: Result | None) -> str:
-    """What is added to the reason, each with a semicolon before it."""
+    """Return the notes on numerics to append to a run's final reason, each preceded by a semicolon."""
     seen = run.job.not_finite_step or first_not_finite(run.ranks.values())
     step = result.not_finite_step if result else seen
     remarks = (
@@ -21,7 +21,7 @@ def remarks_on(run: Running, result: Result | None) -> str:
         _checkpoints_text(run.job),
         _platforms_text(result) if result else "",
     )
-    return "".join(f"; {one}" for one in remarks if one)
+    return "".join(f"; {remark}" for remark in remarks if remark)
 
 
 def _checkpoints_text(job: Job) -> str:
@@ -39,9 +39,9 @@ def _checkpoints_text(job: Job) -> str:
 def _platforms_text(result: Result) -> str:
     if round_alike(use.platform for use in result.platforms):
         return ""
-    told = (
+    uses = (
         f"{use.platform} in steps {use.first_step} to {use.last_step or result.step}"
         for use in result.platforms
     )
-    text = f"its exact result depends on hosts that round differently: {' and '.join(told)}"
+    text = f"its exact result depends on hosts that round differently: {' and '.join(uses)}"
     return shortened(text, MAX_PLATFORMS_BYTES)

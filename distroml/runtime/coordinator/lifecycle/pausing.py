@@ -1,4 +1,4 @@
-"""When a run that is paused or preempted releases its slots.
+"""Release of a paused or preempted run's slots.
 
 Pure; used by ``reconciler``. The state machine marks its generation as vacated, so the ranks save a checkpoint
 at a step boundary and end, as when they leave a node (``migration``). A failure meanwhile is recovered from as
@@ -29,7 +29,7 @@ from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
 def release_when_saved(
     turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
 ) -> list[Decision]:
-    """Release a run whose ranks have ended as asked; nothing while their checkpoint is being committed."""
+    """Release the slots of a run whose ranks have exited, once its checkpoint is committed or failed."""
     job, outcome = run.job, outcomes[min(outcomes)]
     if job.spec.script is not None:
         return _release(turn, job, outcome.step, SCRIPT_KEEPS)

@@ -1,8 +1,8 @@
-"""Which running jobs are preempted for one that waits, where their project's policy allows it.
+"""Selection of running jobs to preempt for a waiting job, where project policy allows it.
 
-Pure; used by ``reconciler`` once the queue was served. Jobs are preempted only if that lets the waiter start.
-Nothing goes back and forth: priorities give way only to higher ones, a project reclaims only up to its fair
-share and only from those above theirs, and the freed slots are kept for the waiter (``Request.nominated``).
+Pure; used by ``reconciler`` after scheduling. Jobs are preempted only if that lets the waiting job start. Preemption
+cannot oscillate: a job yields only to a higher priority, a project reclaims only up to its fair share and only from
+projects above theirs, and the freed slots are reserved for the waiting job (``Request.nominated``).
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from distroml.runtime.coordinator.scheduling.topology.versions import by_version
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts
 
 MAX_RECLAIMS: Final = 4
-"""Waiting jobs for which other projects are searched in one turn; each search may scan all running jobs."""
+"""The most jobs per turn that try to reclaim from other projects; each may scan all running jobs."""
 
 
 class _Gap(Struct, frozen=True, kw_only=True):
-    """What keeps a job from starting on one set of nodes."""
+    """The shortfall in slots and quota that stops a job from starting on one set of nodes."""
 
     nodes: Set[str]
     slots: int
@@ -45,7 +45,7 @@ class _Gap(Struct, frozen=True, kw_only=True):
     project: Project
     used: Usage
     room: GpuRoom | None = None
-    """For a job that is to be given GPUs, or must be spread; it lacks ``slots`` but for what this has."""
+    """Per-node capacity, for a job that needs GPUs or must be spread; it is subtracted from ``slots``."""
 
     @property
     def is_closed(self) -> bool:
@@ -53,14 +53,14 @@ class _Gap(Struct, frozen=True, kw_only=True):
         return lacking <= 0 and not exceeded(self.project.quota, self.wanted, self.used)
 
     def slots_of(self, job: Job) -> int:
-        """What the job has of that which is lacking."""
+        """Return how many of the needed slots or GPUs ``job`` occupies."""
         if self.room is not None:
             return self.room.gpus_of(job).total()
         members = job.generation.members if job.generation else ()
         return sum(member.node in self.nodes for member in members)
 
     def without(self, job: Job) -> _Gap:
-        """What is left of it once ``job`` has gone."""
+        """Return the shortfall that remains after preempting ``job``."""
         return replace(self._freed(job, 1), used=self.used - self._quota_of(job))
 
     def with_back(self, job: Job) -> _Gap:
@@ -76,7 +76,7 @@ class _Gap(Struct, frozen=True, kw_only=True):
 
 
 def claim(turn: Turn) -> dict[str, list[Decision]]:
-    """The decision about each waiting job that is to keep its turn."""
+    """Return, by job id, the decisions that let waiting jobs hold their place in the queue."""
     if not turn.schedule.claiming or not levels.knows(turn.level, ClaimSlots):
         return {}
     reason = "others wait for it or have passed it, so it keeps its turn until it starts"
@@ -87,9 +87,11 @@ def claim(turn: Turn) -> dict[str, list[Decision]]:
 
 
 def preempt(turn: Turn) -> dict[str, list[Decision]]:
-    """The decision about each victim, for the first waiting job that victims would let start."""
+    """Return preemption decisions by victim id, for the first waiting job that they would let start."""
     plan = turn.schedule
-    if not plan.heads or not any(one.project.preemption.enabled for one in plan.tenants.values()):
+    if not plan.heads or not any(
+        tenant.project.preemption.enabled for tenant in plan.tenants.values()
+    ):
         return {}
     capacities, taken = Capacities(turn.survey.hosts), _taken(turn)
     leaving = {job.job_id: job for job in turn.active if _is_leaving(job)}
@@ -104,9 +106,9 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
             gaps = (_spread(turn, head, gap, wish, taken) for gap in gaps)
         choices = (_victims(gap, candidates, excess) for gap in gaps)
         possible = [
-            one
-            for one in choices
-            if one is not None and not _lost_to_recoveries(turn, head, one, capacities, taken)
+            choice
+            for choice in choices
+            if choice is not None and not _lost_to_recoveries(turn, head, choice, capacities, taken)
         ]
         if victims := min(possible, key=partial(_cost, request), default=None):
             waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
@@ -115,7 +117,11 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
 
 
 def _cost(waiter: Request, victims: Sequence[Job]) -> tuple[float, int]:
-    """Between single nodes or domains priorities count first, as within one: a higher victim would only preempt the lower jobs next."""
+    """Return the sort key for choosing among sets of victims, normally by their number.
+
+    If the waiter needs a single node or domain, the victims' highest priority comes first: a high-priority victim would
+    just preempt lower jobs in turn.
+    """
     highest = max((job.spec.priority for job in victims), default=-math.inf)
     return (highest if waiter.moves_as_a_whole else 0, len(victims))
 
@@ -123,16 +129,16 @@ def _cost(waiter: Request, victims: Sequence[Job]) -> tuple[float, int]:
 def _attempts(
     turn: Turn, leaving: Container[str]
 ) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
-    """Waiting jobs, each with the jobs that it may preempt and by how much other projects are above their shares."""
+    """Yield each waiting job with its candidate victims and their projects' excess over fair share."""
     plan = turn.schedule
     exposed: defaultdict[str, list[Job]] = defaultdict(list)
     for job in turn.active:
         if _is_exposed(turn, job):
             exposed[job.project].append(job)
     excess = {
-        name: one.used.slots - plan.shares[name]
-        for name, one in plan.tenants.items()
-        if one.project.preemption.over_share and one.used.slots > plan.shares[name]
+        name: tenant.used.slots - plan.shares[name]
+        for name, tenant in plan.tenants.items()
+        if tenant.project.preemption.over_share and tenant.used.slots > plan.shares[name]
     }
     borrowing = [job for name in excess for job in exposed[name]]
     heads = {
@@ -158,16 +164,19 @@ def _reclaiming_gpus(
     excess: dict[str, Fraction],
     exposed: Mapping[str, list[Job]],
 ) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
-    """A job takes GPUs from others only within its project's share of them, or they would take them back."""
+    """Yield the preemption attempts of a GPU job against other projects.
+
+    It takes GPUs only within its project's fair share of them; otherwise the others would take them back.
+    """
     request = head.request
-    then = plan.tenants[request.project].used + request.usage(request.least)
-    is_within = then.gpus <= plan.gpu_shares[request.project]
+    usage_after = plan.tenants[request.project].used + request.usage(request.least)
+    is_within = usage_after.gpus <= plan.gpu_shares[request.project]
     if for_slots := [job for job in borrowing if is_within or not takes_gpus(job.spec)]:
         yield head, for_slots, excess
     above = {
-        name: one.used.gpus - plan.gpu_shares[name]
-        for name, one in plan.tenants.items()
-        if one.project.preemption.over_share and one.used.gpus > plan.gpu_shares[name]
+        name: tenant.used.gpus - plan.gpu_shares[name]
+        for name, tenant in plan.tenants.items()
+        if tenant.project.preemption.over_share and tenant.used.gpus > plan.gpu_shares[name]
     }
     holders = [job for name in above for job in exposed.get(name, ()) if takes_gpus(job.spec)]
     if is_within and holders:
@@ -175,6 +184,7 @@ def _reclaiming_gpus(
 
 
 def _is_exposed(turn: Turn, job: Job) -> bool:
+    """Return whether a job may be preempted now under its project's policy."""
     policy = turn.schedule.tenants[job.project].project.preemption
     if (
         job.status not in ASSIGNED
@@ -194,14 +204,14 @@ def _is_leaving(job: Job) -> bool:
 
 def _is_within_share(plan: Schedule, head: Head) -> bool:
     request = head.request
-    then = plan.tenants[request.project].used + request.usage(request.least)
-    return not head.by_quota and then.slots <= plan.shares[request.project]
+    usage_after = plan.tenants[request.project].used + request.usage(request.least)
+    return not head.by_quota and usage_after.slots <= plan.shares[request.project]
 
 
 def _gaps(
     turn: Turn, head: Head, pools: Iterable[tuple[Set[str], int]], leaving: Iterable[Job]
 ) -> Iterator[_Gap]:
-    """What the job lacks on each set of nodes that it could run on, once those have gone that are leaving anyway."""
+    """Yield the job's shortfall on each candidate node set, once the ``leaving`` jobs are gone."""
     request, tenant = head.request, turn.schedule.tenants[head.request.project]
     own = (usage_of(job) for job in leaving if job.project == request.project)
     used = tenant.used + _growth(turn, request.project) - sum(own, Usage())
@@ -216,7 +226,7 @@ def _gaps(
 
 
 def _growth(turn: Turn, project: str) -> Usage:
-    """The part of its quota that a project's running jobs grow into in this turn."""
+    """Return the additional quota that a project's running jobs take by growing in this turn."""
     growth = Usage()
     for job in turn.active if turn.changes else ():
         if job.project == project and (placed := turn.changes.get(job.job_id)):
@@ -228,29 +238,31 @@ def _growth(turn: Turn, project: str) -> Usage:
 def _lost_to_recoveries(
     turn: Turn, head: Head, victims: Sequence[Job], capacities: Capacities, taken: Counter[str]
 ) -> bool:
-    """Whether recovering jobs, which are served first, would leave the waiter too few of the slots."""
+    """Return whether recovering jobs, which are served first, would leave the waiter too few slots."""
     waiter = head.request
     if not head.behind or waiter.recovering or not victims:
         return False
-    freed = Counter(one.node for job in victims if job.generation for one in job.generation.members)
+    freed = Counter(
+        member.node for job in victims if job.generation for member in job.generation.members
+    )
     ahead = [
         other
-        for other in (one.request for one in turn.schedule.heads.values())
+        for other in (queue_head.request for queue_head in turn.schedule.heads.values())
         if other.recovering
         and (waiter.gpus or other.need is None)  # else the waiter may pass it
         and freed.keys() <= capacities.of(other).nodes
     ]
-    nodes = {node for one in (waiter, *ahead) for node in capacities.of(one).nodes}
+    nodes = {node for request in (waiter, *ahead) for node in capacities.of(request).nodes}
     hosts = (host for host in turn.survey.hosts if host.node in nodes and not host.closed)
     free = sum(max(0, host.slots - taken[host.node]) for host in hosts)
-    return free + freed.total() < sum(one.least for one in (waiter, *ahead))
+    return free + freed.total() < sum(request.least for request in (waiter, *ahead))
 
 
 def _for_gpus(turn: Turn, head: Head, gap: _Gap, need: GpuNeed, taken: Counter[str]) -> _Gap:
-    """The gap of a job that needs a GPU with each slot. As with slots, those of processes that have yet to exit count as free."""
+    """Refine a shortfall for a job that needs a GPU per slot; exiting processes' GPUs count as free."""
     hosts = [host for host in turn.survey.hosts if host.node in gap.nodes]
     suitable = {
-        host.node: frozenset(one.uuid for one in host.gpus.suitable(need))
+        host.node: frozenset(gpu.uuid for gpu in host.gpus.suitable(need))
         for host in hosts
         if host.gpus is not None
     }
@@ -258,17 +270,21 @@ def _for_gpus(turn: Turn, head: Head, gap: _Gap, need: GpuNeed, taken: Counter[s
     room = GpuRoom(slots, suitable, {node: len(uuids) for node, uuids in suitable.items()})
     staying = [job for job in turn.active if job.status in ASSIGNED and not _is_leaving(job)]
     held = sum(map(room.gpus_of, staying), Counter[str]())
-    new = [pair for one in _starting(turn) for pair in zip(one.members, one.gpus, strict=False)]
+    new = [
+        pair
+        for placement in _starting(turn)
+        for pair in zip(placement.members, placement.gpus, strict=False)
+    ]
     for placed in turn.changes.values():
         pairs = zip(placed.members, placed.gpus, strict=False)
         new += (pair for pair in pairs if pair[0].rank in placed.joining)
-    held.update(one.node for one, uuid in new if uuid in suitable.get(one.node, ()))
+    held.update(member.node for member, uuid in new if uuid in suitable.get(member.node, ()))
     gpus = {node: 0 if head.behind else free - held[node] for node, free in room.gpus.items()}
     return replace(gap, slots=head.request.least, room=replace(room, gpus=gpus))
 
 
 def _spread(turn: Turn, head: Head, gap: _Gap, wish: Wish, taken: Counter[str]) -> _Gap:
-    """The gap of a job to which slots are of no use in a domain that has enough."""
+    """Refine a shortfall for a job that must be spread, capping the usable slots in each domain."""
     hosts = [host for host in turn.survey.hosts if host.node in gap.nodes]
     slots = {host.node: 0 if head.behind else host.slots - taken[host.node] for host in hosts}
     domains = {host.node: host.location.domain(wish.capped) for host in hosts}
@@ -277,15 +293,20 @@ def _spread(turn: Turn, head: Head, gap: _Gap, wish: Wish, taken: Counter[str]) 
 
 
 def _starting(turn: Turn) -> list[Placement]:
-    """The placements of jobs that start or recover now, or for which slots are kept until they do."""
+    """Return the placements of jobs that start or recover now, or that have slots reserved."""
     held = turn.schedule.held
-    kept = (held[job.job_id] for job in turn.active if job.job_id in held and not _is_leaving(job))
-    return [*turn.schedule.placements.values(), *kept]
+    reserved = (
+        held[job.job_id] for job in turn.active if job.job_id in held and not _is_leaving(job)
+    )
+    return [*turn.schedule.placements.values(), *reserved]
 
 
 def _taken(turn: Turn) -> Counter[str]:
-    """Slots that stay occupied, or that jobs start or grow into now, by node. Processes that have yet to exit are no reason for another victim."""
-    gangs = [one.members for one in _starting(turn)]
+    """Count, by node, the slots that stay occupied or that jobs start or grow into in this turn.
+
+    Exiting processes do not count, so that they do not cause another preemption.
+    """
+    gangs = [placement.members for placement in _starting(turn)]
     gangs += (
         turn.changes.get(job.job_id, job.generation).members
         for job in turn.active
@@ -297,28 +318,30 @@ def _taken(turn: Turn) -> Counter[str]:
 def _pools(
     turn: Turn, request: Request, capacity: Capacity, taken: Counter[str]
 ) -> Iterator[tuple[Set[str], int]]:
-    """The sets of nodes on which the job can run, each with the slots that are free or soon will be."""
+    """Yield each node set that the job could run on, with its free or soon-to-be-free slot count."""
     hosts = [host for host in turn.survey.hosts if host.node in capacity.nodes and not host.closed]
     pools = [[host] for host in hosts]
     if not request.one_node:
         versions = by_version(hosts).values()
         pools = [
             part
-            for alike in versions
+            for same_version in versions
             for group in capacity.groups
-            for part in parts(request.requirement, (one for one in alike if one.node in group))
+            for part in parts(
+                request.requirement, (host for host in same_version if host.node in group)
+            )
         ]
     for pool in pools:
-        free = {one.node: max(0, one.slots - taken[one.node]) for one in pool}
+        free = {host.node: max(0, host.slots - taken[host.node]) for host in pool}
         yield free.keys(), sum(free.values())
 
 
 def _victims(
     gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
 ) -> list[Job] | None:
-    """The fewest jobs of the lowest priorities that close the gap; None if all of them do not.
+    """Return the fewest, lowest-priority jobs that cover the shortfall, or None if that is impossible.
 
-    A higher job that went in place of several lower ones would only preempt those next.
+    Priority comes first: a higher job preempted instead of several lower ones would just preempt those in turn.
     """
     tiers: defaultdict[str, dict[int, int]] = defaultdict(dict)
     for job in sorted(candidates, key=lambda job: job.spec.priority):
@@ -332,17 +355,17 @@ def _victims(
         )
 
     highest = max(map(len, tiers.values())) - 1
-    if not (found := up_to(highest)):
-        return found
+    if not (victims := up_to(highest)):
+        return victims
     return up_to(bisect_left(range(highest), True, key=lambda tier: up_to(tier) is not None))
 
 
 def _fewest(
     gap: _Gap, candidates: Sequence[Job], excess: Mapping[str, Fraction]
 ) -> list[Job] | None:
-    """As few jobs as close the gap, of which none could be spared; None if they cannot close it.
+    """Return a minimal set of jobs that covers the shortfall, or None if that is impossible.
 
-    The largest go first. The last one is the one that is missed least among those that suffice.
+    The largest jobs are chosen first. The last pick is the cheapest job that suffices.
     """
     left = sorted(
         candidates, key=lambda job: (gap.slots_of(job), -job.spec.priority, job.submit_index)
@@ -359,8 +382,12 @@ def _fewest(
         if not may_go(job := left.pop()):
             continue
         if rest.without(job).is_closed:
-            enough = (one for one in (*left, job) if may_go(one) and rest.without(one).is_closed)
-            job = min(enough, key=lambda one: _worth(one, above))
+            enough = (
+                candidate
+                for candidate in (*left, job)
+                if may_go(candidate) and rest.without(candidate).is_closed
+            )
+            job = min(enough, key=lambda candidate: _worth(candidate, above))
         chosen.append(job)
         rest = rest.without(job)
         if job.project in above:
@@ -369,13 +396,13 @@ def _fewest(
 
 
 def _worth(job: Job, excess: Mapping[str, Fraction]) -> tuple[Fraction, str, int, int, int]:
-    """The project furthest above its share gives way, and in it the lowest, smallest and newest job."""
+    """Return a victim sort key: project most over its share, then lowest priority, smallest, newest."""
     above = excess.get(job.project, Fraction())
     return (-above, job.project, job.spec.priority, usage_of(job).slots, -job.submit_index)
 
 
 def _needed(closed: _Gap, chosen: Iterable[Job]) -> list[Job]:
-    """Without the jobs that can stay after all, such as a large one that has none of the GPUs that were lacking."""
+    """Drop victims that turn out to be unnecessary, such as a large job without the needed GPUs."""
     needed = []
     for job in chosen:
         if closed.with_back(job).is_closed:

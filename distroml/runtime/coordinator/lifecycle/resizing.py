@@ -1,8 +1,8 @@
-"""Where ranks and spares of running jobs should be, given what is free: growth, drained, faulty and slow nodes, GPUs, spares.
+"""Planned changes to running jobs: growth, moves off unusable or slow hardware, and spares.
 
-Pure; used by ``reconciler``, once the queue was served. A change is made by a planned generation: nobody
-loses a step, and it counts as no restart. The state comes from the ranks that stay, so at least one does, and a holder of
-each piece.
+Pure; used by ``reconciler`` after scheduling. A change forms a planned generation, which loses no step and does not
+count as a restart. New ranks receive the state from those that stay, so at least one rank, and one holder of each
+piece, must stay.
 """
 
 from __future__ import annotations
@@ -54,11 +54,13 @@ class _FreeSlots:
         self._all_connect = not any(host.apart for host in hosts.values())
 
     def open_to(self, job: Job, survey: Survey, lent: Sequence[Member] = ()) -> _FreeSlots:
-        """The part that a running job may use, with the slots of ``lent``; a view that is not to be taken from."""
+        """Return a read-only view of the slots that a running job may use, plus those of ``lent``."""
         slots = self
         if (need := need_of(job)) is not None:
-            more = Counter(one.node for one in lent)
-            hosts = (replace(one, free=one.free + more[one.node]) for one in self.hosts.values())
+            more = Counter(member.node for member in lent)
+            hosts = (
+                replace(host, free=host.free + more[host.node]) for host in self.hosts.values()
+            )
             slots = _FreeSlots({host.node: host.with_gpus(need) for host in hosts})
         if job.spec.resources.one_node and job.generation is not None:
             node = job.generation.members[0].node
@@ -70,18 +72,18 @@ class _FreeSlots:
         return _FreeSlots(closed_to(barred, slots.hosts)) if barred else slots
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
-        """The nodes that have this worker version and can connect with ``members``."""
-        return reachable_from(of_version(self.hosts, version), (one.node for one in members))
+        """Return the hosts that have this worker version and can connect with ``members``."""
+        return reachable_from(of_version(self.hosts, version), (member.node for member in members))
 
     def is_beside(self, node: str, members: Sequence[Member], version: int | None) -> bool:
-        """Whether ``node`` is among those that ``beside`` returns."""
+        """Return whether ``node`` has this worker version and can connect with ``members``."""
         host = self.hosts.get(node)
         if host is None or host.worker_protocol != version:
             return False
         return self._all_connect or node in self.beside(members, version)
 
     def free(self, members: Sequence[Member], version: int | None) -> int:
-        """Slots that newcomers can have there."""
+        """Count the free slots on hosts that have this worker version and can connect with ``members``."""
         if version is None:
             return 0
         if self._all_connect:
@@ -96,8 +98,7 @@ class _FreeSlots:
 
 
 def changes(turn: Turn) -> dict[str, Placement]:
-    """The target placement of each job that should change. If its members are the same, only spares
-    change."""
+    """Return the target placement of each running job whose ranks or spares should change."""
     jobs = [
         job
         for job in turn.active
@@ -114,8 +115,10 @@ def changes(turn: Turn) -> dict[str, Placement]:
             job.submit_index,
         )
     )
-    found: dict[str, Placement] = {}
-    claimed = {one.node for start in turn.schedule.placements.values() for one in start.members}
+    placements: dict[str, Placement] = {}
+    claimed = {
+        member.node for start in turn.schedule.placements.values() for member in start.members
+    }
     for job in jobs:
         tenant = tenants[job.project]
         if not _may_change(turn, job):
@@ -138,22 +141,27 @@ def changes(turn: Turn) -> dict[str, Placement]:
         claimed.update(_nodes(placement.members))
         more = max(0, len(placement.members) - len(job.generation.members))
         tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
-        found[job.job_id] = placement
-    with_spares = [job for job in jobs if job.spec.resources.spares and job.job_id not in found]
-    return found | _spare_changes(turn, with_spares, slots, tenants)
+        placements[job.job_id] = placement
+    with_spares = [
+        job for job in jobs if job.spec.resources.spares and job.job_id not in placements
+    ]
+    return placements | _spare_changes(turn, with_spares, slots, tenants)
 
 
 def _counted_twice(before: Sequence[Member], placement: Placement) -> list[Member]:
-    """Ranks that stay under a new number: ``ClusterState.slots_used`` counts both until the change is made."""
-    places = {(one.node, one.rank) for one in before}
-    staying = (one for one in placement.members if one.rank not in placement.joining)
-    return [one for one in staying if (one.node, one.rank) not in places]
+    """Return the renumbered ranks, which ``ClusterState.slots_used`` counts twice during the change."""
+    places = {(member.node, member.rank) for member in before}
+    staying = (member for member in placement.members if member.rank not in placement.joining)
+    return [member for member in staying if (member.node, member.rank) not in places]
 
 
 def _must_wait(
     placement: Placement, twice: Sequence[Member], hosts: Mapping[str, Host], claimed: Set[str]
 ) -> bool:
-    """Whether the state could refuse this change, or another job's generation on a ``claimed`` node, for lack of slots."""
+    """Return whether a change must wait because the state machine might reject it for lack of slots.
+
+    It also waits if it could cause the rejection of another job's generation on a ``claimed`` node.
+    """
     needed = Counter(_nodes([*twice, *(placement.members[rank] for rank in placement.joining)]))
     shared = claimed & set(_nodes(twice))
     return any(
@@ -166,28 +174,28 @@ def _must_wait(
 def _spare_changes(
     turn: Turn, jobs: Sequence[Job], slots: _FreeSlots, tenants: dict[str, Tenant]
 ) -> dict[str, Placement]:
-    """Spares get what ranks have left of slots and quotas, in the order of ``jobs``."""
+    """Place spares in the slots and quota left by ranks, in job order, and return the changes."""
     for job in jobs:
         tenant = tenants[job.project]
         tenants[job.project] = replace(tenant, spares=tenant.spares - spares_of(job))
-    found = {}
+    placements = {}
     for job in jobs:
         assert job.generation is not None  # only settled jobs are considered
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
         wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
         spares, uuids = _spares(turn, job, slots.open_to(job, turn.survey), wanted)
-        for at, spare in enumerate(spares):
-            slots.take(spare, uuids[at] if uuids else "")
+        for index, spare in enumerate(spares):
+            slots.take(spare, uuids[index] if uuids else "")
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         members, had = job.generation.members, job.generation.spares
         if _places(spares, uuids) != _places(had, job.generation.gpus[len(members) :]):
             of_ranks = tuple(map(job.generation.gpu_of, members)) if uuids else ()
-            found[job.job_id] = Placement(members, spares=spares, gpus=of_ranks + uuids)
-    return found
+            placements[job.job_id] = Placement(members, spares=spares, gpus=of_ranks + uuids)
+    return placements
 
 
 def is_settled(turn: Turn, job: Job) -> bool:
-    """Whether all its ranks train on nodes that are reachable, and no change is under way."""
+    """Return whether a job can start a planned change: it trains on live nodes, with none in progress."""
     if job.spec.script is not None:
         return False  # no rank could hand its state to another: it starts again as a whole (``migration``)
     generation = job.generation
@@ -208,12 +216,12 @@ def _may_change(turn: Turn, job: Job) -> bool:
         return True
     evicting = turn.survey.evicting
     return bool(evicting) and any(
-        turn.survey.to_move(job, one) for one in generation.members if one.node in evicting
+        turn.survey.to_move(job, member) for member in generation.members if member.node in evicting
     )
 
 
 def unusable_gpus(survey: Survey, job: Job, members: Iterable[Member]) -> str:
-    """Those of their GPUs that are out of use, such as ``GPU 1 of a``; empty if there is none."""
+    """Name the members' GPUs that are out of use, such as ``GPU 1 of a``; empty if there are none."""
     names = []
     for member in members:
         if survey.is_out_of_use(job, member.node, uuid := survey.gpu_of(job, member)):
@@ -223,7 +231,10 @@ def unusable_gpus(survey: Survey, job: Job, members: Iterable[Member]) -> str:
 
 
 def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
-    """Places for a job that has to leave drained nodes or GPUs, as far as there is capacity; with fewer ranks if that is allowed."""
+    """Return a placement that moves ranks off drained nodes or GPUs, or None if none can move.
+
+    The job shrinks if there is too little capacity and its minimum size allows it.
+    """
     assert job.generation is not None  # only settled jobs are considered
     members = job.generation.members
     going = [member for member in members if turn.survey.to_move(job, member)]
@@ -250,14 +261,17 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
 
 
 def _sped_up(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
-    """Other nodes for the ranks that asked for them. The job does not shrink for it: that would slow it down as well."""
+    """Return a placement that moves ranks off slow nodes, or None if none can move.
+
+    The job never shrinks for this, since that would slow it down as well.
+    """
     assert job.generation is not None  # only settled jobs are considered
     members, going = job.generation.members, asked_to_move(job)
     if not going:
         return None
     slots = _better(turn, job, slots, going)
-    going = going[: _room(turn, job, slots, [one for one in members if one not in going])]
-    staying = [one for one in members if one not in going]
+    going = going[: _room(turn, job, slots, [member for member in members if member not in going])]
+    staying = [member for member in members if member not in going]
     if not going or not staying or not hold_all_pieces(job.spec, job.generation, staying):
         return None
     hosts = slots.beside(members, turn.survey.worker_protocol(members))
@@ -269,22 +283,22 @@ def _better(turn: Turn, job: Job, slots: _FreeSlots, going: list[Member]) -> _Fr
 
 
 def room_elsewhere(turn: Turn, job: Job, going: list[Member]) -> int:
-    """How many of these ranks could move to better nodes now."""
+    """Return how many slots on better nodes are available now for the ranks in ``going``."""
     assert job.generation is not None  # they are its ranks
-    staying = [one for one in job.generation.members if one not in going]
+    staying = [member for member in job.generation.members if member not in going]
     return _room(turn, job, _better(turn, job, _FreeSlots(turn.schedule.left), going), staying)
 
 
 def can_do_without(turn: Turn, job: Job, going: list[Member]) -> bool:
-    """Whether it could go on at once without the GPUs of these ranks. Their slots stay its own."""
+    """Return whether a job could continue now without these ranks' GPUs, while retaining their slots."""
     assert job.generation is not None  # they are its ranks
-    staying = [one for one in job.generation.members if one not in going]
+    staying = [member for member in job.generation.members if member not in going]
     slots = _FreeSlots(turn.schedule.left).open_to(job, turn.survey, going)
     return len(staying) + _room(turn, job, slots, staying) >= job.spec.resources.fewest
 
 
 def _room(turn: Turn, job: Job, slots: _FreeSlots, staying: Sequence[Member]) -> int:
-    """How many newcomers can join ``staying``."""
+    """Return how many new ranks can join ``staying``."""
     assert job.generation is not None  # only settled jobs are considered
     members, wish = job.generation.members, wish_of(job.spec)
     version = turn.survey.worker_protocol(members)
@@ -295,6 +309,7 @@ def _room(turn: Turn, job: Job, slots: _FreeSlots, staying: Sequence[Member]) ->
 
 
 def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement | None:
+    """Return a larger placement for an elastic job, or None if it cannot grow now."""
     assert job.generation is not None  # only settled jobs are considered
     generation = job.generation
     missing = job.spec.resources.workers - len(generation.members)
@@ -326,21 +341,21 @@ def _resized(
     prepared, affinity = _nodes(generation.spares), affinity_of(job.spec)
     # Ranks may stay on a node that is not among the hosts, and still count for its domain.
     others = {
-        one.node: Host(
-            node=one.node,
-            incarnation=one.incarnation,
+        member.node: Host(
+            node=member.node,
+            incarnation=member.incarnation,
             slots=0,
             free=0,
             closed=True,
-            location=turn.survey.location(one.node),
+            location=turn.survey.location(member.node),
         )
-        for one in staying
+        for member in staying
     }
-    known = [*hosts.values(), *(one for one in others.values() if one.node not in hosts)]
+    known = [*hosts.values(), *(host for host in others.values() if host.node not in hosts)]
     placement = resize(staying, size, known, prepared, affinity, packed_on, wish_of(job.spec))
     if need is None:
         return placement
-    former = {one.rank: one.rank for one in placement.members} | dict(placement.renumbered)
+    former = {member.rank: member.rank for member in placement.members} | dict(placement.renumbered)
     kept = {
         rank: turn.survey.gpu_of(job, generation.members[was])
         for rank, was in former.items()
@@ -348,7 +363,9 @@ def _resized(
     }
     pools = {name: host.gpus for name, host in hosts.items()}
     pools |= {
-        one.node: GpuPool() for one in staying if one.node not in pools and generation.gpu_of(one)
+        member.node: GpuPool()
+        for member in staying
+        if member.node not in pools and generation.gpu_of(member)
     }
     gpus = gpus_for(
         placement.members, need, pools, kept, generation.gpus[len(generation.members) :]
@@ -359,8 +376,9 @@ def _resized(
 def _spares(
     turn: Turn, job: Job, slots: _FreeSlots, wanted: int
 ) -> tuple[tuple[Member, ...], tuple[str, ...]]:
-    """Places and GPUs of spares: as many as are wanted and fit. Present ones stay unless their node has restarted
-    without them, or their GPU is not free for them any more.
+    """Return the positions and GPUs of up to ``wanted`` spares.
+
+    An existing spare stays unless its node restarted without it, or its slot or GPU is no longer available.
     """
     assert job.generation is not None  # only settled jobs are considered
     first_rank = len(job.generation.members)
@@ -369,28 +387,28 @@ def _spares(
     need, gpus = need_of(job), []
     members = job.generation.members
     version = turn.survey.worker_protocol(members)
-    kept: list[Member] = []
+    retained: list[Member] = []
     taken: Counter[str] = Counter()
     for spare in job.generation.spares:
         host = slots.hosts.get(spare.node)
         if host is None or host.closed or not slots.is_beside(spare.node, members, version):
             continue
         gpu = job.generation.gpu_of(spare)
-        if need and host.gpus and gpu not in (one.uuid for one in host.gpus.free(need)):
+        if need and host.gpus and gpu not in (device.uuid for device in host.gpus.free(need)):
             continue
-        if len(kept) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
+        if len(retained) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
             taken[spare.node] += 1
             # Its number is its place in the generation's list of GPUs.
-            kept.append(replace(spare, rank=first_rank + len(kept)) if need else spare)
+            retained.append(replace(spare, rank=first_rank + len(retained)) if need else spare)
             gpus += [gpu] if need else []
-    if len(kept) == wanted or len(kept) >= slots.free(members, version):
-        return tuple(kept), tuple(gpus)
-    alike = without(slots.beside(members, version), kept, gpus)
-    beside = turn.survey.locations_of([*members, *kept])
-    more, theirs = place_gpu_spares(
-        wanted - len(kept), first_rank + len(kept), alike, need, wish_of(job.spec), beside
+    if len(retained) == wanted or len(retained) >= slots.free(members, version):
+        return tuple(retained), tuple(gpus)
+    hosts = without(slots.beside(members, version), retained, gpus)
+    beside = turn.survey.locations_of([*members, *retained])
+    more, more_gpus = place_gpu_spares(
+        wanted - len(retained), first_rank + len(retained), hosts, need, wish_of(job.spec), beside
     )
-    return (*kept, *more), (*gpus, *theirs)
+    return (*retained, *more), (*gpus, *more_gpus)
 
 
 def _nodes(members: Iterable[Member]) -> list[str]:

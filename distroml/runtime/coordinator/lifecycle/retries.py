@@ -16,22 +16,26 @@ from distroml.runtime.coordinator.lifecycle.fatal_errors import are_the_same
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, fits_without
 
 MAX_HOSTS: Final = 8
-"""That a job avoids, and that one error is tried on."""
+"""The most hosts that a job avoids, and the most on which one error is retried."""
 MAX_IN_PLACE: Final = 3
-"""Failures in a row after which a job leaves a host: equal ones with progress between them, or any without."""
+"""The number of consecutive failures after which a job leaves a host.
+
+If the job made progress between them, the failures must be identical.
+"""
 
 
 def avoided_by(job: Job) -> tuple[str, ...]:
-    """The hosts on which it failed, the latest first."""
+    """Return the hosts on which a job has failed, most recent first."""
     latest_first = (name for name, _ in reversed(host_faults(job.incidents)))
     return tuple(dict.fromkeys(latest_first))[:MAX_HOSTS]
 
 
 def should_leave(job: Job) -> bool:
-    """Whether a recovering job had better give up its processes on the host of its last failure.
+    """Return whether a recovering job should abandon its processes on the host of its last failure.
 
-    After progress it stays at first: standby processes and files are there, and the host has worked. So it does
-    after a restart that ends with a new error: only the worker that saw it can go back to an older save, or start over.
+    A job that made progress stays at first: its standby processes and files are there, and the host has worked. It also
+    stays if a restart fails with a new error, since only the worker that saw it can fall back to an older save or start
+    over.
     """
     faults = host_faults(job.incidents)[-MAX_IN_PLACE:]
     if not faults or (last := faults[-1][1]) is not job.incidents[-1]:
@@ -41,12 +45,12 @@ def should_leave(job: Job) -> bool:
     made_no_progress = job.backoff_s > 0
     if made_no_progress and (resumed_nothing or recurs or job.strikes >= MAX_IN_PLACE):
         return True
-    here = [one.cause for name, one in faults if name == last.cause.node]
-    return sum(are_the_same(one, last.cause) for one in here) == MAX_IN_PLACE
+    here = [incident.cause for name, incident in faults if name == last.cause.node]
+    return sum(are_the_same(cause, last.cause) for cause in here) == MAX_IN_PLACE
 
 
 def is_last_chance(job: Job, cause: Cause, strikes: int) -> bool:
-    """Whether it has failed in the same way on one host again, and has one restart left."""
+    """Return whether a job has repeated its last failure on the same host and has one restart left."""
     if not job.incidents or strikes == 0 or strikes + 1 != job.spec.max_restarts:
         return False
     before = job.incidents[-1].cause
@@ -54,10 +58,12 @@ def is_last_chance(job: Job, cause: Cause, strikes: int) -> bool:
 
 
 def to_rule_out(turn: Turn, job: Job, cause: Cause) -> tuple[str, ...]:
-    """The hosts that had this error, if there are others to try; else none."""
+    """Return the hosts that had this error, or an empty tuple if there are no others to try."""
     if turn.level < Feature.HOST_FAILURES or cause.node is None or cause.node in job.ruled_out:
         return ()
-    same = {name for name, one in host_faults(job.incidents) if are_the_same(one.cause, cause)}
+    same = {
+        name for name, incident in host_faults(job.incidents) if are_the_same(incident.cause, cause)
+    }
     nodes = same | {cause.node}
     barred = barred_for(job, turn.survey, patient=False).nodes
     is_worth_it = len(nodes) < MAX_HOSTS and fits_without(job, turn.survey, nodes | barred)
@@ -65,6 +71,6 @@ def to_rule_out(turn: Turn, job: Job, cause: Cause) -> tuple[str, ...]:
 
 
 def still_ruled_out(job: Job) -> tuple[str, ...]:
-    """Without the hosts that it went back to, for lack of others."""
+    """Return a job's ruled-out hosts, except those that it had to use again for lack of others."""
     used = {member.node for member in job.generation.members} if job.generation else set()
     return tuple(name for name in job.ruled_out if name not in used)

@@ -39,13 +39,13 @@ from distroml.spec import JobSpec
 
 MAX_ATTEMPTS: Final = 3
 MAX_STALLED_ATTEMPTS: Final = 2
-"""The limit if the last attempt stood still, since each of those keeps the survivors waiting for minutes."""
+"""The limit on recovery attempts if the last one stalled, since each stall costs minutes."""
 _STALLS: Final = (FailureKind.HANG, FailureKind.START_TIMEOUT)
 HANG_LIMIT_FACTOR = 4
 _KILLS: Final = frozenset({"SIGKILL", "SIGTERM", "SIGHUP"})
 """Signals that come from outside. A process raises SIGSEGV, SIGABRT and the like by itself."""
 _SHELL_OFFSET: Final = 128
-"""A shell adds this to the signal that has killed its command, and exits with the sum."""
+"""The offset that a shell adds to a fatal signal's number to form its own exit code."""
 _COLLECTIVE_TIMEOUT: Final = re.compile(
     r"Timed out waiting \d+ms for (send|recv) operation|collective operation timeout"
 )
@@ -56,7 +56,7 @@ _LEFT_EARLY = (
 
 
 def holds_state(fact: WorkerFact) -> bool:
-    """Whether a rank's script recovers in place, and lives with its state."""
+    """Return whether a rank's script supports recovery in place and is alive with its state."""
     return fact.marks.holds_state and fact.program_end is None
 
 
@@ -92,7 +92,7 @@ def explained(run: Running, verdict: Blame) -> Blame:
 
 
 def fatal_reason(run: Running, verdict: Blame, highest_step: int) -> str | None:
-    """Why no retry can help, if the exit code shows that; otherwise None.
+    """Return why no retry can help, if the script's exit code shows that; otherwise None.
 
     One early exit is tolerated, because many scripts respond to SIGTERM that way.
     """
@@ -112,13 +112,13 @@ def refused_restart(
         if job.restarts < job.spec.max_restarts:
             return None
         return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
-    # Peers of a lost rank may fail with any error, and may be the first to be heard of.
+    # Peers of a lost rank may fail with any error, and may be reported first.
     is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
     return verdict.reason if is_own and not any(map(_is_external, evidence)) else None
 
 
 def _is_external(evidence: Evidence) -> bool:
-    """Whether a rank was lost to something other than its own script."""
+    """Return whether a rank failed for a reason outside its own script."""
     if evidence.fact is None or evidence.fact.program_end is None:
         return not evidence.echo  # its host or worker is gone
     end = evidence.fact.program_end
@@ -131,16 +131,16 @@ def _was_killed_or_kept_waiting(end: ProgramEnd) -> bool:
 
 
 def failed_attempt(turn: Turn, run: Running, verdict: Blame) -> Attempt | None:
-    """Describe a failing generation that had survivors and made no step; None for any other.
+    """Return the record of a failed attempt at recovery in place, or None for any other failure.
 
     After a few such attempts at a recovery in place, all ranks restart. The count is in the job's incidents, so it outlasts workers
     and leaders. An attempt says nothing about whether a restart would work, so it uses up none of the job's ``max_restarts``.
     """
     marks = [fact.marks for fact in run.ranks.values()]
-    has_stepped = any(one.stepped_at is not None for one in marks)
+    has_stepped = any(mark.stepped_at is not None for mark in marks)
     if turn.level < Feature.IN_PLACE_ATTEMPTS or has_stepped:
         return None
-    if not any(one.has_survived for one in marks):
+    if not any(mark.has_survived for mark in marks):
         return None
     before, cause = run.job.last_attempt or Attempt(number=0), verdict.cause
     if before.given_up or cause.kind in BLAMELESS:
@@ -161,7 +161,7 @@ def failed_attempt(turn: Turn, run: Running, verdict: Blame) -> Attempt | None:
 
 
 def _stage(fact: WorkerFact | None) -> str:
-    """Say how far a new process had come, with a space in front; empty for any other."""
+    """Describe how far a replacement process got, with a leading space; empty for a survivor."""
     if fact is None or fact.marks.has_survived:
         return ""
     if fact.script is None:
@@ -172,7 +172,7 @@ def _stage(fact: WorkerFact | None) -> str:
 
 
 def hang_limits(job: Job, settings: HangSettings) -> HangSettings:
-    """A script that seemed to hang may only have waited for something, so each time it gets longer."""
+    """Return a script's hang limits, raised after each apparent hang in case it was only waiting."""
     hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
     floors = settings.script_floors * HANG_LIMIT_FACTOR**hangs
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
@@ -187,8 +187,8 @@ def record_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Deci
     if not restarts.is_restart(run.job, turn.level):
         return []
     marks = [fact.marks for fact in run.ranks.values()]
-    times = [one.stepped_at for one in marks if one.stepped_at is not None]
-    step = min((one.resume_step for one in marks if one.resume_step is not None), default=None)
+    times = [mark.stepped_at for mark in marks if mark.stepped_at is not None]
+    step = min((mark.resume_step for mark in marks if mark.resume_step is not None), default=None)
     all_stepped = len(times) == len(run.generation.members)
     is_due = all_stepped or (ends and step is not None)
     if not is_due or not restarts.is_news(run.generation, step):

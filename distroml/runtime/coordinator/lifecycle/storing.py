@@ -31,16 +31,16 @@ _LIMIT = f"{STORE_WAIT_S / 3600:g} hours"
 def on_ending(turn: Turn, job: Job, ending: Ending) -> list[Decision]:
     """Complete a script's job once its files are stored. It has no workers, so no hang, pause or time limit applies."""
     run = running(job, turn.facts)
-    awaited = [one for one in job.unstored if not one.kind.is_limit]
+    awaited = [note for note in job.unstored if not note.kind.is_limit]
     if not awaited:
         return [_end(job, ending, JobStatus.COMPLETED, ending.reason)]
     if job.stop_requested:
         reason = "stopped on request after its script had ended"
         return [_end(job, ending, JobStatus.CANCELLED, reason)]
-    for one in awaited:
-        if verdict := _loss(turn, run, one):
+    for note in awaited:
+        if verdict := _loss(turn, run, note):
             return fail_generation(turn, run, verdict, [])
-    is_blocked = any(one.kind is UnstoredKind.BLOCKED for one in awaited)
+    is_blocked = any(note.kind is UnstoredKind.BLOCKED for note in awaited)
     if is_blocked or _is_overdue(turn, job, ending.at):
         reason = "its script succeeded, but its files could not be stored in time"
         return [_end(job, ending, JobStatus.FAILED, reason)]
@@ -59,7 +59,10 @@ def _end(job: Job, ending: Ending, status: JobStatus, reason: str) -> Decision:
 
 
 def _is_overdue(turn: Turn, job: Job, since: float) -> bool:
-    """Return whether a wait is over by the log's clock and by this leader's own, since the former may have been set."""
+    """Return whether ``STORE_WAIT_S`` has passed on both the wall and the monotonic clock.
+
+    Both are checked because the wall clock may have been adjusted.
+    """
     seen_s = turn.now.monotonic_s - sighting_of(job, turn.facts).generation_since_s
     return min(seen_s, turn.now.wall_s - since) >= STORE_WAIT_S
 
@@ -67,7 +70,7 @@ def _is_overdue(turn: Turn, job: Job, since: float) -> bool:
 def _loss(turn: Turn, run: Running, unstored: Unstored) -> Blame | None:
     """Return the verdict on files that their node will not store any more; None while it may."""
     members = run.generation.members
-    ranks = [one for one in members if one.node == unstored.node] or members
+    ranks = [member for member in members if member.node == unstored.node] or members
     if unstored.kind is UnstoredKind.LOST:
         return made_up(turn, run, FailureKind.ERROR, unstored.text, ranks)
     if not is_given_up(unstored.node, turn.survey, turn.now, turn.settings):

@@ -1,10 +1,9 @@
-"""The time limit of a run: its ranks save their state at a step boundary and end, and the job is COMPLETED.
+"""Enforcement of time limits: ranks save at a step boundary and exit, and the job is COMPLETED.
 
-Pure; used by ``reconciler``. ``LimitRun`` puts into the log that the time is over, and the agents
-then tell the ranks what they tell them for a stop. A failure meanwhile is recovered from as usual:
-the next generation is formed from what survivors have, is told the same and ends without a further
-step. The same applies if a stop is requested after a failure. That is bounded: a run that gets no
-slots, or otherwise cannot save its state, ends and keeps the checkpoints that it has.
+Pure; used by ``reconciler``. ``LimitRun`` records that the time is up, and the agents then send the ranks a stop
+request. A failure during this is recovered from as usual: the next generation starts from the survivors' state,
+receives the same request, and exits without another step. The same applies to a stop requested after a failure. The
+wait is bounded: a run that gets no slots or cannot save its state finishes with the checkpoints that it has.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
 
 
 def reach_limit(turn: Turn, job: Job) -> list[Decision]:
-    """Have the ranks save their state and end once the run has lasted as long as it may."""
+    """Request that a run save its state and exit once it has reached its time limit."""
     limit_s = job.spec.time_limit_s
     if limit_s is None or job.is_to_end or job.status not in LIMITABLE:
         return []
@@ -35,7 +34,7 @@ def reach_limit(turn: Turn, job: Job) -> list[Decision]:
 
 
 def end_overdue(turn: Turn, job: Job) -> list[Decision]:
-    """End a run that has failed to save its state in time; nothing while it still can."""
+    """Finish a stopping or time-limited run that has failed to save its state in time."""
     if not job.is_to_end or job.status not in LIMITABLE:
         return []
     why = _too_late(turn, job) or _without_slots(turn, job)
@@ -50,7 +49,7 @@ def end_overdue(turn: Turn, job: Job) -> list[Decision]:
 
 
 def is_still_finishing(turn: Turn, job: Job) -> bool:
-    """Whether an adapter's ranks are past their last step and report progress, as they do while they hash a large state."""
+    """Return whether an adapter's ranks still progress after their last step, such as by hashing state."""
     ranks = at_work(job, turn.facts).ranks.values()
     has_begun = any(fact.phase is WorkerPhase.FINISHING and fact.signs_of_life for fact in ranks)
     still_s = turn.now.monotonic_s - sighting_of(job, turn.facts).still_since_s
@@ -58,7 +57,7 @@ def is_still_finishing(turn: Turn, job: Job) -> bool:
 
 
 def _over_s(turn: Turn, job: Job) -> float | None:
-    """How long ago the run's time limit expired; None if that is not why it is ending."""
+    """Return the seconds since the run's time limit expired, or None if it has not been reached."""
     if not job.limited or job.spec.time_limit_s is None:
         return None
     return lasted_s(job, turn.facts, turn.now) - job.spec.time_limit_s

@@ -22,46 +22,49 @@ from distroml.runtime.coordinator.monitoring.node_clocks import on_our_clock
 
 
 class Now(Struct, frozen=True, gc=False):
-    """The present, taken once per turn."""
+    """The current time, sampled once per turn."""
 
     wall_s: float
-    """Unix seconds; goes into what people read."""
+    """Unix seconds, for timestamps that users see."""
     monotonic_s: float
     """The leader's monotonic clock; measures waits."""
 
 
 class RestartPolicy(StrEnum):
-    """Which failures of a script lead to a restart. Under the last two, only a job's ``hang_limit_s`` makes a pause a failure."""
+    """The policy for which failures of a script lead to a restart.
+
+    Under ``EXTERNAL`` and ``COUNTED``, hangs are detected only if the job sets ``hang_limit_s``.
+    """
 
     PROGRESS = "progress"
-    """Any that may not recur, up to ``max_restarts`` in a row without progress."""
+    """Restart after any failure that may not recur, up to ``max_restarts`` in a row without progress."""
     EXTERNAL = "external"
-    """The same, except for those that the script has caused itself."""
+    """Restart as under ``PROGRESS``, except after a failure that the script caused itself."""
     COUNTED = "counted"
-    """Any, up to ``max_restarts`` in all, as under torchrun."""
+    """Restart after any failure, up to ``max_restarts`` in total, as torchrun does."""
 
 
 class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
-    """Every wait and limit of the decisions; seconds on the leader's monotonic clock unless said otherwise."""
+    """The reconciler's timeouts and limits, in seconds on the leader's monotonic clock unless noted."""
 
     start_deadline_s: float = 120.0
-    """From the forming of a generation until all its ranks train; once state is being transferred, from its last bytes."""
+    """The time allowed for a new generation to start training; state transfer progress resets it."""
     script_start_deadline_s: float = 3600.0
-    """The same for a script or a job with its own stack, for as long as packages are installed or files fetched."""
+    """The start deadline of a script or own-stack job while it installs packages or fetches files."""
     script_restarts: RestartPolicy = RestartPolicy.PROGRESS
     stop_deadline_s: float = 300.0
-    """From a stop request until all ranks have finished; once they hash their state, from their last progress."""
+    """The time allowed for all ranks to finish after a stop request; hashing progress resets it."""
     limit_wait_s: float = 10.0
     """How long a run that must end or pause during recovery waits for slots to save its ranks' state."""
     echo_wait_s: float = 0.5
-    """How long to wait for the root cause when only echoes of a failure are seen."""
+    """How long to wait for the root cause when only secondary errors are visible."""
     suspect_echo_wait_s: float = 3.5
-    """The same while a node of the generation is SUSPECT; longer than the detector takes to decide."""
+    """The wait for a root cause while a node is SUSPECT; longer than the failure detector needs."""
     gone_worker_wait_s: float = 2.0
     """How long an agent may omit a previously training worker from its reports before it counts as
     gone."""
     unspawned_wait_s: float = 20.0
-    """The same for a worker that was never seen."""
+    """How long an agent may omit a newly assigned worker from its reports before it counts as gone."""
     commit_wait_s: float = 5.0
     """How long a recovery without survivors waits for the commit of a checkpoint that was complete before."""
     checkpoint_wait_s: float = 600.0
@@ -69,17 +72,17 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     final_checkpoint_wait_s: float = 60.0
     """How long a finished run waits for its final checkpoint to be complete."""
     final_commit_wait_s: float = 180.0
-    """The same for the commit of a complete one, if the run stops, pauses or moves."""
+    """How long a stopping, pausing or moving run waits for its complete checkpoint to be committed."""
     final_return_wait_s: float = 10.0
-    """How long it waits for a lost node that alone has a shard of it: an agent that crashed is back by then."""
+    """How long to wait for a lost node with the only copy of a final shard; covers an agent restart."""
     checkpoint_deadline_s: float = 600.0
-    """From the first durable shard of a checkpoint until it is complete."""
+    """The time allowed between a checkpoint's first and last durable shard."""
     settle_s: float = 3.0
     """How long placement waits for the first report of each node, after an election or a registration."""
     whole_nodes: bool = False
-    """Scripts take all slots of a node or none."""
+    """Whether scripts take either all slots of a node or none."""
     whole_node_wait_s: float = 60.0
-    """How long such a script waits for a living node's slots to be free before it does without that node."""
+    """How long a whole-node script waits for a live node's slots before starting without that node."""
     return_wait_s: float = 60.0
     """How long a lost node's slots keep a job's place at the head of the queue; counted from the loss (wall clock), but
     never longer than this from when the leader saw it."""
@@ -95,7 +98,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     """How long a lost node keeps ranks that are evidently still training, in case its agent comes
     back."""
     regrow_pause_s: float = 30.0
-    """Replaces ``grow_pause_s`` after a planned change that failed or removed ranks."""
+    """The pause before growing after a planned change that failed or removed ranks."""
     hang: HangSettings = HangSettings()
 
 
@@ -105,26 +108,25 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
     health: Health
     reason: str
     incarnation: int
-    """The one last heard; the registered one if nothing was heard."""
+    """The last reported incarnation, or the registered one if the node has not reported."""
     report: NodeReport | None = None
-    """The newest one, kept after the node was lost."""
+    """The node's newest report, retained even after the node is lost."""
     connected: bool = True
-    """False once its connection closed: its process ended, or the network failed."""
+    """Whether the node's connection is open; it closes if the process exits or the network fails."""
     heard_at: float | None = None
-    """When its last report came, in Unix seconds of this leader's clock."""
+    """The arrival time of the last report, in Unix seconds on this leader's clock."""
     behind_s: float = 0.0
     """Offset that converts the times in its report to this leader's clock."""
     revision: int = 0
-    """Changes with each report that has news about the node or its workers; steps are no news. 0: not known."""
+    """A counter that changes when a report differs in more than step progress; 0 if unknown."""
 
     def holds(self, member: Member) -> bool:
-        """Whether its report covers a worker that was given to ``member.incarnation`` of
-        the node."""
+        """Return whether the node's report covers workers assigned to ``member.incarnation``."""
         return self.report is not None and reported_to_hold(self.report, member)
 
 
 def reported_to_hold(report: NodeReport, member: Member) -> bool:
-    """Whether an agent reports that a worker which was given to ``member.incarnation`` of its node may still run there."""
+    """Return whether the reporting agent spawned or adopted the workers of ``member.incarnation``."""
     since = report.workers_since or report.incarnation
     return since <= member.incarnation <= report.incarnation
 
@@ -138,9 +140,9 @@ class NodeFirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     incarnation: int
     status: NodeStatus
     since_s: float
-    """First sight of this incarnation."""
+    """When this incarnation was first seen."""
     status_since_s: float
-    """First sight of this status in this incarnation."""
+    """When this status was first seen in this incarnation."""
 
 
 class FirstSeen(Struct, frozen=True, gc=False, kw_only=True):
@@ -149,38 +151,38 @@ class FirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     status: JobStatus
     generation: int
     since_s: float
-    """First sight of this status in this generation."""
+    """When this status was first seen in this generation."""
     generation_since_s: float
     index: int
     """Log index of the job's last change when the generation was first seen."""
     failing_since_s: float | None = None
-    """First sight of a failed worker of this generation."""
+    """When a failed worker was first seen in this generation."""
     finished_since_s: float | None = None
-    """First sight of outcomes of all its ranks."""
+    """When all ranks were first seen to have finished."""
     steps: int = 0
     """Sum of all ranks' steps and of scripts' other signs of progress; grows while they work."""
     evaluating: int = 0
-    """Ranks that evaluate."""
+    """The number of ranks that are evaluating."""
     still_since_s: float = 0.0
     """When ``steps`` or ``evaluating`` last changed."""
     starved_at_s: float | None = None
     """When a rank was last seen to wait for a registered dataset; deadlines count from there."""
     shards_since_s: dict[int, float] = {}
-    """First sight of a durable shard, by checkpoint step."""
+    """When the first durable shard was seen, by checkpoint step."""
     abandoned_since_s: dict[int, float] = {}
-    """First sight that a rank, or the writer of manifests, gave up, by checkpoint step."""
+    """When a rank or the manifest writer was first seen to give up, by checkpoint step."""
 
     def fed_since_s(self, since_s: float) -> float:
-        """``since_s``, or the end of the last wait for data if that was later."""
+        """Return the later of ``since_s`` and the end of the last wait for data."""
         return since_s if self.starved_at_s is None else max(since_s, self.starved_at_s)
 
 
 CheckpointKey = tuple[str, int, int]
-"""Job, generation, step."""
+"""A checkpoint's identity: (job id, generation, step)."""
 
 
 class Facts(Struct, frozen=True, gc=False, kw_only=True):
-    """All that was observed, by this leader, at one moment."""
+    """Everything that the leader has observed outside the replicated state, as of one turn."""
 
     nodes: dict[str, NodeFacts]
     node_sightings: dict[str, NodeFirstSeen] = {}
@@ -190,15 +192,15 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     writing: frozenset[CheckpointKey] = frozenset()
     """Manifests that the coordinator is writing or has written and not yet seen committed."""
     write_failures: dict[CheckpointKey, str] = {}
-    """Manifests that it gave up on, with the reason."""
+    """Checkpoints that the coordinator gave up committing, with the reason."""
     began_s: Mapping[str, float] = {}
     """When (monotonic seconds) runs last left the queue, by job."""
     full: frozenset[str] = frozenset()
-    """Projects that store all that their quota allows."""
+    """Projects that have reached their storage quota."""
     skipped: frozenset[str] = frozenset()
     """Running jobs that this turn does not examine (``rotation``); their sightings are those of an earlier one."""
     ranks: dict[tuple[str, str, int], dict[int, WorkerFact]] = {}
-    """What ``members_facts`` found, by job, run and generation: a turn asks more than once."""
+    """A per-turn cache of ``ranks_of``, keyed by job id, run id and generation."""
 
 
 def look(
@@ -213,7 +215,7 @@ def look(
     full: frozenset[str] = frozenset(),
     skipped: frozenset[str] = frozenset(),
 ) -> Facts:
-    """The facts of this turn. ``previous`` is the last turn's value, None in a leader's first turn."""
+    """Build this turn's facts, carrying first-seen times over from ``previous``, if there is one."""
     seen = previous.sightings if previous else {}
     seen_nodes = previous.node_sightings if previous else {}
     facts = Facts(
@@ -238,7 +240,7 @@ def look(
 
 
 def sighting_of(job: Job, facts: Facts) -> FirstSeen:
-    """The job's `FirstSeen`; correct even if ``job`` changed after the facts were collected."""
+    """Return a job's first-seen times, even if the job changed after the facts were collected."""
     seen = facts.sightings.get(job.job_id)
     if seen and (seen.status, seen.generation) == (job.status, job.generation_number):
         return seen
@@ -246,12 +248,12 @@ def sighting_of(job: Job, facts: Facts) -> FirstSeen:
 
 
 def lasted_s(job: Job, facts: Facts, now: Now) -> float:
-    """For how long the run has lasted since it first started, with failures and without pauses; 0 before."""
+    """Return a run's total duration, including recoveries but not pauses; 0 before it starts."""
     return (job.release.ran_s if job.release else 0.0) + admitted_s(job, facts, now)
 
 
 def admitted_s(job: Job, facts: Facts, now: Now) -> float:
-    """For how long the run has lasted since it last left the queue."""
+    """Return the seconds since a run last left the queue, or 0 if it has not."""
     if job.admitted_at is None:
         return 0.0
     began_s = facts.began_s.get(job.job_id)
@@ -261,17 +263,17 @@ def admitted_s(job: Job, facts: Facts, now: Now) -> float:
 
 
 def node_sighting_of(node: Node, facts: Facts) -> NodeFirstSeen:
-    """Like ``sighting_of``, for a node."""
+    """Return when a node's current incarnation and status were first seen."""
     return _node_sighting(facts.node_sightings.get(node.name), node, facts.observed_s)
 
 
 def members_facts(job: Job, facts: Facts) -> dict[int, WorkerFact]:
-    """What the agents know of the ranks of the job's newest generation, by rank; stale reports are left out."""
+    """Return the reported state of each rank of a job's newest generation, ignoring stale reports."""
     return ranks_of(job, job.generation, facts) if job.generation else {}
 
 
 def ranks_of(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFact]:
-    """Like ``members_facts``, for any generation of the job."""
+    """Return the reported state of each rank of ``generation``, ignoring stale reports."""
     wanted = (job.job_id, job.run_id, generation.number)
     known = facts.ranks.get(wanted)
     if known is None:
@@ -283,7 +285,7 @@ def _ranks_of(
     generation: Generation, wanted: tuple[str, str, int], facts: Facts
 ) -> dict[int, WorkerFact]:
     places = {member.rank: member for member in generation.members}
-    found: dict[int, WorkerFact] = {}
+    by_rank: dict[int, WorkerFact] = {}
     for name in {member.node for member in generation.members}:
         node = facts.nodes.get(name)
         for fact in node.report.workers if node and node.report else ():
@@ -291,12 +293,12 @@ def _ranks_of(
                 continue
             place = places.get(fact.rank)
             if node and place and place.node == name and node.holds(place):
-                found[fact.rank] = on_our_clock(fact, node.behind_s) if node.behind_s else fact
-    return dict(sorted(found.items()))
+                by_rank[fact.rank] = on_our_clock(fact, node.behind_s) if node.behind_s else fact
+    return dict(sorted(by_rank.items()))
 
 
 def seats(job: Job, generation: Generation, facts: Facts) -> dict[int, WorkerFact]:
-    """By rank of ``generation``: the process that has it, or will once it has left the outgoing generation for it."""
+    """Map each rank of ``generation`` to the worker that has it or will after the planned change."""
     seen = dict(ranks_of(job, generation, facts))
     if job.outgoing is None or generation.number == job.outgoing.number:
         return seen
@@ -318,7 +320,9 @@ def _former_ranks(outgoing: Generation, generation: Generation) -> dict[int, int
             continue
         rank: int | None = member.rank
         if places.get(member.rank) != member.node:
-            rank = min((one for one, node in moving.items() if node == member.node), default=None)
+            rank = min(
+                (old_rank for old_rank, node in moving.items() if node == member.node), default=None
+            )
         if rank is not None:
             former[member.rank] = rank
             moving.pop(rank, None)
@@ -326,7 +330,7 @@ def _former_ranks(outgoing: Generation, generation: Generation) -> dict[int, int
 
 
 def workers_of(job: Job, facts: Facts) -> Iterator[tuple[str, WorkerFact]]:
-    """Facts of all workers of a job, of whichever generation, with the node they are on."""
+    """Yield (node name, reported state) for every worker of a job, in any generation."""
     for name in sorted(facts.nodes):
         report = facts.nodes[name].report
         for fact in report.workers if report else ():
@@ -335,7 +339,7 @@ def workers_of(job: Job, facts: Facts) -> Iterator[tuple[str, WorkerFact]]:
 
 
 def has_failed(fact: WorkerFact) -> bool:
-    """Whether a worker ended, or is ending, without having done its work."""
+    """Return whether a worker has exited or failed without an outcome."""
     if fact.outcome is not None:
         return False
     ended = fact.exit_code is not None or fact.phase in (WorkerPhase.FAILED, WorkerPhase.EXITED)
@@ -343,7 +347,7 @@ def has_failed(fact: WorkerFact) -> bool:
 
 
 def is_out(fact: WorkerFact) -> bool:
-    """Whether a worker takes no part in its generation any more, without having done its work."""
+    """Return whether a worker has dropped out of its generation by failing or parking."""
     return has_failed(fact) or fact.phase is WorkerPhase.PARKED
 
 
@@ -370,19 +374,21 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
     same = before.status is job.status
     if same and job.generation is None:
         return before  # it has never had workers, like the hundreds that may wait with it
-    generations = [one for one in (job.generation, job.outgoing) if one is not None]
-    by_generation = [ranks_of(job, one, facts) for one in generations]
+    generations = [
+        generation for generation in (job.generation, job.outgoing) if generation is not None
+    ]
+    by_generation = [ranks_of(job, generation, facts) for generation in generations]
     seen = [fact for ranks in by_generation for fact in ranks.values()]
     failing = any(is_out(fact) for fact in seen)
     finished = any(
-        len(ranks) == len(one.members) and all(fact.outcome for fact in ranks.values())
-        for one, ranks in zip(generations, by_generation, strict=True)
+        len(ranks) == len(generation.members) and all(fact.outcome for fact in ranks.values())
+        for generation, ranks in zip(generations, by_generation, strict=True)
     )
-    numbers = {one.number for one in generations}
-    left = [one.former for one in seen if one.former and one.former.generation in numbers]
+    numbers = {generation.number for generation in generations}
+    left = [fact.former for fact in seen if fact.former and fact.former.generation in numbers]
     saved: list[WorkerFact | Former] = [*seen, *left]
-    durable = {shard.step for one in saved for shard in one.shards}
-    abandoned = {step for one in saved for step, _ in one.abandoned}
+    durable = {shard.step for fact in saved for shard in fact.shards}
+    abandoned = {step for fact in saved for step, _ in fact.abandoned}
     steps = sum(fact.step + fact.signs_of_life for fact in seen)
     evaluating = sum(fact.evaluating for fact in seen)
     still = same and (steps, evaluating) == (before.steps, before.evaluating)

@@ -1,4 +1,4 @@
-"""Judges each node by what the leader heard of it: ALIVE, SUSPECT or LOST, with the reason.
+"""The failure detector, which classifies each node as ALIVE, SUSPECT or LOST.
 
 Pure; the coordinator feeds it one ``NodeObservation`` per registered node and hands the verdicts on to
 ``reconciler``. Two signals count. A *closed connection* is strong: the kernel of a node closes it the
@@ -17,7 +17,7 @@ from msgspec import Struct
 
 
 class Health(StrEnum):
-    """The detector's opinion of one node; only LOST has consequences."""
+    """The failure detector's classification of a node; only LOST fails its ranks."""
 
     ALIVE = "ALIVE"
     SUSPECT = "SUSPECT"
@@ -28,21 +28,21 @@ class DetectorSettings(Struct, frozen=True, kw_only=True):
     """Thresholds in seconds on the leader's monotonic clock."""
 
     closed_silence_s: float = 0.5
-    """LOST when the connection has been closed, and nothing was heard, for this long."""
+    """The silence on a closed connection after which a node is LOST."""
     silence_s: float = 3.0
-    """LOST when nothing was heard for this long although the connection is open."""
+    """The silence on an open connection after which a node is LOST."""
     suspect_silence_s: float = 1.0
-    """SUSPECT when nothing was heard for this long on an open connection."""
+    """The silence on an open connection after which a node is SUSPECT."""
     first_word_s: float = 3.0
-    """How long a node that this leader never heard may take, counted from its election."""
+    """How long after the election a node may take to send its first report."""
 
 
 class NodeObservation(Struct, frozen=True, gc=False, kw_only=True):
-    """What the leader has heard from one node. Times are the leader's monotonic seconds."""
+    """The last report time and connection state of one node, on the leader's monotonic clock."""
 
     node: str
     incarnation: int
-    """The one last heard; the registered one if nothing was heard."""
+    """The last reported incarnation, or the registered one if the node has not reported."""
     last_heard_s: float | None
     connected: bool
     down_since_s: float | None = None
@@ -50,7 +50,7 @@ class NodeObservation(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Verdict(Struct, frozen=True, gc=False, kw_only=True):
-    """The opinion of one node and why."""
+    """A node's health according to the failure detector, with the reason."""
 
     node: str
     incarnation: int
@@ -59,12 +59,12 @@ class Verdict(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Listening(Struct, frozen=True, kw_only=True):
-    """Since when the leader can judge others at all (its monotonic seconds)."""
+    """The monotonic times since which the leader has been able to receive reports."""
 
     own_node: str
     leader_since_s: float
     awake_since_s: float = 0.0
-    """End of the last time that the leader's own loop stood still."""
+    """The end of the last stall of the leader's own loop."""
 
 
 _DEFAULTS = DetectorSettings()
@@ -77,7 +77,7 @@ def judge(
     listening: Listening,
     settings: DetectorSettings = _DEFAULTS,
 ) -> Verdict:
-    """The verdict of one node. The leader's own node is always ALIVE."""
+    """Classify one node's health. The leader's own node is always ALIVE."""
     if seen.node == listening.own_node:
         health, reason = Health.ALIVE, "this node leads"
     elif seen.last_heard_s is None:

@@ -1,7 +1,7 @@
-"""Who pays for a device error: nobody if the GPU is quarantined, otherwise the job. Pure.
+"""Attribution of device errors: they cost the job a restart unless the GPU proves faulty. Pure.
 
-The incident is recorded as the GPU's and settled once the probe is over. All of it follows from the replicated state, so a new
-leader goes on where the last one stopped.
+An incident is first recorded as a GPU failure, and settled once the GPU has been probed. Everything derives from the
+replicated state, so a new leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from distroml.model.nodes.node import find_gpu
 PROBE_WAIT_S: Final = 900.0
 """How long an incident waits for a probe, as when its node is down."""
 MAX_UNSETTLED: Final = 2
-"""A job with so many unsettled incidents gets no further GPU: its errors may come faster than probes clear them."""
+"""The number of unsettled incidents that blocks a restart, since errors may outpace the probes."""
 
 
 def settlement(job: Job, nodes: Mapping[str, Node], wall_s: float) -> SettleGpuError | None:
-    """The verdict on the oldest incident of a job that can be settled now."""
+    """Return the command that settles a job's oldest decidable GPU incident, or None."""
     for incident in job.incidents:
         if incident.awaits_probe and (verdict := _verdict(incident, nodes, wall_s)):
             is_fault, reason = verdict
@@ -35,30 +35,33 @@ def settlement(job: Job, nodes: Mapping[str, Node], wall_s: float) -> SettleGpuE
 def _verdict(
     incident: Incident, nodes: Mapping[str, Node], wall_s: float
 ) -> tuple[bool, str] | None:
-    found = [(one, find_gpu(nodes, one.node, one.uuid)) for one in incident.cause.gpus]
-    for one, gpu in found:
-        if one.node in nodes and (gpu is None or gpu.missing):
-            return True, f"{named(one)} is gone, so this costs no restart"
+    suspects = [
+        (suspect, find_gpu(nodes, suspect.node, suspect.uuid)) for suspect in incident.cause.gpus
+    ]
+    for suspect, gpu in suspects:
+        if suspect.node in nodes and (gpu is None or gpu.missing):
+            return True, f"{named(suspect)} is gone, so this costs no restart"
         if gpu is not None and gpu.state is GpuState.QUARANTINED:
-            return True, f"{named(one)} is quarantined ({gpu.reason}), so this costs no restart"
-    for one, gpu in found:
+            return True, f"{named(suspect)} is quarantined ({gpu.reason}), so this costs no restart"
+    for suspect, gpu in suspects:
         if gpu is not None and gpu.state is GpuState.SUSPECT:
             if wall_s - incident.decided_at < PROBE_WAIT_S:
                 return None
-            return False, f"{named(one)} was not probed within {PROBE_WAIT_S:.0f} s"
-    one, gpu = found[0]
+            return False, f"{named(suspect)} was not probed within {PROBE_WAIT_S:.0f} s"
+    suspect, gpu = suspects[0]
     if gpu is None:
-        return False, f"{named(one)} was not probed, since its node was removed"
-    return False, f"{named(one)} stays in use ({gpu.reason})"
+        return False, f"{named(suspect)} was not probed, since its node was removed"
+    return False, f"{named(suspect)} stays in use ({gpu.reason})"
 
 
 def awaited_probe(job: Job) -> str:
-    """Why a recovering job may not restart yet; empty if it may.
+    """Return why a recovering job must wait for a GPU probe, or an empty string if it may restart.
 
-    Its last restart must not be taken on credit: a script with ``max_restarts: 0`` may be one that must not run twice.
+    A job never restarts in the hope that the GPU was at fault if that could exceed its limit: a script with
+    ``max_restarts: 0`` may be unsafe to run twice.
     """
-    unsettled = [one for one in job.incidents if one.awaits_probe]
-    at_stake = sum(would_strike(one, job.incidents) for one in unsettled)
+    unsettled = [incident for incident in job.incidents if incident.awaits_probe]
+    at_stake = sum(would_strike(incident, job.incidents) for incident in unsettled)
     if not unsettled:
         return "it has no restart left" if is_out_of_restarts(job) else ""
     probed = f"{named(unsettled[0].cause.gpus[0])} is being probed"
@@ -68,10 +71,15 @@ def awaited_probe(job: Job) -> str:
 
 
 def is_out_of_restarts(job: Job) -> bool:
-    """Whether a settlement has taken it beyond ``max_restarts``; any other failure ends the run before that."""
-    return job.strikes > job.spec.max_restarts and any(one.cause.gpus for one in job.incidents)
+    """Return whether settling a GPU incident has pushed a job beyond ``max_restarts``.
+
+    Any other failure ends the run before the limit is exceeded.
+    """
+    return job.strikes > job.spec.max_restarts and any(
+        incident.cause.gpus for incident in job.incidents
+    )
 
 
 def named(gpu: SuspectedGpu) -> str:
-    """Such as ``GPU 3 of node b``."""
+    """Format a GPU as, for example, ``GPU 3 of node b``."""
     return f"GPU {gpu.index} of node {gpu.node}"

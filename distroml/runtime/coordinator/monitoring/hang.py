@@ -19,7 +19,7 @@ from distroml.runtime.control.messages import PULSE_S
 
 STANDSTILL = "no rank completed a step"
 SILENT_S = 4 * PULSE_S
-"""A control thread that is silent for longer is not running."""
+"""The silence after which a worker's control thread is assumed not to be running."""
 SIGN_LAG_S = 1.5
 """How late a script's output and work may be noticed: its worker polls them about once a second."""
 
@@ -39,13 +39,13 @@ class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
     """Multiplier of the minimum deadline for scripts, which may wait for anything between two
     steps."""
     ceiling_s: float = 600.0
-    """Also the deadline while no step has been timed, and of an evaluation."""
+    """The longest deadline, which also applies to evaluations and before any step has been timed."""
     limit_s: float | None = None
-    """The job's own deadline, whatever its ranks do."""
+    """The job's ``hang_limit_s``, which overrides the computed deadline."""
 
 
 class Hang(Struct, frozen=True, kw_only=True):
-    """The rank to blame."""
+    """A detected hang and the rank that is blamed for it."""
 
     rank: int
     description: str
@@ -59,7 +59,7 @@ class Hang(Struct, frozen=True, kw_only=True):
 def find_hang(
     ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
 ) -> Hang | None:
-    """The rank that keeps a generation from making progress, if one does.
+    """Return the hang of an adapter's rank that blocks its generation, or None.
 
     Args:
         ranks: what is known of each rank, from recent reports.
@@ -71,20 +71,19 @@ def find_hang(
 def find_idle(
     ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
 ) -> Hang | None:
-    """Like ``find_hang``, for ranks that run a script. One that computes without making steps
-    counts as evaluating.
+    """Return the hang of a script's rank, or None. Computing without steps counts as evaluating.
 
     Args:
         still_s: for how long none of them has completed a step or printed anything.
     """
     at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
-    found = _stopped(at_work, settings)
-    if found is None and at_work and all(fact.program_pid for fact in at_work.values()):
+    hang = _stopped(at_work, settings)
+    if hang is None and at_work and all(fact.program_pid for fact in at_work.values()):
         limit_s = _script_deadline_s(at_work, settings, some_ended=len(at_work) < len(ranks))
-        found = _overdue(at_work, still_s, settings) if still_s >= limit_s else None
-    if found is None:
+        hang = _overdue(at_work, still_s, settings) if still_s >= limit_s else None
+    if hang is None:
         return None
-    return replace(found, only_script=at_work[found.rank].silent_s < 2 * PULSE_S)
+    return replace(hang, only_script=at_work[hang.rank].silent_s < 2 * PULSE_S)
 
 
 def _script_deadline_s(
@@ -99,7 +98,7 @@ def _script_deadline_s(
 
 
 def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:
-    """How long a step, or an evaluation, may take at most before a rank counts as hung."""
+    """Return how long a step or an evaluation may take before a rank counts as hung."""
     if settings.limit_s is not None:
         return settings.limit_s
     if any(fact.evaluating for fact in ranks.values()):
@@ -111,21 +110,23 @@ def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float
 
 
 def _slowest_step_s(timings: list[StepTiming]) -> float:
-    """A rank leaves its wait for a dataset out of its steps, but cannot tell that of another rank from slowness. So where
-    datasets are read, the rank that waited knows best."""
-    slowest_s = [one.slowest_s for one in timings if one.slowest_s > 0]
-    reads = any(one.data_wait_s is not None for one in timings)
+    """Return the duration of the slowest step, excluding waits for data.
+
+    A rank excludes its own waits, but cannot distinguish a peer's wait from slowness. So if the job reads datasets, the
+    lowest value among the ranks is the most accurate.
+    """
+    slowest_s = [timing.slowest_s for timing in timings if timing.slowest_s > 0]
+    reads = any(timing.data_wait_s is not None for timing in timings)
     return min(slowest_s, default=0.0) if reads else max(slowest_s, default=0.0)
 
 
 def waits_for_data(fact: WorkerFact) -> bool:
-    """Whether a worker waits for a registered dataset, and has just reported that. That is no hang, and no late start."""
+    """Return whether a live worker is waiting for a dataset, which suspends hang and start deadlines."""
     return fact.data_waiting_s > 0 and fact.silent_s < SILENT_S and fact.ended_at is None
 
 
 def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
-    """The rank of a training generation that has not reported training since its agent
-    restarted."""
+    """Return a hang for a rank that has been silent since its agent restarted, or None."""
     mute = {
         rank: fact.silent_s
         for rank, fact in ranks.items()
@@ -133,7 +134,7 @@ def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang |
     }
     if not mute:
         return None
-    rank = max(mute, key=lambda one: (mute[one], -one))
+    rank = max(mute, key=lambda candidate: (mute[candidate], -candidate))
     description = f"hangs: it was silent for {mute[rank]:.1f} s after its agent had started again"
     return Hang(rank=rank, description=description, since_s=mute[rank])
 
@@ -157,19 +158,19 @@ def _without_progress(
 
 
 def _overdue(ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings) -> Hang:
-    """The rank to blame for a missed deadline, and how to get another one."""
-    found = _to_blame(ranks, still_s)
+    """Return the hang for a missed deadline, with advice on changing the limit."""
+    hang = _to_blame(ranks, still_s)
     advice = "to change the limit, set hang_limit_s"
     if settings.limit_s is not None:
         advice = f"the job's hang_limit_s is {settings.limit_s:.10g}"
-    return replace(found, description=f"{found.description}; {advice}")
+    return replace(hang, description=f"{hang.description}; {advice}")
 
 
 def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
     description = f"hangs: {STANDSTILL} for {still_s:.1f} s"
     silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
     if silent:
-        rank = max(silent, key=lambda one: (ranks[one].silent_s, -one))
+        rank = max(silent, key=lambda candidate: (ranks[candidate].silent_s, -candidate))
         return Hang(
             rank=rank,
             description=f"{description}, and it was silent for {ranks[rank].silent_s:.1f} s",
@@ -177,7 +178,7 @@ def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
         )
     busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
     if len(busy) > 1 and ranks[busy[0]].program_pid:  # a script's collectives are not seen
-        rank = min(busy, key=lambda one: (ranks[one].step, one))
+        rank = min(busy, key=lambda candidate: (ranks[candidate].step, candidate))
         return Hang(rank=rank, description=f"or another one {description}", since_s=still_s)
     if busy:
         return Hang(
@@ -185,7 +186,7 @@ def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
             description=f"{description}, and it was not waiting for the others",
             since_s=still_s,
         )
-    last = min(ranks, key=lambda one: (ranks[one].waiting_s, one))
+    last = min(ranks, key=lambda candidate: (ranks[candidate].waiting_s, candidate))
     return Hang(
         rank=last, description=f"{description}, and it was the last to wait", since_s=still_s
     )

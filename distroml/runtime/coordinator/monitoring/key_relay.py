@@ -1,8 +1,8 @@
-"""How the leader passes rendezvous keys on between the learners of a generation, from level 14 on.
+"""The leader's relay of rendezvous keys between the learners of a generation, from level 14 on.
 
-Each of them needs the keys of all, and their length grows with the ranks too. So keys that arrive together are encoded and
-compressed once, and all learners get the same frames. Nothing is acknowledged: the frames are sent again, ever more rarely,
-for as long as reports carry keys of that generation.
+Every learner needs all keys, and each key grows with the number of ranks. Keys that arrive together are therefore
+encoded and compressed once, and all learners get the same frames. There are no acknowledgements: frames are resent with
+backoff for as long as reports carry keys of that generation.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from distroml.runtime.control.rendezvous_keys import in_parts, new_keys
 from distroml.runtime.coordinator.monitoring.report_frames import Keys, frame_of
 
 GATHER_PER_RANK_S: Final = 50e-6
-"""How long keys wait for others; those of ``SENT_AT_ONCE`` ranks or fewer do not."""
+"""The batching delay per rank; generations of up to ``SENT_AT_ONCE`` ranks are not delayed."""
 SENT_AT_ONCE: Final = 32
 REPEAT: Final = Backoff(first_s=2.0, limit_s=10.0)
 FORGET_S: Final = 10.0
-"""A generation is dropped once no report has carried keys of it for so long."""
+"""The time without reported keys after which a generation is forgotten."""
 
 
 class _Rendezvous(Struct, kw_only=True):
-    """One generation."""
+    """The collected keys of one generation, and their delivery state."""
 
     run_id: str
     number: int
     ranks: int
     nodes: tuple[str, ...]
     submit_index: int
-    """A node drops the keys of a job that it does not know."""
+    """The log index that a node must have applied, since it drops the keys of unknown jobs."""
     heard_s: float
     repeat_at_s: float
     repeats: int = 0
@@ -47,11 +47,12 @@ class _Rendezvous(Struct, kw_only=True):
 
 
 class KeyRelay:
-    """The keys of the generations that are meeting.
+    """A relay that batches and forwards the keys of generations in rendezvous.
 
     Args:
-        applied_index: of a learner, by its newest report; None for a voter, which gets all reports itself.
-        later: calls a function after so many seconds.
+        applied_index: returns a learner's last reported log index; None for a voter, which
+            receives all reports directly.
+        later: schedules a callback after a delay in seconds.
     """
 
     def __init__(
@@ -66,39 +67,47 @@ class KeyRelay:
         self._later = later
         self._by_job: dict[str, _Rendezvous] = {}
         self._behind: set[str] = set()
-        """Nodes that were left out, since they had not reported that they know a job."""
+        """Nodes that were skipped because they had not yet reported applying a job's submission."""
 
     def take(self, report: NodeReport, now_s: float) -> None:
-        """A learner's report, which ``applied_index`` knows already."""
-        heard: dict[str, _Rendezvous] = {}
+        """Collect and forward the keys in a learner's report, which ``applied_index`` must reflect."""
+        active: dict[str, _Rendezvous] = {}
         for fact in report.workers:
-            if fact.rendezvous and (found := self._rendezvous_of(fact, now_s)):
-                heard[fact.job_id] = found
-                self._gather(found, fact.rendezvous)
-        for one in heard.values():
-            one.heard_s = now_s
-            if now_s >= one.repeat_at_s:
-                one.repeats += 1
-                one.repeat_at_s, one.sent = now_s + REPEAT.pause_s(one.repeats + 1), {}
-                self._flush(one)
-            elif one.gathered and one.ranks <= SENT_AT_ONCE:
-                self._flush(one)
+            if fact.rendezvous and (current := self._rendezvous_of(fact, now_s)):
+                active[fact.job_id] = current
+                self._gather(current, fact.rendezvous)
+        for rendezvous in active.values():
+            rendezvous.heard_s = now_s
+            if now_s >= rendezvous.repeat_at_s:
+                rendezvous.repeats += 1
+                rendezvous.repeat_at_s, rendezvous.sent = (
+                    now_s + REPEAT.pause_s(rendezvous.repeats + 1),
+                    {},
+                )
+                self._flush(rendezvous)
+            elif rendezvous.gathered and rendezvous.ranks <= SENT_AT_ONCE:
+                self._flush(rendezvous)
         if report.node in self._behind:
             self._behind.discard(report.node)
-            for one in self._by_job.values():
-                if report.node in one.nodes:
-                    self._catch_up(one, report.node)
+            for rendezvous in self._by_job.values():
+                if report.node in rendezvous.nodes:
+                    self._catch_up(rendezvous, report.node)
 
     def forget(self, now_s: float = float("inf")) -> None:
-        """Drop the generations that have met; without a time, all."""
+        """Forget the generations that no longer report keys, or all of them if no time is given."""
         self._by_job = {
-            job_id: one for job_id, one in self._by_job.items() if now_s - one.heard_s < FORGET_S
+            job_id: rendezvous
+            for job_id, rendezvous in self._by_job.items()
+            if now_s - rendezvous.heard_s < FORGET_S
         }
         if not self._by_job:
             self._behind.clear()
 
     def _rendezvous_of(self, fact: WorkerFact, now_s: float) -> _Rendezvous | None:
-        """None where the generation is over, or on one node. If it is not known here yet, a later report brings the keys again."""
+        """Return the relay state of a worker's generation; None if it is not current or is on one node.
+
+        If the generation is not known here yet, a later report carries the keys again.
+        """
         job = self._state().jobs.get(fact.job_id)
         if job is None or (job.run_id, job.generation_number) != (fact.run_id, fact.generation):
             return None
@@ -107,27 +116,30 @@ class KeyRelay:
             known = self._by_job[fact.job_id] = _begin(job, now_s)
         return known if len(known.nodes) > 1 else None
 
-    def _gather(self, one: _Rendezvous, keys: dict[str, bytes]) -> None:
-        kept = new_keys(keys, one.known)
-        if kept and not one.gathered and one.ranks > SENT_AT_ONCE:
-            self._later(GATHER_PER_RANK_S * one.ranks, lambda: self._flush(one))
-        one.known.update(kept)
-        one.gathered |= kept
+    def _gather(self, rendezvous: _Rendezvous, keys: dict[str, bytes]) -> None:
+        added = new_keys(keys, rendezvous.known)
+        if added and not rendezvous.gathered and rendezvous.ranks > SENT_AT_ONCE:
+            self._later(GATHER_PER_RANK_S * rendezvous.ranks, lambda: self._flush(rendezvous))
+        rendezvous.known.update(added)
+        rendezvous.gathered |= added
 
-    def _flush(self, one: _Rendezvous) -> None:
-        gathered, one.gathered = one.gathered, {}
-        one.frames += (frame_of(Keys(one.run_id, one.number, part)) for part in in_parts(gathered))
-        for node in one.nodes:
-            self._catch_up(one, node)
+    def _flush(self, rendezvous: _Rendezvous) -> None:
+        gathered, rendezvous.gathered = rendezvous.gathered, {}
+        rendezvous.frames += (
+            frame_of(Keys(rendezvous.run_id, rendezvous.number, part))
+            for part in in_parts(gathered)
+        )
+        for node in rendezvous.nodes:
+            self._catch_up(rendezvous, node)
 
-    def _catch_up(self, one: _Rendezvous, node: str) -> None:
+    def _catch_up(self, rendezvous: _Rendezvous, node: str) -> None:
         applied_index = self._applied_index(node)
-        if applied_index is None or applied_index < one.submit_index:
+        if applied_index is None or applied_index < rendezvous.submit_index:
             self._behind.add(node)
             return
-        for frame in one.frames[one.sent.get(node, 0) :]:
+        for frame in rendezvous.frames[rendezvous.sent.get(node, 0) :]:
             self._send(node, frame)
-        one.sent[node] = len(one.frames)
+        rendezvous.sent[node] = len(rendezvous.frames)
 
 
 def _begin(job: Job, now_s: float) -> _Rendezvous:

@@ -12,12 +12,12 @@ from distroml.model.reports import NodeReport, WorkerPhase
 
 SAMPLE_S: Final = 10.0
 FINE_SAMPLES: Final = 360
-"""An hour."""
+"""The number of raw samples retained, covering one hour."""
 MEAN_S: Final = 300.0
 MEANS: Final = 288
-"""A day."""
+"""The number of averages retained, covering one day."""
 MAX_REPORT_AGE_S: Final = 15.0
-"""An older report leaves a gap. Learners hear of each other up to 10 s late."""
+"""The age above which a report is not sampled. Relayed reports arrive up to 10 s late."""
 MAX_NODES: Final = 1024
 
 _GIB: Final = 2**30
@@ -28,23 +28,23 @@ _AT_WORK: Final = frozenset(
 
 
 class GpuLoad(NamedTuple):
-    """How busy and how full one GPU is, to three digits."""
+    """One GPU's utilization and memory use, stored to about three significant digits."""
 
     utilization_percent: float = math.nan
     memory_gib: float = math.nan
 
 
 class Load(NamedTuple):
-    """A sample, or a mean of samples. NaN is what the node has not reported."""
+    """A node's load, as one sample or an average. Unreported values are NaN."""
 
     at_s: float
-    """By the monotonic clock."""
+    """The sample time on the monotonic clock."""
     cpu_percent: float
     memory_percent: float
     disk_percent: float
     ranks: float
     gpus: Mapping[str, GpuLoad] = {}
-    """By UUID."""
+    """The load of each GPU, by UUID."""
 
 
 class _Seen(Protocol):
@@ -57,7 +57,7 @@ class _Seen(Protocol):
 
 
 class _Layout:
-    """Packs the loads of a node with these GPUs. A GPU takes four bytes of a record, so 4,000 take 10 MB in all."""
+    """The binary record format of a node's load. At four bytes per GPU, 4,000 GPUs take 10 MB in all."""
 
     __slots__ = ("record", "uuids")
 
@@ -78,7 +78,7 @@ class _Layout:
 
 
 class _Track:
-    """Packed, since there are 648 records for each of up to a thousand nodes."""
+    """One node's load history, packed because each of up to a thousand nodes has 648 records."""
 
     __slots__ = ("fine", "layout", "means", "unaveraged")
 
@@ -118,7 +118,7 @@ class _Track:
 
 
 class LoadHistory:
-    """Samples of the last hour, and means of five minutes for the last day."""
+    """Each node's load: raw samples for the last hour and five-minute averages for the last day."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.monotonic = monotonic
@@ -127,7 +127,7 @@ class LoadHistory:
         self._tracks: dict[str, _Track] = {}
 
     def sample_if_due(self, observed: Callable[[], Mapping[str, _Seen]]) -> None:
-        """Call it often. Nodes that are no longer observed are forgotten."""
+        """Sample all nodes if ``SAMPLE_S`` has passed, and forget nodes that are no longer observed."""
         now_s = self.monotonic()
         if now_s < self._due_s:
             return
@@ -144,13 +144,13 @@ class LoadHistory:
                 track.add(_load_of(seen.report, now_s))
 
     def of(self, node: str, *, means: bool) -> list[Load]:
-        """The oldest first: the samples of the last hour, or the means of the last day."""
+        """Return a node's load, oldest first: the last hour's samples, or the last day's ``means``."""
         track = self._tracks.get(node)
         if track is None:
             return []
         loads = track.layout.unpack(track.means + track.open_mean() if means else track.fine)
         from_s = self.monotonic() - (MEANS * MEAN_S if means else FINE_SAMPLES * SAMPLE_S)
-        return [one for one in loads if one.at_s >= from_s]
+        return [load for load in loads if load.at_s >= from_s]
 
 
 def _mean_of_known(values: Sequence[float]) -> float:
@@ -167,7 +167,7 @@ def _load_of(report: NodeReport, at_s: float) -> Load:
         _percent(100 * report.memory_bytes / limit) if limit else math.nan,
         _percent(100 - 100 * disk.free_bytes / disk.size_bytes) if disk else math.nan,
         sum(fact.phase in _AT_WORK for fact in report.workers),
-        {one.uuid: _gpu_load(one) for one in samples},
+        {sample.uuid: _gpu_load(sample) for sample in samples},
     )
 
 
@@ -180,5 +180,5 @@ def _gpu_load(sample: GpuSample) -> GpuLoad:
 
 
 def _percent(value: float) -> float:
-    """Whatever a peer reports has to fit into a record."""
+    """Clamp a reported percentage to the range 0 to 100, so that it fits in a record."""
     return min(max(value, 0.0), 100.0)

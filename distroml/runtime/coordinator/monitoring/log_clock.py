@@ -20,7 +20,7 @@ class LogClock:
 
     Args:
         wall: Unix seconds of the host.
-        monotonic: seconds of a clock that only goes forward.
+        monotonic: returns monotonic time in seconds.
     """
 
     def __init__(self, wall: Callable[[], float], monotonic: Callable[[], float]) -> None:
@@ -30,7 +30,7 @@ class LogClock:
         self._held_since_s: float | None = None
 
     def now(self) -> float:
-        """Unix seconds."""
+        """Return the current time in Unix seconds, ignoring clock adjustments while held."""
         now_s = self._monotonic()
         if self._held_since_s is None or now_s - self._held_since_s > HOLD_MOST_S:
             self._ahead_s = self._wall() - now_s
@@ -46,7 +46,7 @@ class LogClock:
 
 
 def is_measured(job: Job) -> bool:
-    """Whether an active job recovers, up to its first step or a pause."""
+    """Return whether a job's recovery is being timed, which lasts until its first step or a pause."""
     last = job.incidents[-1] if job.incidents else None
     return (
         last is not None

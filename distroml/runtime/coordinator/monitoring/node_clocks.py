@@ -11,14 +11,13 @@ from msgspec.structs import replace
 from distroml.model.reports import WorkerFact
 
 SLOWEST_REPORT_S = 5.0
-"""If a report seems delayed by more than this, the node's clock was set."""
+"""The apparent report delay above which the node's clock is assumed to have been adjusted."""
 AGREE_S = 1.0
-"""Clocks that NTP sets differ by less; their times are taken as they are."""
+"""The clock offset below which timestamps are not corrected; NTP keeps clocks closer than this."""
 
 
 def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
-    """When, in the monotonic seconds of ``heard_s``, a node's clock showed 0; the fastest report
-    gives the best estimate.
+    """Estimate the local monotonic time at which a node's clock read 0, from its fastest report.
 
     Args:
         known: the previous estimate; None for a node's first report since it started.
@@ -30,7 +29,7 @@ def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
 
 
 def on_our_clock(fact: WorkerFact, behind_s: float) -> WorkerFact:
-    """``fact`` with its times converted to a clock that is ``behind_s`` ahead of the node's."""
+    """Return ``fact`` with its timestamps converted to a clock ``behind_s`` ahead of the node's."""
 
     def later(at: float | None) -> float | None:
         return None if at is None else at + behind_s

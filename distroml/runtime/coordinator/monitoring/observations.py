@@ -1,4 +1,4 @@
-"""What this node has heard from the agents: the newest report of each, and when it came.
+"""The newest report received from each agent, and its arrival time.
 
 Every node keeps this, so that a new leader decides from facts at once and any node can show workers and steps.
 """
@@ -36,11 +36,11 @@ class ObservedNode(Struct, frozen=True):
 
 
 class Received(Struct, frozen=True):
-    """The news in a frame."""
+    """The reports accepted from one frame."""
 
     reports: tuple[NodeReport, ...] = ()
     news: bool = False
-    """Whether decisions may follow from it: more than steps has changed."""
+    """Whether more than step counts changed, so that a decision may be needed."""
 
 
 NOTHING = Received()
@@ -50,7 +50,7 @@ class _Heard(Struct):
     report: NodeReport
     at_s: float
     zero_s: float
-    """When its clock showed 0; see ``node_clocks``."""
+    """The local monotonic time at which the node's clock read 0; see ``node_clocks``."""
     urgent: tuple[object, ...] | None = None
     """Cached result of ``_urgent_parts``."""
     revision: int = 0
@@ -68,11 +68,11 @@ class Observations:
     ) -> None:
         self._name = name
         self._relays = relays
-        """On a learner, the voters whose relayed reports it accepts; empty on a voter."""
+        """The voters whose relayed reports this learner accepts; empty on a voter."""
         self._monotonic = monotonic
         self._heard: dict[str, _Heard] = {}
         self._linked: set[str] = set()
-        """Peers with a connection; others may be heard through a voter."""
+        """Directly connected peers; other nodes' reports may be relayed by a voter."""
         self._down_since_s: dict[str, float] = {}
         """When each disconnected peer lost its connection, earliest first."""
         self._registered: Mapping[str, object] = {}
@@ -84,11 +84,11 @@ class Observations:
 
     @property
     def is_relayed(self) -> bool:
-        """Whether this node hears of learners only through voters, as a learner does."""
+        """Whether this node is a learner, which receives other learners' reports only through voters."""
         return bool(self._relays)
 
     def receive(self, peer: str, body: bytes) -> Received:
-        """Take the report that a peer sent, or what a voter passes on of several learners.
+        """Decode and store a peer's own report, or a batch of learners' reports relayed by a voter.
 
         Ignores reports that are invalid, stale, or that the peer may not relay.
         """
@@ -110,7 +110,7 @@ class Observations:
         return Received(taken, bool(taken))
 
     def take_and_compare(self, report: NodeReport) -> Received:
-        """``take``, which also returns whether anything urgent has changed."""
+        """Store a report unless it is stale, and return it with whether anything urgent changed."""
         before = self._heard.get(report.node)
         known = None if before is None else before.urgent or _urgent_parts(before.report)
         if not self.take(report):
@@ -128,7 +128,7 @@ class Observations:
         return peer in self._relays and report.node not in self._relays | {self._name}
 
     def take(self, report: NodeReport) -> bool:
-        """Keep a report unless a newer one of that node was seen."""
+        """Store a report unless it is stale or there is no room, and return whether it was stored."""
         known = self._heard.get(report.node)
         order = (report.incarnation, report.sequence)
         if known and order <= (known.report.incarnation, known.report.sequence):
@@ -144,7 +144,7 @@ class Observations:
         return True
 
     def link(self, peer: str, up: bool) -> None:
-        """The connection with a peer came up or went down."""
+        """Record that the connection to a peer came up or went down."""
         if up:
             self._linked.add(peer)
             self._down_since_s.pop(peer, None)
@@ -174,24 +174,24 @@ class Observations:
         self._down_since_s.pop(name, None)
 
     def report(self, node: str) -> NodeReport | None:
-        """The newest report of a node."""
+        """Return a node's newest report, or None if there is none."""
         heard = self._heard.get(node)
         return heard.report if heard else None
 
     def age_s(self, node: str, now_s: float) -> float:
-        """Seconds since the newest report of a node came; 0 for one never heard of."""
+        """Return the seconds since a node's newest report arrived, or 0 if it has never reported."""
         heard = self._heard.get(node)
         return now_s - heard.at_s if heard else 0.0
 
     def notice_s(self, node: str) -> float | None:
-        """The seconds that a node's notice leaves by now; None if it has none."""
+        """Return the seconds left in a node's termination notice, or None if it has none."""
         heard = self._heard.get(node)
         if heard is None or heard.report.notice_s is None:
             return None
         return max(0.0, heard.report.notice_s - (self._monotonic() - heard.at_s))
 
     def view(self) -> dict[str, ObservedNode]:
-        """All nodes heard of, for the API."""
+        """Return each node's newest report, with its age and connection state, for the API."""
         now_s = self._monotonic()
         return {
             node: ObservedNode(heard.report, now_s - heard.at_s, self._connected(node))
@@ -201,14 +201,14 @@ class Observations:
     def facts(
         self, nodes: Mapping[str, Node], now: Now, listening: Listening, settings: DetectorSettings
     ) -> dict[str, NodeFacts]:
-        """Of the registered ``nodes``, by name in sorted order, each with the verdict of the failure detector."""
-        found = {}
+        """Return the report and failure detector verdict of each registered node, sorted by name."""
+        by_node = {}
         for name in sorted(nodes):
             heard = self._heard.get(name)
             seen = self.observe(name, nodes[name].incarnation)
             verdict = judge(seen, now_s=now.monotonic_s, listening=listening, settings=settings)
             behind_s = heard.zero_s + now.wall_s - now.monotonic_s if heard else 0.0
-            found[name] = NodeFacts(
+            by_node[name] = NodeFacts(
                 health=verdict.health,
                 reason=verdict.reason,
                 incarnation=seen.incarnation,
@@ -218,10 +218,10 @@ class Observations:
                 behind_s=behind_s if abs(behind_s) > AGREE_S else 0.0,
                 revision=heard.revision if heard else 0,
             )
-        return found
+        return by_node
 
     def observe(self, name: str, incarnation: int) -> NodeObservation:
-        """Input of the failure detector for a node that is registered in this incarnation."""
+        """Return the failure detector's input for a node that is registered with this incarnation."""
         heard = self._heard.get(name)
         return NodeObservation(
             node=name,
@@ -236,11 +236,10 @@ class Observations:
 
 
 def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
-    """The parts of a report that may need an immediate decision, which excludes its arrival and its
-    step counts. Its log index matters to the scheduler only.
+    """Return the parts of a report whose change may need an immediate decision.
 
-    Time-based decisions are made in every regular turn, so the rest needs no extra one: with a
-    thousand workers a turn takes milliseconds.
+    Timestamps and step counts are excluded, as is the log index, which only the scheduler uses. Regular turns handle
+    time-based decisions, and an extra turn costs milliseconds with a thousand workers.
     """
     return (
         report.incarnation,

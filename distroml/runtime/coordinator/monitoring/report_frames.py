@@ -1,4 +1,4 @@
-"""What travels on the channel of reports from level 14 on, beside plain reports: rendezvous keys, and compressed frames. Pure."""
+"""Encoding of rendezvous keys and compressed frames on the report channel, from level 14. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.consensus.transport.compression import compressed, decompressed, e
 from distroml.errors import UNDECODABLE
 
 _KEYS: Final = 2
-"""Its MessagePack extension."""
+"""The MessagePack extension code of a ``Keys`` frame."""
 
 
 class Keys(Struct, frozen=True, array_like=True):
@@ -31,7 +31,7 @@ def frame_of(keys: Keys) -> bytes:
 
 
 def content_of(frame: bytes) -> bytes | Keys | None:
-    """Encoded reports, or keys; None for a frame that no node sends."""
+    """Decompress a frame and return its encoded reports or its keys; None if it is invalid."""
     try:
         body = decompressed(frame)
         extension = extension_in(body)

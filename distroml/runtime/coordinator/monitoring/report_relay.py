@@ -1,12 +1,12 @@
-"""What the leader passes on between learners, who have no links with each other.
+"""Relay of reports between learners, which have no direct links to each other.
 
-A rank on one learner needs the rendezvous keys of ranks on another, at once (``key_relay``). Below level 14 a report with new
-keys is passed on to the learners that have ranks of the same generation, without the keys that were passed on before. So is
-one with a notice, whose deadline holds for them too.
+Ranks need each other's rendezvous keys immediately (``key_relay``). Below level 14, a report with new keys is forwarded
+to the learners in the same generation, without the keys already sent. A report with a termination notice is forwarded
+too, since its deadline also applies to them.
 
-Views of the cluster need the rest, now and then: a learner that reports is answered with the newest reports of all in one
-frame, its own among them, every ``PASS_ON_S``, and less often if there are many. The frame is made once for all that ask within
-a part of that time. Since these digests grow with the square of the cluster, followers send them once there are many learners.
+Cluster views need the remaining data only periodically. A learner that reports receives a *digest*, a frame with all
+learners' newest reports, every ``PASS_ON_S``, or less often in a large cluster. A digest is built once and reused for
+part of that interval. Digest traffic grows quadratically, so followers send it when there are many learners.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from distroml.runtime.coordinator.monitoring.key_relay import KeyRelay
 
 PASS_ON_S: Final = 2.0
 PASS_ON_MOST_S: Final = 8.0
-"""Views take a node for silent after 10 s."""
+"""The longest interval between digests; views show a node as silent after 10 s."""
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
 """Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
 DIGESTS_PER_PAUSE: Final = 8
 MAX_DIGEST_BYTES: Final = 1024 * 1024
-"""Reports in one frame; a larger one goes alone."""
+"""The total size of the reports in one frame; a larger report is sent alone."""
 
 _ARRAY_32: Final = struct.Struct(">BI")
 
@@ -72,7 +72,7 @@ class ReportRelay:
         self._bytes = 0
         """Total size of the newest reports."""
         self._compression = 1.0
-        """The share of that which the last digests had."""
+        """The compression ratio of the last digests."""
         self._key_relay = KeyRelay(
             send=lambda learner, frame: links.send(learner, Channel.REPORT, frame),
             state=state,
@@ -81,17 +81,16 @@ class ReportRelay:
         )
         self._was_leading = False
         self._keys: dict[str, frozenset[tuple[str, int, str]]] = {}
-        """By learner, its current workers' keys that were already relayed. A large report carries
-        only some at a time."""
+        """The keys already relayed for each learner's workers; a large report carries only some at once."""
         self._told_s: dict[str, float] = {}
         """When each learner was sent the others' reports."""
         self._checked_s = float("-inf")
         self._digests: tuple[bytes, ...] = ()
         self._digests_s = float("-inf")
-        """When they were made."""
+        """The time at which the cached digests were built."""
 
     def take(self, report: NodeReport, body: bytes) -> None:
-        """A report that a learner sent, and its encoding."""
+        """Store a learner's report and its encoded ``body``, and relay whatever is due."""
         leads = self._leads()
         if self._was_leading and not leads:
             self._key_relay.forget()
@@ -118,7 +117,7 @@ class ReportRelay:
                 self._send_digests(report.node, now_s)
 
     def _take_below_level_14(self, report: NodeReport, body: bytes, leads: bool) -> None:
-        """The leader does it all, and keys travel in reports."""
+        """Relay a report the old way: only the leader relays, and keys travel inside reports."""
         if not leads:
             self._forget(tuple(self._newest))
         elif self._learners(report.node):
@@ -134,7 +133,7 @@ class ReportRelay:
         self._newest[report.node] = body
 
     def _begins_pause(self, learner: str, now_s: float) -> bool:
-        """Whether its digests are due, whoever sends them. If so, the next ones are due after a pause."""
+        """Return whether a learner's digests are due from any voter, and if so restart its interval."""
         if now_s - self._told_s.get(learner, float("-inf")) < self._pause_s():
             return False
         self._forget_gone(now_s)
@@ -147,7 +146,10 @@ class ReportRelay:
                 self._links.send(learner, Channel.REPORT, digest)
 
     def _follower_for(self, report: NodeReport) -> str | None:
-        """The one that sends this learner its digests, as each voter works it out; None: the leader does."""
+        """Return the follower that sends this learner's digests, or None if the leader does.
+
+        Every voter computes the same result independently.
+        """
         unlinked = report.condition.unlinked if report.condition else ()
         linked = [name for name in self._followers() if name not in unlinked]
         if not linked or len(self._newest) <= FEW_LEARNERS:
@@ -164,12 +166,12 @@ class ReportRelay:
         return self._digests
 
     def _with_new_keys(self, report: NodeReport) -> dict[int, WorkerFact]:
-        """The facts with keys not yet relayed, reduced to those keys, by position in the report."""
+        """Return the workers with keys not yet relayed, reduced to those keys, by index in the report."""
         if not any(fact.rendezvous for fact in report.workers):
             self._keys.pop(report.node, None)
             return {}
         known = self._keys.get(report.node, frozenset())
-        found: dict[int, WorkerFact] = {}
+        changed: dict[int, WorkerFact] = {}
         for place, fact in enumerate(report.workers):
             new = {
                 key: value
@@ -177,19 +179,19 @@ class ReportRelay:
                 if (fact.run_id, fact.generation, key) not in known
             }
             if new:
-                found[place] = replace(fact, rendezvous=new)
+                changed[place] = replace(fact, rendezvous=new)
         present = {(fact.run_id, fact.generation) for fact in report.workers}
         self._keys[report.node] = frozenset(
             (
-                *(one for one in known if one[:2] in present),
+                *(entry for entry in known if entry[:2] in present),
                 *(
                     (fact.run_id, fact.generation, key)
-                    for fact in found.values()
+                    for fact in changed.values()
                     for key in fact.rendezvous
                 ),
             )
         )
-        return found
+        return changed
 
     def _pass_on(self, report: NodeReport, changed: dict[int, WorkerFact]) -> None:
         if not changed:
@@ -199,7 +201,7 @@ class ReportRelay:
         concerned = [
             learner
             for learner in self._newest
-            if learner != report.node and any(one is None or learner in one for one in places)
+            if learner != report.node and any(nodes is None or learner in nodes for nodes in places)
         ]
         if not concerned:
             return
@@ -231,7 +233,7 @@ class ReportRelay:
 
 
 def _under_notice(report: NodeReport) -> dict[int, WorkerFact]:
-    """The facts that a notice concerns, by position in the report."""
+    """Return a report's workers by index if the node has a termination notice; otherwise nothing."""
     return {} if report.notice_s is None else dict(enumerate(report.workers))
 
 
@@ -240,7 +242,7 @@ def _without_keys(fact: WorkerFact) -> WorkerFact:
 
 
 def _nodes_of_generation(state: ClusterState, fact: WorkerFact) -> frozenset[str] | None:
-    """Where the other ranks of a worker's generation are; None where this node has yet to learn of that generation."""
+    """Return the nodes of a worker's generation: empty if it is over, None if it is not known yet."""
     job = state.jobs.get(fact.job_id)
     if job is None or job.generation is None or job.generation.number < fact.generation:
         return None

@@ -1,4 +1,4 @@
-"""For how long each run has lasted, by this node's own monotonic clock.
+"""Run durations, measured on this node's own monotonic clock.
 
 The log records when a run left the queue, by the clock of whoever led then. Clocks of two nodes may be
 an hour apart, and one may be set while a run lasts. So each node, leader or not, notes for itself
@@ -23,11 +23,10 @@ class RunClocks:
 
     def __init__(self) -> None:
         self._began: dict[str, tuple[int, float | None]] = {}
-        """By job: the generation with which it leaves the queue, and when it did."""
+        """The generation with which each job leaves the queue, and the time at which it did."""
 
     def note(self, events: Iterable[Event], now_s: float) -> None:
-        """Record an entry that was just applied, unless it is an old one replayed after a
-        restart."""
+        """Record run starts from newly applied events, which must not be a replay after a restart."""
         for event in events:
             if event.job_id is None or event.type not in ("state", "removed"):
                 continue
@@ -41,7 +40,7 @@ class RunClocks:
                 self._began.pop(event.job_id, None)
 
     def began_s(self, job: Job, now: Now) -> float:
-        """When a job last left the queue; derived from the wall clocks if this node did not see that."""
+        """Return when a job last left the queue, using the wall clock if this node did not observe it."""
         generation, began_s = self._began.get(job.job_id, (0, None))
         if began_s is None or generation != job.admitted_generation:
             began_s = now.monotonic_s - max(0.0, now.wall_s - (job.admitted_at or now.wall_s))

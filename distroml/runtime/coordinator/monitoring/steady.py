@@ -1,4 +1,4 @@
-"""Whether a cluster runs so steadily that the leader may take fewer turns.
+"""Detection of a steady cluster, in which the leader can take fewer turns.
 
 Pure. Every deadline that a turn watches is preceded by something that ends this: a node that is suspect, a job that stands
 still, starts, saves or recovers. A queued job can start only after a report or an entry, each of which starts a turn.
@@ -14,13 +14,13 @@ from distroml.runtime.coordinator.monitoring.facts import Facts, sighting_of
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 
 SETTLED_S: Final = 5.0
-"""The age of a generation from which on its start has no more consequences that are in a hurry."""
+"""The age after which a generation's start needs no more urgent decisions."""
 MOVING_S: Final = 0.5
-"""A job whose steps have not changed for longer may be about to hang."""
+"""The time without a step after which a job may be starting to hang."""
 
 
 def is_steady(active: Iterable[Job], facts: Facts) -> bool:
-    """Whether no node is in doubt, and all ``active`` jobs just train or are queued."""
+    """Return whether no node is suspect and every active job is either queued or training normally."""
     if facts.skipped or any(node.health is Health.SUSPECT for node in facts.nodes.values()):
         return False
     return all(job.generation is None or _just_trains(job, facts) for job in active)
@@ -32,7 +32,7 @@ def _just_trains(job: Job, facts: Facts) -> bool:
 
 
 def has_settled(job: Job, facts: Facts) -> bool:
-    """Whether it has been training for a while, and none of its ranks has failed or finished."""
+    """Return whether a job has been running for ``SETTLED_S`` and is not failing or finishing."""
     seen = sighting_of(job, facts)
     return (
         job.status is JobStatus.RUNNING

@@ -21,18 +21,18 @@ from distroml.runtime.control.protocol import FIRST_PROTOCOL
 RESERVED: Final = "slots-of-upgraded-nodes"
 """The job id of placeholder workers in a report."""
 UNFIT: Final = "no-worker-can-start"
-"""The same for unfit nodes; second-version leaders ignore ``RESERVED`` but count this one."""
+"""The placeholder job id of unfit nodes; second-version leaders ignore only ``RESERVED``."""
 _ONLY_ADAPTERS: Final = "until the upgrade is finished, a node needs torch: "
 
 
 def must_reserve(
     node: str, state: ClusterState, report_of: Callable[[str], NodeReport | None]
 ) -> bool:
-    """Whether a leader of the first version could put workers of ``node`` and of older nodes into one generation."""
+    """Return whether a first-version leader could mix this node's workers with older nodes' workers."""
     if state.level > levels.FIRST:
         return False
-    others = (one for one in state.nodes.values() if one.name != node and one.slots > 0)
-    return any(_is_first(report_of(one.name)) for one in others if one.status not in GONE)
+    others = (peer for peer in state.nodes.values() if peer.name != node and peer.slots > 0)
+    return any(_is_first(report_of(peer.name)) for peer in others if peer.status not in GONE)
 
 
 def _is_first(report: NodeReport | None) -> bool:
@@ -40,12 +40,12 @@ def _is_first(report: NodeReport | None) -> bool:
 
 
 def for_others(report: NodeReport, *, upgrading: bool, level: int = levels.NEWEST) -> NodeReport:
-    """The report as it is sent, with placeholders so that older leaders do not see unusable slots
-    as free.
+    """Return the report to send, with placeholder workers that hide unusable slots from older leaders.
 
     Args:
-        upgrading: as ``must_reserve`` says.
-        level: the cluster's. While an older leader is possible, which would send it adapters, a node without torch poses as unfit.
+        upgrading: the result of ``must_reserve``.
+        level: the cluster's level. While an older leader could assign it adapters, a node without
+            torch reports itself as unfit.
     """
     only_adapters = report.slots and report.unfit_for_adapters and not report.unfit
     if only_adapters and level < levels.Feature.NODES_WITHOUT_TORCH:
@@ -64,9 +64,9 @@ def _taken(report: NodeReport, by: str) -> NodeReport:
 
 
 def unreserved(report: NodeReport) -> NodeReport:
-    """The report without what ``for_others`` added."""
+    """Return a received report without the placeholders that ``for_others`` added."""
     if not report.workers or report.workers[-1].job_id not in (RESERVED, UNFIT):
         return report
-    real = (one for one in report.workers if one.job_id not in (RESERVED, UNFIT))
+    real = (fact for fact in report.workers if fact.job_id not in (RESERVED, UNFIT))
     unfit = "" if report.unfit.startswith(_ONLY_ADAPTERS) else report.unfit
     return replace(report, workers=tuple(real), unfit=unfit)

@@ -1,8 +1,9 @@
-"""Where a job may start out of turn: on nodes that it will have left before any job that waits for them can start.
+"""Backfill: starting a job out of turn on nodes that it will vacate before they are needed.
 
-Pure; used by ``scheduler`` once the queue was served. Time limits are all that is known of when jobs end. So if all jobs
-run until their limits, each waiting one starts when it would have anyway. Two bounds see to that: the latest that the small
-job frees its slots, and the earliest that a waiting one has enough. Where limits give no time for that, nothing may pass.
+Pure; used by ``scheduler`` after the regular pass. Time limits are the only information about when jobs end. If all
+jobs run to their limits, backfill delays no waiting job, because it compares the latest time that the small job frees
+its slots with the earliest time that a waiting job could start. If the limits give no such start time, nothing is
+backfilled.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 MAX_ATTEMPTS: Final = 32
-"""Jobs for which slots are searched in one turn without success."""
+"""The most unsuccessful backfill placements tried in one turn."""
 MAX_WAITERS: Final = 16
-"""Jobs whose start is foreseen. Nothing passes on the nodes of further ones."""
+"""The most waiting jobs whose start is predicted; nothing is backfilled on the others' nodes."""
 
 
 class Tenure(Struct, frozen=True, kw_only=True):
@@ -35,14 +36,17 @@ class Tenure(Struct, frozen=True, kw_only=True):
     project: str
     priority: int
     nodes: Sequence[str]
-    """Of each rank."""
+    """The node of each rank."""
     gpus: Sequence[str]
     left_s: float
-    """Until its time limit; infinite without one."""
+    """The seconds until the job's time limit; infinite if it has none."""
 
 
 def may_backfill(job: Job, *, has_topology: bool) -> bool:
-    """Without labels the queue is strict unless a job asks otherwise."""
+    """Return whether a job may start out of turn, which requires a time limit.
+
+    Unless the spec sets ``backfill``, it is enabled only in clusters with topology labels.
+    """
     if job.spec.time_limit_s is None:
         return False
     return has_topology if job.spec.backfill is None else job.spec.backfill
@@ -54,18 +58,18 @@ def time_left_s(job: Job, facts: Facts, now: Now) -> float:
 
 
 def ending_s(settings: ReconcilerSettings) -> float:
-    """How long a run can keep its slots beyond its time limit (``time_limit``, ``completion``)."""
+    """Return the longest time that a run can hold its slots beyond its time limit."""
     saving_s = settings.final_checkpoint_wait_s + settings.final_commit_wait_s
     return settings.stop_deadline_s + saving_s
 
 
 def tenures_of(active: Iterable[Job], facts: Facts, now: Now) -> list[Tenure]:
-    """Of the jobs that have slots and are not about to leave them."""
+    """Return the slots and remaining time of each running job that is not about to release them."""
     return [
         Tenure(
             project=job.project,
             priority=job.spec.priority,
-            nodes=[one.node for one in generation.members],
+            nodes=[member.node for member in generation.members],
             gpus=generation.gpus_of_ranks,
             left_s=time_left_s(job, facts, now),
         )
@@ -76,9 +80,9 @@ def tenures_of(active: Iterable[Job], facts: Facts, now: Now) -> list[Tenure]:
 
 
 class Outlook:
-    """When a waiting job can start at the earliest, if ``tenures`` last until their limits.
+    """An estimate of a waiting job's earliest start, if running jobs last until their time limits.
 
-    In doubt that is sooner: all other slots count as free, and so do those of nodes that may return.
+    It errs on the early side: all other slots count as free, including those of nodes that may return.
     """
 
     def __init__(
@@ -86,13 +90,13 @@ class Outlook:
     ) -> None:
         self._waiter, self._returning = waiter, returning
         self._hosts = [host for host in hosts if not host.closed]
-        self._tenures = sorted(tenures, key=lambda one: one.left_s)
-        self._ends_s = [one.left_s for one in self._tenures]
+        self._tenures = sorted(tenures, key=lambda tenure: tenure.left_s)
+        self._ends_s = [tenure.left_s for tenure in self._tenures]
         self._too_few, self._enough = -1, len(self._tenures) + 1
-        """What is known of how many of them have to end."""
+        """Known lower and upper bounds on how many running jobs must finish first."""
 
     def leaves(self, seconds: float) -> bool:
-        """Whether it is known to wait for so long, and not for ever."""
+        """Return whether the job must wait at least ``seconds``, but has a predictable start."""
         return not self._starts_before(seconds) and self._starts_before(math.inf)
 
     def _starts_before(self, seconds: float) -> bool:
@@ -106,8 +110,8 @@ class Outlook:
 
     def _ranks_beside(self, staying: Sequence[Tenure]) -> int:
         waiter = self._waiter
-        taken = Counter(chain.from_iterable(one.nodes for one in staying))
-        gpus = frozenset(chain.from_iterable(one.gpus for one in staying))
+        taken = Counter(chain.from_iterable(tenure.nodes for tenure in staying))
+        gpus = frozenset(chain.from_iterable(tenure.gpus for tenure in staying))
         hosts = [
             replace(
                 host,

@@ -15,22 +15,22 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts,
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
-    """What there is for jobs with the same needs. Slots of nodes that were lost a moment ago count."""
+    """The total capacity for jobs with the same needs, including recently lost nodes' slots."""
 
     nodes: frozenset[str]
-    """No slots are kept free for such a job elsewhere, and nobody is preempted there."""
+    """The usable nodes. Slots are reserved and jobs are preempted for such a job only on these."""
     others: frozenset[str]
     groups: list[frozenset[str]]
-    """Of ``nodes``, those that reach each other."""
+    """The groups of usable nodes that can all connect to each other."""
     slots: int
     most: int
-    """For one job."""
+    """The most ranks that a single job could get."""
     largest_node: int
-    """Its slots, also if they are too few."""
+    """The slot count of the largest allowed node, even if that is too small for the job."""
 
 
 class Capacities:
-    """Finds each ``Capacity`` once: hundreds of jobs have few different needs."""
+    """A cache of ``Capacity`` by requirements, since hundreds of jobs share a few distinct ones."""
 
     def __init__(self, hosts: Collection[Host], returning_slots: int = 0) -> None:
         self._hosts, self._returning_slots = hosts, returning_slots
@@ -52,25 +52,34 @@ class Capacities:
         return self._found[needs]
 
     def by_model(self, request: Request) -> list[GpuNeed]:
-        """Its need, narrowed to each model that could hold it alone; a job mixes models only if none could, or if it has."""
+        """Return a request's GPU need narrowed to each model that could hold the job alone.
+
+        The need is returned unchanged if no model suffices, or if the job's survivors already mix models.
+        """
         need = request.need
         assert need is not None
         if need.model:
             return [need]
         pools = (host.gpus for host in self._hosts if host.gpus and host.node not in request.barred)
-        devices = [one.device for pool in pools for one in pool.suitable(need)]
-        has = {one.model for one in devices if one.uuid in request.survivor_gpus}
-        models = sorted({one.model for one in devices})
-        if len(has) > 1:
+        devices = [gpu.device for pool in pools for gpu in pool.suitable(need)]
+        survivor_models = {
+            device.model for device in devices if device.uuid in request.survivor_gpus
+        }
+        models = sorted({device.model for device in devices})
+        if len(survivor_models) > 1:
             return [need]
         narrowed = (replace(request, need=replace(need, model=model)) for model in models)
-        holding = [one.need for one in narrowed if one.need and one.least <= self.of(one).most]
+        holding = [
+            variant.need
+            for variant in narrowed
+            if variant.need and variant.least <= self.of(variant).most
+        ]
         return holding or [need]
 
     def _find(
         self, barred: frozenset[str], least: int, need: GpuNeed | None, wish: Wish | None
     ) -> Capacity:
-        """``least`` is what one node must hold, or else the domains of the ``wish``."""
+        """Compute a capacity; ``least`` ranks must fit on one node, or in the domains of ``wish``."""
         on_one_node = 0 if wish else least
         allowed = [host for host in self._hosts if host.node not in barred]
         allowed = [host.with_gpus(need) for host in allowed] if need else allowed
@@ -82,7 +91,7 @@ class Capacities:
         else:
             most = max(_held(wish, part) for part in _parts(wish, usable, groups))
             if wish.within and not self._returning_slots:
-                # It keeps nobody from the domains that are too small for it.
+                # The job must not block others in domains that are too small for it.
                 large = (part for part in parts(wish, usable) if _held(wish, part) >= least)
                 usable = [host for part in large for host in part]
         nodes = frozenset(host.node for host in usable)

@@ -1,4 +1,4 @@
-"""How many slots the jobs would use if the cluster had them; autoscalers go by it. Pure."""
+"""The number of slots that jobs would use if the cluster had them, for autoscalers. Pure."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ from distroml.runtime.coordinator.scheduling.queue_window import present_part
 
 class Demand(NamedTuple):
     slots: int
-    """Those in use and those that jobs lack. A GPU counts with all the slots that nodes have for each of theirs."""
+    """The slots in use plus those wanted. GPUs are converted at the nodes' ratio of slots per GPU."""
     one_node: list[int]
-    """For each of these jobs that waits for slots on one node, the fewest that it needs; those that recover first."""
+    """The minimum size of each waiting single-node job, recovering jobs first."""
 
 
 class PoolDemand(NamedTuple):
-    """For an autoscaler that adds nodes of one kind, its pool."""
+    """The demand seen by an autoscaler that manages one pool of identical nodes."""
 
     demand: Demand
     pool_slots: int
-    """What the jobs want that no node outside of the pool suits."""
+    """The slots wanted by jobs that no node outside the pool suits."""
     unsuited: int
-    """Queued jobs that a new node would not suit."""
+    """The number of queued jobs that a new node would not suit."""
 
 
 def pool_demand_of(
@@ -53,24 +53,27 @@ def pool_demand_of(
     prefix: str,
     up: Mapping[str, Inventory],
 ) -> PoolDemand:
-    """Like ``demand_of``, if new nodes have what those ``up`` have whose names begin with ``prefix``; anything while none is up."""
-    pool = [(prefix, has) for name, has in up.items() if name.startswith(prefix)]
-    others = [(name, has) for name, has in up.items() if not name.startswith(prefix)]
+    """Return the demand for the pool of nodes whose names start with ``prefix``.
+
+    New nodes are assumed to match the pool's nodes in ``up``, or to suit any job if there are none.
+    """
+    pool = [(prefix, inventory) for name, inventory in up.items() if name.startswith(prefix)]
+    others = [(name, inventory) for name, inventory in up.items() if not name.startswith(prefix)]
     unsuited = _unsuited(state, pool) if pool else set()
     confined = {job_id: state.jobs[job_id] for job_id in _unsuited(state, others)}
     return PoolDemand(
         demand_of(state, max_slots, node_slots, unsuited),
         demand_of(replace(state, jobs=confined), max_slots, node_slots, unsuited).slots,
-        sum(state.jobs[one].status is JobStatus.QUEUED for one in unsuited),
+        sum(state.jobs[job_id].status is JobStatus.QUEUED for job_id in unsuited),
     )
 
 
 def _unsuited(state: ClusterState, nodes: Sequence[tuple[str, Inventory]]) -> set[str]:
-    """The active jobs that none of these nodes suits."""
+    """Return the ids of the active jobs that none of these nodes suits."""
 
     @functools.cache
     def is_met(needs: Needs) -> bool:
-        return any(suits(needs, name, has) for name, has in nodes)
+        return any(suits(needs, name, inventory) for name, inventory in nodes)
 
     return {job.job_id for job in state.active_jobs() if not is_met(needs_of(job))}
 
@@ -81,11 +84,11 @@ def demand_of(
     node_slots: int | None = None,
     unsuited: Set[str] = frozenset(),
 ) -> Demand:
-    """What jobs want of a cluster that can grow to ``max_slots``, by nodes of ``node_slots`` (None: of any size).
+    """Return the jobs' demand on a cluster that can grow to ``max_slots``.
 
-    Jobs that more nodes would not start do not count: paused ones, those that wait for another job or their
-    project's quota, those that need more than ``max_slots``, and those that need more than ``node_slots`` on one node.
-    Those ``unsuited`` to new nodes count with what they have.
+    New nodes have ``node_slots`` slots, or any number if that is None. Jobs that more nodes would not start are
+    excluded: those that are paused, wait for another job or for quota, or exceed ``max_slots`` in total or
+    ``node_slots`` on one node. Jobs in ``unsuited`` count only with their current usage.
     """
     per_node = max_slots if node_slots is None else node_slots
     active = [job for job in state.active_jobs() if not _fits_no_new_node(job, per_node)]
@@ -103,11 +106,16 @@ def demand_of(
         waiting += starting
     resources = (job.spec.resources for job in waiting)
     slots = max(total.slots, math.ceil(total.gpus * _slots_per_gpu(state)))
-    return Demand(min(max_slots, slots), [one.fewest for one in resources if one.one_node])
+    return Demand(
+        min(max_slots, slots), [request.fewest for request in resources if request.one_node]
+    )
 
 
 def _slots_per_gpu(state: ClusterState) -> Fraction:
-    """Of the nodes whose GPUs are known. Otherwise jobs that wait for GPUs beside free slots would ask for no node."""
+    """Return the ratio of slots to GPUs on the nodes whose GPUs are known.
+
+    Without this factor, jobs that wait for GPUs while slots are free would request no new node.
+    """
     nodes = [node for node in state.nodes.values() if node.gpus and node.slots]
     gpus = sum(len(node.gpus or ()) for node in nodes)
     return Fraction(sum(node.slots for node in nodes), gpus) if gpus else Fraction(1)
@@ -121,7 +129,10 @@ def _fits_no_new_node(job: Job, per_node: int) -> bool:
 def _of_project(
     tenant: Tenant, jobs: list[Job], max_slots: int, per_node: int
 ) -> tuple[Usage, list[Job]]:
-    """What it would use, and the jobs that would start. In the scheduler's order: those start, then all grow and get their spares."""
+    """Return a project's usage with enough capacity, and the queued jobs that would start.
+
+    As in the scheduler, queued jobs start first; then all jobs grow and get their spares.
+    """
     if tenant.full:
         return tenant.used, []
     used, starting = tenant.used, []

@@ -35,15 +35,15 @@ _NO_TORCH = "no usable torch on {} ('distroml nodes' shows why; a job may also b
 
 
 def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
-    """Nodes that lack what it needs or are set aside, and those that it has ruled out.
+    """Return the nodes that a job may not use: unsuitable, set aside, or ruled out after failures.
 
     Args:
-        patient: False once it has waited long enough for other nodes than those that it has ruled out.
+        patient: False to allow the ruled-out nodes again, once the wait for others has timed out.
     """
     needs = needs_of(job)
     # Its survivors may have the only state on a node that was set aside meanwhile.
     failed = job.generation if job.status is JobStatus.RECOVERING else None
-    own = frozenset(one.node for one in failed.members) if failed else frozenset()
+    own = frozenset(member.node for member in failed.members) if failed else frozenset()
     key = (needs, own)
     if key not in survey.barred:
         survey.barred[key] = _barred(needs, own, survey.views)
@@ -60,9 +60,9 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
 
 
 def _with_faulty(job: Job, survey: Survey, barred: Barred) -> Barred:
-    """A job may use a faulty host if it could never start otherwise, or would stand still after a failure.
+    """Add faulty hosts to ``barred``, unless the job could then never start or would stall in recovery.
 
-    Survivors there may have the only state, so they leave later, by a planned change.
+    Survivors on such a host may hold the only state, so they leave later through a planned change.
     """
     faulty = survey.faulty_for(job)
     has_failed = job.status is JobStatus.RECOVERING and not (job.at_work and job.at_work.vacated)
@@ -79,8 +79,8 @@ def _with_failing(job: Job, survey: Survey, barred: Barred, own: Set[str]) -> Ba
     """Add the hosts on which jobs of the same user kept failing, unless the others could never hold this one."""
     failing = [
         name
-        for name, one in survey.marked.items()
-        if one.excludes_user(job.project, job.submitted_by)
+        for name, failures in survey.marked.items()
+        if failures.excludes_user(job.project, job.submitted_by)
         and name not in own
         and name not in barred.nodes
     ]
@@ -91,13 +91,13 @@ def _with_failing(job: Job, survey: Survey, barred: Barred, own: Set[str]) -> Ba
 
 
 def fits_without(job: Job, survey: Survey, nodes: Set[str], *, at_once: bool = False) -> bool:
-    """Whether the other nodes could hold a job once their slots are free, or ``at_once`` on those that are."""
+    """Return whether a job fits without ``nodes``: in all slots or, with ``at_once``, in free ones."""
     need = need_of(job)
     hosts = [host.with_gpus(need) for host in survey.hosts if not host.closed]
     if at_once:
         hosts = [replace(host, slots=_soon_free(job, survey, host)) for host in hosts]
     if job.spec.topology.required and not job.spec.resources.one_node:
-        empty = (replace(one, free=one.slots) for one in hosts if one.node not in nodes)
+        empty = (replace(host, free=host.slots) for host in hosts if host.node not in nodes)
         return most_ranks(wish_of(job.spec), empty) >= job.spec.resources.fewest
     slots = {host.node: host.slots for host in hosts} | ({} if at_once else survey.returning)
     others = [count for name, count in slots.items() if name not in nodes]
@@ -106,36 +106,36 @@ def fits_without(job: Job, survey: Survey, nodes: Set[str], *, at_once: bool = F
 
 
 def _soon_free(job: Job, survey: Survey, host: Host) -> int:
-    """With the slots of its own processes that are being ended."""
+    """Count a host's free slots, including those of the job's own exiting processes."""
     report = survey.views[host.node].report
-    own = (one for one in (report.workers if report else ()) if one.run_id == job.run_id)
-    ending = sum(is_alive(one) and not may_go_on(one, host.node, job) for one in own)
+    own = (fact for fact in (report.workers if report else ()) if fact.run_id == job.run_id)
+    ending = sum(is_alive(fact) and not may_go_on(fact, host.node, job) for fact in own)
     return max(0, min(host.slots, host.free + ending))
 
 
 def suits(needs: Needs, name: str, has: Inventory) -> bool:
-    """Whether a node matches the selector and lacks nothing, whatever its state."""
+    """Return whether a node's labels and inventory meet ``needs``, regardless of its status."""
     return not _unmet_term(needs.selector, name, has) and not any(_missing(needs, has))
 
 
 def why_unsuited(needs: Needs, name: str, has: Inventory) -> str:
-    """The first thing for which ``suits`` is false, with a place for the node's name; empty if it is true."""
+    """Return the first reason why a node does not meet ``needs``, with ``{}`` for its name; else empty."""
     if term := _unmet_term(needs.selector, name, has):
         return f"node_selector '{term.text}' does not match {{}}"
     return next(_missing(needs, has), "")
 
 
 def missing_framework(spec: JobSpec, nodes: Mapping[str, Inventory]) -> str:
-    """Why a job is refused: each of these nodes that its selector matches lacks its framework. Empty if one may have it."""
+    """Return an error message if a job's framework is missing on every matching node; else empty."""
     selector, wanted = selector_text(spec.node_selector), framework_packages(spec)
     lacking = {
-        name: [one for one in wanted if has.packages.get(one) is False]
-        for name, has in nodes.items()
-        if not _unmet_term(selector, name, has)
+        name: [package for package in wanted if inventory.packages.get(package) is False]
+        for name, inventory in nodes.items()
+        if not _unmet_term(selector, name, inventory)
     }
     if not lacking or not all(lacking.values()):
         return ""
-    missing = [one for one in wanted if any(one in some for some in lacking.values())]
+    missing = [package for package in wanted if any(package in some for some in lacking.values())]
     return lack_of(spec.framework, missing, named(sorted(lacking)))
 
 
@@ -159,7 +159,7 @@ def exceeds_every_node(
 
 
 def closed_to(barred: Set[str], hosts: Mapping[str, Host]) -> dict[str, Host]:
-    """The hosts as a running job sees them: its ranks may stay on those that are barred, and no others come."""
+    """Return the hosts with the ``barred`` ones closed to new ranks; existing ranks may stay."""
     return {
         name: replace(host, closed=True) if name in barred else host for name, host in hosts.items()
     }
@@ -202,39 +202,39 @@ def _has_torch(needs: Needs, view: NodeView) -> bool:
 
 
 def _inventory(view: NodeView) -> Inventory:
-    """The GPUs in the log count before the driver's files."""
+    """Return a node's inventory, preferring the GPU count in the log to the one from driver files."""
     known = view.node.gpus
     return view.inventory if known is None else replace(view.inventory, gpus=len(known))
 
 
 def _is_listing_gpus(view: NodeView) -> bool:
-    """A node is not ready before the log has its GPUs. A job that started there now would be given none."""
+    """Return whether a node is still discovering its GPUs, so that a job there would get none."""
     is_cold = view.report is not None and not view.report.ready
     return is_cold and view.node.gpus is None and bool(view.inventory.gpus)
 
 
 def _mismatch(selector: str, view: NodeView) -> list[str]:
-    """The first condition that does not hold, with a place for the names of nodes."""
+    """Describe the first selector term that a node fails, if any, with ``{}`` for node names."""
     term = _unmet_term(selector, view.node.name, view.inventory)
     if term is None:
         return []
     if term.name == NAME_LABEL:
         return [f"node_selector '{term.text}' does not match {{}}"]
     labels = view.inventory.labels
-    has = f"{term.name}={labels[term.name]}" if term.name in labels else f"no label {term.name}"
-    has = has if view.report or view.returned else "labels not reported"
-    return [f"node_selector '{term.text}' does not match {{}} ({has})"]
+    actual = f"{term.name}={labels[term.name]}" if term.name in labels else f"no label {term.name}"
+    actual = actual if view.report or view.returned else "labels not reported"
+    return [f"node_selector '{term.text}' does not match {{}} ({actual})"]
 
 
 def _unmet_term(selector: str, name: str, has: Inventory) -> Term | None:
     if not selector:
         return None
     labels = has.labels | {NAME_LABEL: name}
-    return next((one for one in terms_of(selector) if not one.holds(labels)), None)
+    return next((term for term in terms_of(selector) if not term.holds(labels)), None)
 
 
 def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
-    """Each thing that a node lacks, with a place for the names of nodes."""
+    """Yield a message for each requirement that a node does not meet, with ``{}`` for node names."""
     if has.projects is not None and needs.project not in has.projects:
         yield f"no user for project '{needs.project}' on {{}} (add one to --project-users)"
     if needs.has_image and has.projects is not None:

@@ -1,4 +1,4 @@
-"""Where each project stands in the competition for slots, and what its fair share of them is. Pure."""
+"""Each project's usage, and its fair share of slots and GPUs. Pure."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ from distroml.runtime.coordinator.scheduling.placement import Request
 
 
 class Tenant(Struct, frozen=True, kw_only=True):
-    """A project with what it has now."""
+    """A project with its current usage and scheduling state."""
 
     project: Project
     used: Usage = Usage()
     spares: Usage = Usage()
-    """Apart from ``used``, since spares give way to ranks."""
+    """The usage of spares, counted separately from ``used`` because spares yield to ranks."""
     debt: float = 0.0
-    """See ``ClusterState.start_debts``."""
+    """The tie-breaker between equally loaded projects; see ``ClusterState.start_debts``."""
     full: bool = False
-    """It stores all that it may."""
+    """Whether the project has reached its storage quota."""
     releasing: bool = False
-    """One of its jobs is about to free its slots."""
+    """Whether one of the project's jobs is about to release its slots."""
     claim: str = ""
-    """See ``ClusterState.claims``."""
+    """The id of the job that holds its turn until it starts; see ``ClusterState.claims``."""
     claim_place: int = 0
-    """How many claims are older."""
+    """The number of older claims."""
     gangs: tuple[tuple[Member, ...], ...] = ()
-    """Where the ranks are of its jobs that started in turn."""
+    """The members of each admitted job that was not backfilled."""
     backfill: Usage = Usage()
-    """The part of ``used`` that the others have."""
+    """The part of ``used`` that belongs to backfilled jobs."""
     filled: frozenset[str] = frozenset()
-    """Their nodes."""
+    """The nodes on which the project's backfilled jobs run."""
 
     @property
     def used_in_turn(self) -> Usage:
@@ -68,7 +68,7 @@ class Tenant(Struct, frozen=True, kw_only=True):
         return replace(self, spares=self.spares + of_workers(count, gpus=gpus))
 
     def ranks_allowed(self, request: Request) -> int:
-        """The most ranks that the quota leaves a job. One that recovers may always have as many as before."""
+        """Return the most ranks that the quota allows a job; a recovering job retains its former size."""
         more = request.workers - request.admitted
         return request.admitted + workers_allowed(self.quota, self.used, more, gpus=request.gpus)
 
@@ -77,7 +77,7 @@ class Tenant(Struct, frozen=True, kw_only=True):
 
 
 def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> dict[str, Tenant]:
-    """The projects that have active jobs."""
+    """Return the scheduling state of each project that has active jobs."""
     admitted: defaultdict[str, list[Job]] = defaultdict(list)
     for job in active:
         own = admitted[job.project]
@@ -100,7 +100,10 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
             ),
             backfill=total(map(usage_of, passed[name])),
             filled=frozenset(
-                one.node for job in passed[name] if job.generation for one in job.generation.members
+                member.node
+                for job in passed[name]
+                if job.generation
+                for member in job.generation.members
             ),
         )
         for name, jobs in admitted.items()
@@ -110,9 +113,14 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
 def fair_shares(
     slots: int, tenants: Mapping[str, Tenant], lines: Mapping[str, Sequence[Request]]
 ) -> dict[str, Fraction]:
-    """Slots by weight, where what one project has no use for goes to the others (weighted max-min fairness)."""
-    demands = {name: _demand(one, lines.get(name, ()), slots) for name, one in tenants.items()}
-    weights = {name: one.project.weight for name, one in tenants.items()}
+    """Divide ``slots`` among the projects by weighted max-min fairness.
+
+    Slots that one project cannot use go to the others.
+    """
+    demands = {
+        name: _demand(tenant, lines.get(name, ()), slots) for name, tenant in tenants.items()
+    }
+    weights = {name: tenant.project.weight for name, tenant in tenants.items()}
     left, weight = Fraction(slots), sum(weights.values())
     shares = {}
     for name in sorted(tenants, key=lambda name: demands[name] / weights[name]):
@@ -124,17 +132,20 @@ def fair_shares(
 def fair_gpu_shares(
     gpus: int, tenants: Mapping[str, Tenant], lines: Mapping[str, Sequence[Request]]
 ) -> dict[str, Fraction]:
-    """The same for GPUs. A project may have all of them and few of the slots."""
+    """Divide ``gpus`` among the projects by weighted max-min fairness.
+
+    GPUs need shares of their own, since a project may hold all of them while using few slots.
+    """
     using = {
-        name: replace(one, used=replace(one.used, slots=one.used.gpus))
-        for name, one in tenants.items()
+        name: replace(tenant, used=replace(tenant.used, slots=tenant.used.gpus))
+        for name, tenant in tenants.items()
     }
-    asking = {name: [one for one in line if one.gpus] for name, line in lines.items()}
+    asking = {name: [request for request in line if request.gpus] for name, line in lines.items()}
     return fair_shares(gpus, using, asking)
 
 
 def _demand(tenant: Tenant, line: Iterable[Request], slots: int) -> int:
-    """Slots that a project would use if it had the cluster to itself."""
+    """Return the slots that a project would use if it had the cluster to itself."""
     for request in line:
         if tenant.full or tenant.used.slots >= slots:
             break

@@ -1,6 +1,6 @@
-"""What a job needs of a node, according to its specification. Pure.
+"""A job's requirements on a node, derived from its spec. Pure.
 
-In doubt a thing is not needed: a job that fails for lack of it says so, and is tried on other nodes.
+Uncertain requirements are omitted: a job that fails for lack of something reports it, and is retried on other nodes.
 """
 
 from __future__ import annotations
@@ -31,42 +31,44 @@ _MODULES: Final = {
     "images": "PIL",
     "audio": "soundfile",
 }
-"""By scheme of a URL, and by format of a dataset."""
+"""The Python module required for each URL scheme and dataset format."""
 _OWN_PYTHON: Final = re.compile(r"\s*(python3?|\S+\.py)(\s|\Z)")
 _OTHER_PYTHON: Final = re.compile(r"\s*(\S*/python[\d.]*|python3\.\d+)t?\s")
 
 
 class Barred(NamedTuple):
+    """The nodes that a job may not use, and why."""
+
     nodes: frozenset[str] = frozenset()
     why: str = ""
-    """For the job's own project to read."""
+    """An explanation that is safe to show to the job's project."""
 
 
 class Needs(NamedTuple):
-    """Jobs with equal needs can run on the same nodes."""
+    """A job's requirements on a node. Jobs with equal needs can run on the same nodes."""
 
     project: str
     selector: str
     secrets: tuple[str, ...]
     packages: frozenset[str]
-    """As ``Inventory.packages`` names them."""
+    """The required packages, named as in ``Inventory.packages``."""
     gpu: bool
     gpu_if_any: bool
-    """A script that names GPUs. Where no node has one, it may well do without."""
+    """Whether a GPU is required only if some node has one, as for a script that selects its GPUs."""
     gpus: GpuNeed | None
-    """Which ones, if the scheduler chooses them."""
+    """The constraints on GPUs, if the scheduler assigns them."""
     tiers: tuple[str, ...] = ()
-    """Those of zone, rack and switch that a node must name."""
+    """The topology labels (zone, rack, switch) that a node must have."""
     user: str = ""
     job_id: str = ""
-    """Hosts may be set aside for either. The latter is empty unless the job has had anomalies."""
+    """The job's id if it has had anomalies, since hosts may be set aside for a job or a user."""
     torch_if_any: bool = False
-    """A script that uses the node's packages. Where no node has torch, it may well do without."""
+    """Whether torch is required only if some node has it, as for a script using the node's packages."""
     has_image: bool = False
 
 
 def needs_of(job: Job) -> Needs:
-    spec, gpu, asked = job.spec, takes_gpus(job.spec), job.spec.topology
+    spec, gpu, topology = job.spec, takes_gpus(job.spec), job.spec.topology
     may_lack = spec.script is not None and not spec.resources.gpus_per_worker
     selector, packages = selector_text(spec.node_selector), frozenset(_packages(job))
     return Needs(
@@ -77,7 +79,7 @@ def needs_of(job: Job) -> Needs:
         gpu and not may_lack,
         gpu and may_lack,
         need_of(job),
-        tuple(filter(None, (asked.pack, asked.spread))) if asked.required else (),
+        tuple(filter(None, (topology.pack, topology.spread))) if topology.required else (),
         job.submitted_by,
         job.job_id if job.checked and job.checked.counts else "",
         torch_if_any=not (
@@ -94,12 +96,12 @@ def needs_nodes_torch(spec: JobSpec) -> bool:
 
 def _packages(job: Job) -> Iterator[str]:
     spec = job.spec
-    urls = [one.dataset.url for one in job.datasets] if job.datasets else []
+    urls = [entry.dataset.url for entry in job.datasets] if job.datasets else []
     if spec.checkpointing.enabled:
         urls.append(spec.checkpointing.store)
     if job.initial is not None:
         urls.append(job.initial.store)
-    formats = [one.dataset.format for one in job.datasets] if _reads_with_the_nodes(job) else []
+    formats = [entry.dataset.format for entry in job.datasets] if _reads_with_the_nodes(job) else []
     yield from _modules(urls, formats)
     if needs_nodes_torch(spec):
         yield TORCH_FOR_ADAPTERS
@@ -113,13 +115,13 @@ def _packages(job: Job) -> Iterator[str]:
 
 
 def framework_packages(spec: JobSpec) -> tuple[str, ...]:
-    """Those that nodes must have for a job's framework; with a path or stack of its own it may bring them."""
+    """Return the packages that nodes need for a job's framework; none if it may bring its own."""
     may_bring = spec.has_own_stack or "PYTHONPATH" in spec.env
     return () if may_bring else FOR_FRAMEWORKS.get(spec.framework, ())
 
 
 def _reads_with_the_nodes(job: Job) -> bool:
-    """Whether it reads datasets with the node's packages, and brings none of its own."""
+    """Return whether a job reads datasets with the node's packages rather than its own."""
     spec = job.spec
     if not job.datasets or spec.has_own_stack or "PYTHONPATH" in spec.env:
         return False
@@ -132,13 +134,13 @@ def _of_order(text: str) -> tuple[str, ...]:
         order = msgspec.json.decode(text, type=Order)
     except UNDECODABLE:
         return ()
-    source, how = order.source, order.preparation
+    source, preparation = order.source, order.preparation
     urls = [order.url, *([source.url] if source else [])]
-    format_ = source.format if source and how else order.parsing.format
-    tokenizes = how is not None and how.tokenizer is not None
+    format_ = source.format if source and preparation else order.parsing.format
+    tokenizes = preparation is not None and preparation.tokenizer is not None
     return (*_modules(urls, [format_ or ""]), *(["tokenizers"] if tokenizes else []))
 
 
 def _modules(urls: list[str], formats: list[str]) -> list[str]:
     schemes = [url.partition("://")[0] for url in urls if "://" in url]
-    return [_MODULES[one] for one in (*schemes, *formats) if one in _MODULES]
+    return [_MODULES[key] for key in (*schemes, *formats) if key in _MODULES]

@@ -1,9 +1,9 @@
-"""The nodes of this turn: whose status changes, who is gone, who may get work.
+"""The per-turn survey of nodes: their status changes, and which are gone or can take work.
 
-Pure; the first step of ``reconciler``. It merges each node's state in the log with the verdict of the failure
-detector, so that the rest of the turn sees the statuses as they will be once the changes are applied.
+Pure; the first step of ``reconciler``. It merges each node's replicated state with the failure detector's verdict, so
+that the rest of the turn sees the statuses as they will be once the changes are applied.
 
-Few of hundreds of nodes change between two turns, so a survey takes over from an earlier one what is made from the same values.
+Few nodes change between turns, so a survey reuses the results of an earlier one where the inputs are identical.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class GoneNode(Struct, frozen=True):
 
     kind: FailureKind
     description: str
-    """Such as ``lost (silent for 3.1 s)``."""
+    """A phrase that follows the node's name, such as ``lost (silent for 3.1 s)``."""
 
 
 class NodeView(Struct, frozen=True, gc=False, kw_only=True):
@@ -65,14 +65,14 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
     health: Health
     sighting: NodeFirstSeen
     incarnation: int
-    """The newest known, registered or heard."""
+    """The newest incarnation that is registered or has reported."""
     report: NodeReport | None
-    """Set only if it comes from the registered incarnation."""
+    """The newest report, if it comes from the registered incarnation."""
     returned: NodeReport | None = None
     """The report of a later incarnation, which has yet to register."""
 
     def holds(self, member: Member) -> bool:
-        """Whether a worker that was given to ``member.incarnation`` may still run there.
+        """Return whether a worker assigned to ``member.incarnation`` may still be running on the node.
 
         An agent that has come back reports that before it is registered. Afterwards the log and its
         reports have to agree: a rank that only one of them considers valid would be waited for by
@@ -90,13 +90,13 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def leaving(self) -> bool:
-        """Whether the node shuts down or has a notice: what runs there will end soon."""
+        """Whether the node is shutting down or has a termination notice."""
         draining = self.report is not None and self.report.draining
         return (draining or self.notice_s is not None) and self.status is NodeStatus.DRAINING
 
     @property
     def notice_s(self) -> float | None:
-        """The seconds that its notice leaves, if it has one."""
+        """The seconds left in the node's termination notice, if it has one."""
         return self.report.notice_s if self.report is not None else None
 
     @property
@@ -112,32 +112,32 @@ class NodeView(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def speaks(self) -> bool:
-        """Whether its report describes what runs there now."""
+        """Whether the node has a current report, and is neither lost nor departed."""
         gone = self.status in (NodeStatus.LOST, NodeStatus.LEFT)
         return self.report is not None and not gone
 
 
 class _Finding(Struct, frozen=True, gc=False, kw_only=True):
-    """All about one node that does not depend on other nodes.
+    """The cacheable survey result for one node, which does not depend on other nodes.
 
-    What it takes from a report must be covered by the revision, or be compared in ``_kept``.
+    Every report field that it uses must be covered by the revision or compared in ``_kept``.
     """
 
     view: NodeView
     revision: int
-    """That of the report which it is made from."""
+    """The revision of the report that this result was computed from."""
     job_ids: Set[str]
-    """The jobs that it is made from, besides those with ranks there: those of its workers."""
+    """The jobs of the node's reported workers; a change to any of them invalidates this result."""
     location: Location
     host: Host | None
     frees: bool
     evicts: bool
     is_usual: bool
-    """It takes work, has no marks, nothing leaves it, and the log has its status and location."""
+    """Whether the node takes work and has no marks, evictions, exiting workers or pending changes."""
 
 
 class _Basis(Struct, frozen=True, kw_only=True):
-    """What the next survey may keep."""
+    """The intermediate results that the next survey can reuse."""
 
     findings: dict[str, _Finding] = {}
     assigned: Assignments = Assignments()
@@ -148,7 +148,7 @@ class _Basis(Struct, frozen=True, kw_only=True):
 
 
 class Survey(Struct, frozen=True, kw_only=True):
-    """All registered nodes, by name in sorted order."""
+    """The status and free capacity of all registered nodes in one turn, sorted by name."""
 
     views: dict[str, NodeView]
     hosts: tuple[Host, ...]
@@ -159,20 +159,23 @@ class Survey(Struct, frozen=True, kw_only=True):
     freeing: tuple[str, ...] = ()
     """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
     barred: dict[tuple[Needs, frozenset[str]], Barred] = {}
-    """What ``eligibility`` has found in this turn: hundreds of jobs have few kinds of needs."""
+    """A per-turn cache for ``eligibility``, since hundreds of jobs share a few distinct needs."""
     locations: dict[str, Location] = {}
-    """Of the nodes that have one, as they will be in the log after this turn."""
+    """The location of each labeled node, as the log will record it after this turn."""
     evicting: frozenset[str] = frozenset()
-    """The nodes on which ranks may be ``to_move``."""
+    """The nodes on which some ranks may have to move; see ``to_move``."""
     marked: dict[str, HostFailures] = {}
-    """Of the nodes that have marks or exclusions."""
+    """The failure records of the nodes that have marks or exclusions."""
     unusual: dict[str, NodeView] = {}
-    """The ``views`` of all nodes but those that simply take work, as the log has them."""
+    """The subset of ``views`` that needs attention, omitting healthy nodes without pending changes."""
     pools: Mapping[str, Pool] = {}
     basis: _Basis = _Basis()
 
     def is_terminated(self, node: str) -> bool:
-        """Whether a pool has ended this node's host, or is doing so. The node stays listed while a job last ran there."""
+        """Return whether a pool has terminated this node's host or is doing so.
+
+        The node stays registered while a job that last ran there is active.
+        """
         pool = owning_pool(self.pools, node)
         return pool is not None and pool.hosts[node].status in GOING
 
@@ -180,7 +183,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         return self.locations.get(node, NOWHERE)
 
     def locations_of(self, members: Iterable[Member]) -> list[Location]:
-        return [self.location(one.node) for one in members]
+        return [self.location(member.node) for member in members]
 
     @property
     def returning_slots(self) -> int:
@@ -188,7 +191,7 @@ class Survey(Struct, frozen=True, kw_only=True):
 
     @property
     def without_slots(self) -> list[str]:
-        """For each live node that offers no slots, the reason."""
+        """The reason why each drained or unfit live node offers no slots."""
         drained = NodeStatus.DRAINING
         return [
             f"{name} cannot start workers ({view.unfit})" if view.unfit else f"{name} is drained"
@@ -197,7 +200,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         ]
 
     def changes(self) -> list[SetNodeStatus | LocateNode]:
-        """The commands that record the new statuses and locations in the log."""
+        """Return the commands that record the nodes' new statuses and locations."""
         statuses = [
             SetNodeStatus(
                 name=name,
@@ -218,10 +221,10 @@ class Survey(Struct, frozen=True, kw_only=True):
     def gone(
         self, member: Member, *, may_move: bool = False, starting: bool = False
     ) -> GoneNode | None:
-        """Why the node of ``member`` cannot hold it any more; None if it can.
+        """Return why a member's node can no longer run it, or None if it can.
 
-        With ``may_move`` a node that shuts down holds it until the planned change is made. A broken node holds
-        it unless it is still ``starting``.
+        With ``may_move``, a node that is shutting down remains usable until the planned change is made. A broken node
+        counts as gone only for a rank that is still ``starting``.
         """
         view = self.views.get(member.node)
         if view is None:
@@ -243,7 +246,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         return None
 
     def to_move(self, job: Job, member: Member) -> bool:
-        """Whether the rank is to go to another node or GPU as soon as there is capacity."""
+        """Return whether a rank should move to another node or GPU as soon as there is capacity."""
         if member.node not in self.evicting:
             return False
         if self.views[member.node].status is NodeStatus.DRAINING:
@@ -254,27 +257,34 @@ class Survey(Struct, frozen=True, kw_only=True):
         return self.is_out_of_use(job, member.node, self.gpu_of(job, member))
 
     def faulty_for(self, job: Job) -> list[str]:
-        """The nodes that are set aside for a job because of wrong bits."""
+        """Return the nodes that are set aside for a job because they computed wrong results."""
         return [
-            name for name, one in self.marked.items() if one.is_faulty_for(job.project, job.job_id)
+            name
+            for name, failures in self.marked.items()
+            if failures.is_faulty_for(job.project, job.job_id)
         ]
 
     def slow_for(self, project: str, wall_s: float) -> list[str]:
-        """The nodes that have slowed its jobs down lately."""
-        return [name for name, one in self.marked.items() if one.is_slow_for(project, wall_s)]
+        """Return the nodes that have recently slowed down a project's jobs."""
+        return [
+            name for name, failures in self.marked.items() if failures.is_slow_for(project, wall_s)
+        ]
 
     def gpu_of(self, job: Job, member: Member) -> str:
-        """That of a rank of the newest generation: as assigned, or as claimed before the node's GPUs were known."""
+        """Return a rank's GPU: the assigned one, or the one it took before the node's GPUs were known."""
         view, generation = self.views.get(member.node), job.generation
         if generation is None or not job.spec.is_given_gpus:
             return ""
         facts = view.report.workers if view and view.report else ()
         place = (job.run_id, generation.number, member.rank)
-        claimed = (one.gpu for one in facts if (one.run_id, one.generation, one.rank) == place)
+        claimed = (fact.gpu for fact in facts if (fact.run_id, fact.generation, fact.rank) == place)
         return generation.gpu_of(member) or next(claimed, "")
 
     def is_out_of_use(self, job: Job, node: str, uuid: str) -> bool:
-        """Whether a GPU is drained, broken, gone or set aside for the job; False for none, and where the node's are not known."""
+        """Return whether a GPU is drained, broken, missing or set aside for the job.
+
+        The result is False if ``uuid`` is empty or the node's GPUs are unknown.
+        """
         view = self.views.get(node)
         if not uuid or view is None or view.node.gpus is None:
             return False
@@ -282,18 +292,17 @@ class Survey(Struct, frozen=True, kw_only=True):
         return gpu is None or not gpu.is_usable or uuid in job.health.faulty_gpus
 
     def worker_protocol(self, members: Iterable[Member]) -> int | None:
-        """The worker version of a generation with these members; None if none of their nodes has a
-        current report."""
+        """Return the members' worker version, or None if none of their nodes has a current report."""
         views = (self.views.get(member.node) for member in members)
         return next((view.report.worker_protocol for view in views if view and view.report), None)
 
     def has_other_workers(self, version: int) -> bool:
-        """Whether some node has workers of another version."""
+        """Return whether any node reports a worker version other than ``version``."""
         reports = (view.report for view in self.views.values())
-        return any(one is not None and one.worker_protocol != version for one in reports)
+        return any(report is not None and report.worker_protocol != version for report in reports)
 
     def suspects(self, members: tuple[Member, ...]) -> bool:
-        """Whether the detector is still undecided about a node of ``members``."""
+        """Return whether any member's node is SUSPECT."""
         views = [self.views[m.node] for m in members if m.node in self.views]
         return any(view.health is Health.SUSPECT for view in views)
 
@@ -305,40 +314,49 @@ def survey(
     settings: ReconcilerSettings,
     earlier: Survey | None = None,
 ) -> Survey:
-    """Check every registered node once. An ``earlier`` survey, of any state, saves time and does not change the result."""
+    """Compute the status and free capacity of every registered node.
+
+    An ``earlier`` survey, of any state, saves time without changing the result.
+    """
     before = earlier.basis if earlier and earlier.basis.level == state.level else _Basis()
     assigned, changed = assignments_of(state, before.assigned)
     has_same_nodes, locates = state.nodes is before.nodes, levels.knows(state.level, LocateNode)
     findings = {}
     for name in before.findings if has_same_nodes else sorted(state.nodes):
-        node, seen, found = state.nodes[name], facts.nodes.get(name), before.findings.get(name)
-        found = (
-            _kept(found, seen, assigned)
-            if found and seen and _is_untouched(found, node, facts, changed)
+        node, seen, finding = state.nodes[name], facts.nodes.get(name), before.findings.get(name)
+        finding = (
+            _kept(finding, seen, assigned)
+            if finding and seen and _is_untouched(finding, node, facts, changed)
             else None
         )
-        if found is None:
+        if finding is None:
             view = _view(node, seen, node_sighting_of(node, facts), now, settings)
-            found = _finding(view, seen.revision if seen else 0, assigned, locates)
-        findings[name] = found
+            finding = _finding(view, seen.revision if seen else 0, assigned, locates)
+        findings[name] = finding
     shares_gpus = before.shares_gpus if has_same_nodes else _share_gpus(state.nodes.values())
-    hosts = [one.host for one in findings.values() if one.host is not None]
-    unusual = {name: one for name, one in findings.items() if not one.is_usual}
-    absent = {name: one.view for name, one in unusual.items() if not one.host or one.host.closed}
+    hosts = [finding.host for finding in findings.values() if finding.host is not None]
+    unusual = {name: finding for name, finding in findings.items() if not finding.is_usual}
+    absent = {
+        name: finding.view
+        for name, finding in unusual.items()
+        if not finding.host or finding.host.closed
+    }
     return Survey(
-        views={name: one.view for name, one in findings.items()},
+        views={name: finding.view for name, finding in findings.items()},
         hosts=_with_gpus_divided(hosts) if shares_gpus else tuple(hosts),
-        locations={n: one.location for n, one in findings.items() if one.location != NOWHERE},
+        locations={
+            n: finding.location for n, finding in findings.items() if finding.location != NOWHERE
+        },
         unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
         returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
-        freeing=tuple(name for name, one in unusual.items() if one.frees),
-        evicting=frozenset(name for name, one in unusual.items() if one.evicts),
+        freeing=tuple(name for name, finding in unusual.items() if finding.frees),
+        evicting=frozenset(name for name, finding in unusual.items() if finding.evicts),
         marked={
             name: failures
-            for name, one in unusual.items()
-            if (failures := one.view.node.failures).is_marked
+            for name, finding in unusual.items()
+            if (failures := finding.view.node.failures).is_marked
         },
-        unusual={name: one.view for name, one in unusual.items()},
+        unusual={name: finding.view for name, finding in unusual.items()},
         pools=state.pools,
         basis=_Basis(
             findings=findings,
@@ -350,33 +368,33 @@ def survey(
     )
 
 
-def _is_untouched(found: _Finding, node: Node, facts: Facts, changed: Changed) -> bool:
-    """Whether the log has the same about the node, and about the jobs there."""
+def _is_untouched(finding: _Finding, node: Node, facts: Facts, changed: Changed) -> bool:
+    """Return whether a node and its jobs are unchanged in the log since ``finding`` was computed."""
     return (
-        node is found.view.node
-        and facts.node_sightings.get(node.name) is found.view.sighting
+        node is finding.view.node
+        and facts.node_sightings.get(node.name) is finding.view.sighting
         and node.name not in changed.nodes
-        and (not changed.job_ids or changed.job_ids.isdisjoint(found.job_ids))
+        and (not changed.job_ids or changed.job_ids.isdisjoint(finding.job_ids))
     )
 
 
-def _kept(found: _Finding, seen: NodeFacts, assigned: Assignments) -> _Finding | None:
-    """``found`` with the node's newest report; None unless the same follows from that."""
-    view, old, new = found.view, found.view.report, seen.report
-    # What follows from a loss depends on the time.
+def _kept(finding: _Finding, seen: NodeFacts, assigned: Assignments) -> _Finding | None:
+    """Return ``finding`` updated with the node's newest report, or None if it must be recomputed."""
+    view, old, new = finding.view, finding.view.report, seen.report
+    # The result for a lost node depends on the time.
     if seen.health is not view.health or seen.health is Health.LOST or not old or not new:
         return None
     if new is old:
-        return found
+        return finding
     is_alike = (
-        seen.revision == found.revision != 0
+        seen.revision == finding.revision != 0
         # The rest is what a revision does not cover.
         and new.worker_protocol == old.worker_protocol
         and new.inventory.labels == old.inventory.labels
         and (new.applied_index == old.applied_index or new.node not in assigned.released)
         and (not view.node.gpus or confirm_the_same(view.node.gpus, old, new))
     )
-    return replace(found, view=replace(view, report=new)) if is_alike else None
+    return replace(finding, view=replace(view, report=new)) if is_alike else None
 
 
 def _finding(view: NodeView, revision: int, assigned: Assignments, locates: bool) -> _Finding:
@@ -401,7 +419,7 @@ def _finding(view: NodeView, revision: int, assigned: Assignments, locates: bool
 
 
 def _has_gpus_to_leave(view: NodeView, assigned: Assignments) -> bool:
-    """Whether a GPU that is out of use is assigned to a rank there, or claimed by a worker."""
+    """Return whether a rank or worker on this node has a GPU that is out of use."""
     if view.node.gpus is None:
         return False
     ranks = assigned.gpu_ranks.get(view.node.name, ())
@@ -444,10 +462,10 @@ def _share_gpus(nodes: Iterable[Node]) -> bool:
 
 def _with_gpus_divided(hosts: Sequence[Host]) -> tuple[Host, ...]:
     pools = divided(
-        {one.node: one.gpus for one in hosts if one.gpus is not None},
-        {one.node: one.free for one in hosts if not one.closed},
+        {host.node: host.gpus for host in hosts if host.gpus is not None},
+        {host.node: host.free for host in hosts if not host.closed},
     )
-    return tuple(replace(one, gpus=pools.get(one.node)) for one in hosts)
+    return tuple(replace(host, gpus=pools.get(host.node)) for host in hosts)
 
 
 def _view(
@@ -474,24 +492,24 @@ def _view(
 
 
 def _next_status(node: Node, seen: NodeFacts | None, fresh: bool) -> tuple[NodeStatus, str]:
-    kept = (node.status, node.reason)
+    unchanged = (node.status, node.reason)
     if seen is None or node.status is NodeStatus.LEFT:
-        return kept
-    own = seen.report if seen.report and seen.report.incarnation == node.incarnation else None
+        return unchanged
+    report = seen.report if seen.report and seen.report.incarnation == node.incarnation else None
     if seen.health is Health.LOST:
-        # What was heard of an earlier incarnation says nothing about one that registered just now.
-        unjudged = fresh and own is None
+        # An earlier incarnation's silence says nothing about one that has just registered.
+        unjudged = fresh and report is None
         known = node.status is NodeStatus.LOST
-        return kept if unjudged or known else (NodeStatus.LOST, seen.reason)
-    if node.status is NodeStatus.LOST and seen.health is Health.ALIVE and own:
-        stays = not node.drained and not own.draining
+        return unchanged if unjudged or known else (NodeStatus.LOST, seen.reason)
+    if node.status is NodeStatus.LOST and seen.health is Health.ALIVE and report:
+        stays = not node.drained and not report.draining
         return (NodeStatus.ALIVE if stays else NodeStatus.DRAINING), _HEARD_AGAIN
-    if node.status is NodeStatus.ALIVE and own and own.draining:
+    if node.status is NodeStatus.ALIVE and report and report.draining:
         return NodeStatus.DRAINING, _SHUTS_DOWN
     was_noticed = node.status is NodeStatus.DRAINING and node.reason in (_SHUTS_DOWN, _HEARD_AGAIN)
-    if was_noticed and own and not own.draining and not node.drained:
+    if was_noticed and report and not report.draining and not node.drained:
         return NodeStatus.ALIVE, "its termination notice has ended"
-    return kept
+    return unchanged
 
 
 def _may_host(view: NodeView) -> bool:

@@ -1,4 +1,4 @@
-"""What occupies slots: the ranks that the log has assigned, and processes besides these. Pure; used by ``node_survey``."""
+"""Slot occupancy from assigned ranks and leftover processes. Pure; used by ``node_survey``."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
 
 
 class Assignments(Struct, frozen=True, kw_only=True):
-    """What the log has given to ``jobs``."""
+    """Indexes of the slots and GPUs that the log has assigned to ``jobs``."""
 
     jobs: Mapping[str, Job] = {}
     used: Mapping[str, int] = {}
-    """See ``ClusterState.slots_used``."""
+    """The number of assigned slots on each node."""
     places: Mapping[str, Set[tuple[str, int]]] = {}
-    """See ``assigned_places``."""
+    """The (node, rank) pairs of each job's current generations."""
     gpu_ranks: Mapping[str, Sequence[Rank]] = {}
-    """See ``ranks_by_node``."""
+    """The ranks that may use GPUs, by node."""
     released: Mapping[str, dict[str, int]] = {}
-    """By node: the jobs that have released their slots there, each with the log index at which it did."""
+    """The log index at which each job released its slots, by node and job id."""
 
 
 class Changed(Struct, frozen=True):
@@ -42,7 +42,10 @@ class Changed(Struct, frozen=True):
 
 
 def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignments, Changed]:
-    """Those of ``state``. Of ``before``, which may be of any state, all is kept that concerns the same jobs."""
+    """Return the assignments of ``state`` and what changed, reusing unchanged jobs from ``before``.
+
+    ``before`` may come from any state.
+    """
     jobs, former = state.jobs, before.jobs
     if jobs is former:
         return before, Changed()
@@ -52,25 +55,27 @@ def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignment
     nodes = {node for job in (*new, *old) for node in _nodes_of(job)}
     gpu_ranks, released = dict(before.gpu_ranks), dict(before.released)
     for node in nodes:  # each gets a table of its own, which may then be changed in place
-        if ranks := [one for one in gpu_ranks.pop(node, ()) if one[0].job_id not in job_ids]:
+        if ranks := [rank for rank in gpu_ranks.pop(node, ()) if rank[0].job_id not in job_ids]:
             gpu_ranks[node] = ranks
-        if left := {one: at for one, at in released.pop(node, {}).items() if one not in job_ids}:
+        if left := {
+            job_id: at for job_id, at in released.pop(node, {}).items() if job_id not in job_ids
+        }:
             released[node] = left
     for node, ranks in ranks_by_node(new).items():
         gpu_ranks[node] = [*gpu_ranks.get(node, ()), *ranks]
-    for job in (one for one in new if one.status not in ADMITTED):
+    for job in (job for job in new if job.status not in ADMITTED):
         at = job.release.index if job.release and job.admitted_at is None else job.change_index
         for node in _nodes_of(job):
             released.setdefault(node, {})[job.job_id] = at
-    places = {job_id: one for job_id, one in before.places.items() if job_id not in job_ids}
-    found = Assignments(
+    places = {job_id: pairs for job_id, pairs in before.places.items() if job_id not in job_ids}
+    assignments = Assignments(
         jobs=jobs,
         used=state.slots_used() if nodes else before.used,
         places=places | assigned_places(new),
         gpu_ranks=gpu_ranks,
         released=released,
     )
-    return found, Changed(job_ids, nodes)
+    return assignments, Changed(job_ids, nodes)
 
 
 def _nodes_of(job: Job) -> set[str]:
@@ -79,7 +84,7 @@ def _nodes_of(job: Job) -> set[str]:
 
 
 def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]]:
-    """Node and rank of each member of current generations, by job."""
+    """Return the (node, rank) pairs of each job's current generations."""
     return {
         job.job_id: frozenset(
             (member.node, member.rank)
@@ -95,7 +100,7 @@ def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]
 def leftover_workers(
     report: NodeReport, jobs: Mapping[str, Job], places: Mapping[str, Set[tuple[str, int]]]
 ) -> int:
-    """Processes alive on the node that hold their slots until they end, whatever the log says.
+    """Count a node's live processes that occupy slots without being assigned any.
 
     Ranks of current generations are counted by the assignment (``ClusterState.slots_used``) whether their process
     exists or not; survivors and spares give way where slots are needed.
@@ -117,7 +122,7 @@ def gpu_pool(
     jobs: Mapping[str, Job],
     places: Mapping[str, Set[tuple[str, int]]],
 ) -> GpuPool | None:
-    """A node's GPUs; like a slot, one is not free while a process that had it is still ending."""
+    """Return a node's GPU occupancy, or None if unknown. An exiting process's GPU is still busy."""
     if not gpus:
         return None if gpus is None else GpuPool()
     holding: list[WorkerFact] = []
@@ -131,10 +136,10 @@ def gpu_pool(
 def possible_workers(
     report: NodeReport, released: Mapping[str, int], jobs: Mapping[str, Job]
 ) -> int:
-    """Processes that the node may have spawned since it reported, for jobs that have released their slots.
+    """Count unreported workers that a node may have spawned for jobs that have released their slots.
 
-    ``released`` records at which log index each of them did. An agent that had not learned of it may have gone ahead
-    with a start that it knew of, unseen by us.
+    ``released`` has the log index of each release. An agent that has not applied it yet may still start the job's
+    workers.
     """
     unaware = [jobs[job_id] for job_id, at in released.items() if report.applied_index < at]
     if not unaware:
@@ -151,7 +156,7 @@ def possible_workers(
 
 
 def is_alive(fact: WorkerFact) -> bool:
-    """Whether a worker's process still exists, or is about to, as its agent saw it."""
+    """Return whether a worker's process exists or is being spawned, according to its agent."""
     if fact.exit_code is not None or fact.phase is WorkerPhase.EXITED:
         return False
     never_spawned = fact.pid is None and fact.phase is WorkerPhase.FAILED
@@ -159,11 +164,10 @@ def is_alive(fact: WorkerFact) -> bool:
 
 
 def may_go_on(fact: WorkerFact, node: str, job: Job) -> bool:
-    """Whether a process on ``node`` can be a rank of the job's next generation: it is alive and did
-    not cause a failure."""
-    sound = is_alive(fact) and fact.failure is None and fact.outcome is None
-    sound = sound and not job.has_discarded(fact.generation)
-    return sound and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
+    """Return whether a process can join the job's next generation: it is alive and not at fault."""
+    is_healthy = is_alive(fact) and fact.failure is None and fact.outcome is None
+    is_healthy = is_healthy and not job.has_discarded(fact.generation)
+    return is_healthy and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
 
 
 def _belongs(
@@ -172,7 +176,7 @@ def _belongs(
     job: Job | None,
     places: Mapping[str, Set[tuple[str, int]]],
 ) -> bool:
-    """Whether a process needs no slot of its own: it is counted already, or gives way by itself."""
+    """Return whether a process needs no extra slot, because it is already counted or will yield."""
     if job is None or job.run_id != fact.run_id or job.generation is None:
         return False
     if fact.generation == 0 and not job.terminal:

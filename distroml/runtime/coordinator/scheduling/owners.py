@@ -1,4 +1,4 @@
-"""Which rank of the next generation computes each logical shard, so that the fewest shards change their node.
+"""Assignment of logical shards to ranks, moving as few shards as possible between nodes.
 
 Pure; used by ``forming``. A shard reads the same files in every epoch, which its node has in its cache, and its rank may
 hold a piece of the state for it. So shards are dealt to nodes first, and then to the processes of each node.
@@ -27,17 +27,17 @@ _Holder = TypeVar("_Holder", str, int)
 
 
 class Ownership(Struct, frozen=True):
-    """A placement with its table; the fields are as in ``Generation``."""
+    """A placement with the owner rank of each logical shard; the fields match ``Generation``."""
 
     placement: Placement
     owners: tuple[int, ...] = ()
     homes: tuple[tuple[int, str], ...] = ()
     reason: str = ""
-    """What the table changes, for people."""
+    """A user-facing summary of the shards that moved."""
 
 
 def deals_in_order(spec: JobSpec) -> bool:
-    """Whether the job's ranks always have their shards in order.
+    """Return whether a job's logical shards must always be assigned to ranks in order.
 
     A script divides its data by itself. The stages of a pipeline and the slices of a layer exchange something in each
     pass, and have to be neighbours.
@@ -56,25 +56,25 @@ def ownership(
     planned: bool,
     locations: Mapping[str, Location] | None = None,
 ) -> Ownership:
-    """The owners of the generation that follows ``before``, and the placement to use with them.
+    """Assign logical shards for the generation after ``before``, renumbering new ranks if that helps.
 
-    For as long as a job has all its workers, rank r has shard r, which its code may rely on. There it is the newcomers
-    that get the numbers of the shards which their nodes had.
+    While a job has all its workers, rank r has shard r, and user code may rely on that. New ranks then take the numbers
+    of the shards that their nodes had.
     """
     if before is None or deals_in_order(spec):
         return Ownership(placement)
     count, size = spec.resources.workers, len(placement.members)
-    had = before.owners_of(count)
+    old_owners = before.owners_of(count)
     if size == count and not planned:
         placement = _renumbered(spec, placement, _deal(count, before, placement), locations or {})
-    if size == count and had == tuple(range(count)):
+    if size == count and old_owners == tuple(range(count)):
         return Ownership(placement)
     owners = _deal(count, before, placement)
-    was = [before.members[rank].node for rank in had]
-    now = [placement.members[rank].node for rank in owners]
-    home = dict(enumerate(was)) | dict(before.homes)
-    homes = tuple((shard, node) for shard, node in home.items() if node != now[shard])
-    moved = sum(old != new for old, new in zip(was, now, strict=True))
+    old_nodes = [before.members[rank].node for rank in old_owners]
+    new_nodes = [placement.members[rank].node for rank in owners]
+    home = dict(enumerate(old_nodes)) | dict(before.homes)
+    homes = tuple((shard, node) for shard, node in home.items() if node != new_nodes[shard])
+    moved = sum(old != new for old, new in zip(old_nodes, new_nodes, strict=True))
     return Ownership(
         placement,
         owners if owners != owners_in_order(count, size) else (),
@@ -84,19 +84,21 @@ def ownership(
 
 
 def _deal(count: int, before: Generation, placement: Placement) -> tuple[int, ...]:
-    """The rank of each shard."""
-    had, heirs = before.owners_of(count), _successors(before, placement)
+    """Return the owner rank of each shard, leaving shards on their nodes and processes if possible."""
+    old_owners, heirs = before.owners_of(count), _successors(before, placement)
     ranks_of: dict[str, list[int]] = {}
     for member in placement.members:
         ranks_of.setdefault(member.node, []).append(member.rank)
     surviving = {old for old, new in heirs.items() if new not in placement.joining}
-    kept = {shard for shard in range(count) if had[shard] in surviving}
+    kept = {shard for shard in range(count) if old_owners[shard] in surviving}
     sizes = {node: len(ranks) for node, ranks in ranks_of.items()}
-    was = [before.members[rank].node for rank in had]
-    wishes = _wishes(was, dict(before.homes), kept, sizes)
+    old_nodes = [before.members[rank].node for rank in old_owners]
+    wishes = _wishes(old_nodes, dict(before.homes), kept, sizes)
     owners = [0] * count
     for node, shards in _share_out(range(count), sizes, wishes).items():
-        staying = [(one, heirs[had[one]]) for one in shards if had[one] in heirs]
+        staying = [
+            (shard, heirs[old_owners[shard]]) for shard in shards if old_owners[shard] in heirs
+        ]
         staying.sort(key=lambda wish: (wish[0] not in kept, wish[0] != wish[1]))
         shares = _share_out(shards, dict.fromkeys(ranks_of[node], 1), staying)
         for rank, share in shares.items():
@@ -106,11 +108,11 @@ def _deal(count: int, before: Generation, placement: Placement) -> tuple[int, ..
 
 
 def _successors(before: Generation, placement: Placement) -> dict[int, int]:
-    """For ranks of ``before``: the rank that its process has now, or else a newcomer in its place."""
+    """Map ranks of ``before`` to the new rank of their process, or of its replacement on that node."""
     nodes = {member.rank: member.node for member in before.members}
     former = dict(placement.renumbered)
     heirs: dict[int, int] = {}
-    for member in sorted(placement.members, key=lambda one: one.rank in placement.joining):
+    for member in sorted(placement.members, key=lambda member: member.rank in placement.joining):
         rank = former.get(member.rank, member.rank)
         if nodes.get(rank) == member.node:
             heirs.setdefault(rank, member.rank)
@@ -120,7 +122,7 @@ def _successors(before: Generation, placement: Placement) -> dict[int, int]:
 def _wishes(
     was: Sequence[str], homes: Mapping[int, str], kept: set[int], sizes: Mapping[str, int]
 ) -> list[tuple[int, str]]:
-    """Each shard wants to stay, and failing that to go home. Those whose home has capacity for them are the first to leave.
+    """Return (shard, node) preferences in priority order: current nodes first, then home nodes.
 
     Args:
         was: the node of each shard.
@@ -135,17 +137,19 @@ def _wishes(
         if room[node] > 0:
             room[node] -= 1
             awaited.add(shard)
-    order = sorted(range(len(was)), key=lambda one: (one in awaited, one in homes, one not in kept))
+    order = sorted(
+        range(len(was)), key=lambda shard: (shard in awaited, shard in homes, shard not in kept)
+    )
     return [*((shard, was[shard]) for shard in order), *homes.items()]
 
 
 def _share_out(
     shards: Sequence[int], sizes: Mapping[_Holder, int], wishes: Iterable[tuple[int, _Holder]]
 ) -> dict[_Holder, list[int]]:
-    """The shards of each holder, which has ``sizes`` ranks, such that those of two ranks can differ by one at most.
+    """Distribute shards among holders with ``sizes`` ranks, so that ranks differ by at most one shard.
 
-    Wishes are granted in their order while there is capacity. No other choice grants more of them: each holder's least
-    share has to be filled in any case, and what is left over beyond that is the same for all.
+    Preferences are granted in order while there is capacity. This grants as many as possible: each holder's minimum
+    must be filled anyway, and the remainder is common to all.
     """
     share, left_over = divmod(len(shards), sum(sizes.values()))
     dealt: dict[_Holder, list[int]] = {holder: [] for holder in sizes}
@@ -165,9 +169,9 @@ def _share_out(
         holder = line[0][1]
         counts[holder] += 1
         heapq.heapreplace(line, (counts[holder] / sizes[holder], holder))
-    # In runs, and in the order of the holders' own shards: a sum that goes from host to host then makes few stops.
+    # Assign consecutive runs, ordered by the holders' own shards, so that an ordered sum needs few hops.
     rest = iter(sorted(waiting))
-    for holder in sorted(dealt, key=lambda one: min(dealt[one], default=shards[-1] + 1)):
+    for holder in sorted(dealt, key=lambda key: min(dealt[key], default=shards[-1] + 1)):
         dealt[holder] += [next(rest) for _ in range(counts[holder] - len(dealt[holder]))]
     return {holder: sorted(some) for holder, some in dealt.items()}
 
@@ -182,8 +186,8 @@ def _renumbered(
     numbers |= zip(sorted(others), sorted(free), strict=True)
     renumbered = placement.numbered(numbers)
     scatters = zip(
-        _scatter(spec, [one.node for one in renumbered.members], locations),
-        _scatter(spec, [one.node for one in placement.members], locations),
+        _scatter(spec, [member.node for member in renumbered.members], locations),
+        _scatter(spec, [member.node for member in placement.members], locations),
         strict=True,
     )
     if any(new > old for new, old in scatters):
@@ -192,10 +196,10 @@ def _renumbered(
 
 
 def _scatter(spec: JobSpec, nodes: Sequence[str], locations: Mapping[str, Location]) -> list[int]:
-    """How many runs of ranks on one node and in one domain there are, and on how many nodes the groups of each size lie."""
+    """Measure how scattered ranks are: their runs per node and domain, and the nodes per mesh group."""
     affinity = affinity_of(spec)
     sizes = affinity.group_sizes if affinity else ()
     spread = (len({(rank // size, node) for rank, node in enumerate(nodes)}) for size in sizes)
     ranks = by_rank(locations, nodes)
-    runs = [nodes, *([one.domain(tier) for one in ranks] for tier in TIERS)]
-    return [*(sum(1 for _ in groupby(one)) for one in runs), *spread]
+    runs = [nodes, *([location.domain(tier) for location in ranks] for tier in TIERS)]
+    return [*(sum(1 for _ in groupby(sequence)) for sequence in runs), *spread]

@@ -14,7 +14,7 @@ from msgspec import Struct
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 MAX_NAMED: Final = 4
-"""Nodes that are named; more are counted."""
+"""The most nodes that a message lists by name; the rest are only counted."""
 TO_SPREAD: Final = (
     "to allow several nodes, submit it with --set resources.one_node=false and without --nodes 1"
 )
@@ -23,12 +23,13 @@ FAR_BEHIND: Final = "hundreds of jobs are ahead of it"
 
 
 class WaitKind(StrEnum):
-    """What a job waits for.
+    """The reason why a job is waiting.
 
-    starting: nothing. slots: running jobs hold them. behind: another waiting job goes first. quota: its project's running
-    jobs use that up. held: its slots are kept while it recovers. nodes: some have not reported yet. far_behind: the
-    scheduler does not look at it yet. Other jobs pass those that are too_large for the cluster or the quota, whose project
-    has no storage left, or that have a dependency on another job.
+    starting: it is about to start. slots: running jobs hold the slots. behind: another waiting job goes first. quota:
+    its project's running jobs use up the quota. held: its slots are reserved while it recovers. nodes: some nodes have
+    not reported yet. far_behind: the scheduler has not considered it yet. too_large: it exceeds the cluster or the
+    quota. storage: its project has no storage left. dependency: it waits for another job. Other jobs may overtake it in
+    the last three cases.
     """
 
     STARTING = "starting"
@@ -44,19 +45,19 @@ class WaitKind(StrEnum):
 
 
 class Obstacle(Struct, frozen=True, gc=False):
-    """The reason as data."""
+    """The machine-readable reason why a job is waiting."""
 
     kind: WaitKind
     ahead: str = ""
     """The job that goes first."""
     nodes: frozenset[str] = frozenset()
-    """Where it waits for slots."""
+    """The nodes on which the job is waiting for slots."""
     hidden: bool = False
-    """Set for a reader who may not know a job that is in its way."""
+    """Whether the blocking job is withheld because the reader may not see it."""
 
 
 def offer(hosts: Iterable[Host]) -> str:
-    """What newcomers can have, such as ``2 of 2 are free on a`` or ``3 of 6 are free: 1 on a, 2 on b``."""
+    """Describe the free slots, for example as ``3 of 6 are free: 1 on a, 2 on b``."""
     offering = [host for host in hosts if not host.closed and host.slots > 0]
     total = sum(host.slots for host in offering)
     free = {host.node: host.free for host in offering if host.free > 0}
@@ -75,35 +76,35 @@ def offer(hosts: Iterable[Host]) -> str:
 
 
 def need(least: int, workers: int, *, one_node: bool = False, noun: str = "slot") -> str:
-    """Such as ``needs 4 slots``."""
+    """Describe a job's size, for example as ``needs 4 slots``."""
     where = " on one node" if one_node and least > 1 else ""
     return f"needs {'at least ' if least < workers else ''}{counted(least, noun)}{where}"
 
 
 def counted(number: int, noun: str) -> str:
-    """Such as ``1 worker`` or ``4 workers``."""
+    """Format a count with its noun, such as ``1 worker`` or ``4 workers``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def named(nodes: Sequence[str]) -> str:
-    """Such as ``a, b, c, d and 7 more``."""
+    """Format a shortened list of names, such as ``a, b, c, d and 7 more``."""
     more = len(nodes) - MAX_NAMED
     return ", ".join(nodes[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
 def absent(unfit: Sequence[str]) -> str:
-    """Why nodes offer nothing, a sentence for each; the last ones are only counted."""
+    """Join the reasons why nodes offer no slots, only counting those beyond ``MAX_NAMED``."""
     more = len(unfit) - MAX_NAMED
     return "; ".join([*unfit[:MAX_NAMED], *([f"{more} more nodes offer none"] if more > 0 else [])])
 
 
 def remedy(least: int) -> str:
-    """Advice for a job that can never fit the current cluster."""
+    """Return advice for a job that can never fit the current cluster."""
     return "start more nodes" + (", or set resources.min_workers" if least > 1 else "")
 
 
 def no_node_holds(least: int, largest: int) -> str:
-    """Advice for a job that must be on one node, and is larger than each."""
+    """Return advice for a single-node job that is larger than every node."""
     return (
         f"the largest node has {largest}, so other jobs go first: start a node with {least} slots, or ask for fewer "
         f"workers; {TO_SPREAD}"
@@ -115,5 +116,5 @@ def _are(total: int) -> str:
 
 
 def beside_lost_gpu(nodes: list[str]) -> str:
-    """Say that a job cannot have the GPUs of these nodes, since one there is lost; empty for no nodes."""
+    """Explain that a lost GPU prevents NCCL from starting on these nodes; empty if there are none."""
     return f"NCCL cannot start beside a lost GPU on {named(nodes)}" if nodes else ""

@@ -1,4 +1,4 @@
-"""Where the ranks of one job go: spread over the nodes, beside its survivors.
+"""Placement of one job's ranks on nodes.
 
 Pure; ``scheduler`` decides whose turn it is. A gang's nodes must all reach each other and, during an upgrade,
 have the same worker version. A job with ``one_node`` gets the best single node, or none.
@@ -40,70 +40,70 @@ from distroml.spec.names import DEFAULT_PROJECT
 
 
 class Request(Struct, frozen=True, kw_only=True):
-    """A job that waits for ``workers`` slots, or ``fewest`` at least."""
+    """A waiting job's request for between ``fewest`` and ``workers`` slots, with its constraints."""
 
     job_id: str
     workers: int
     priority: int
     submit_index: int
     fewest: int = 0
-    """0: as many as ``workers``."""
+    """The minimum number of ranks; 0 means ``workers``."""
     spares: int = 0
     nodes: int | None = None
     """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
     for one host expect one disk."""
     one_node: bool = False
     whole_nodes: tuple[str, ...] | None = None
-    """Set if it takes all slots of a node or none, on at most ``nodes``: those of its last generation, by rank."""
+    """The job's previous nodes in rank order, if it takes whole nodes (at most ``nodes``); else None."""
     affinity: Affinity | None = None
     recovering: bool = False
     survivors: tuple[Member, ...] = ()
-    """Processes that it has, with the ranks they had."""
+    """The job's surviving processes, with their former ranks."""
     prepared: tuple[str, ...] = ()
-    """Nodes of its spares, once for each."""
+    """The node of each of the job's spares."""
     held: str = ""
-    """Why it may not start yet (backoff); its slots are kept for it meanwhile."""
+    """Why the job may not start yet, such as a backoff. Its slots are reserved meanwhile."""
     held_if_short: str = ""
-    """The same, but only if it would start with fewer than ``workers`` or, with ``one_node``, without survivors."""
+    """A reason to wait that applies only if the job would start below full size or lose its survivors."""
     project: str = DEFAULT_PROJECT
     gpus: bool = False
     """Whether each of its workers counts as a GPU."""
     admitted: int = 0
-    """Ranks that count against the quota already, since it recovers."""
+    """The ranks of a recovering job that already count against the quota."""
     nominated: bool = False
-    """Other jobs were preempted for it."""
+    """Whether other jobs were preempted for this one."""
     barred: frozenset[str] = frozenset()
-    """Nodes on which it cannot run (``eligibility``)."""
+    """The nodes that the job may not use (``eligibility``)."""
     barred_why: str = ""
     avoided: tuple[str, ...] = ()
-    """Nodes on which it failed, the latest first (``retries``)."""
+    """Nodes to do without if possible, such as those where the job failed; the worst come first."""
     leaves: bool = False
-    """It may give up its survivors on the first of these."""
+    """Whether the job may abandon its survivors on the first avoided node."""
     need: GpuNeed | None = None
-    """Set if each of its workers is to be given a GPU."""
+    """The constraints on GPUs, if each worker must be assigned one."""
     survivor_gpus: tuple[str, ...] = ()
-    """What each of ``survivors`` has, if there is a ``need``."""
+    """The GPU of each survivor, if ``need`` is set."""
     prepared_gpus: tuple[str, ...] = ()
     named_gpus: tuple[str, ...] = ()
-    """Those that it takes on each of its nodes without being given them."""
+    """The GPUs that the job selects by itself on each of its nodes."""
     copies: int = 1
-    """On how many nodes it wants the pieces of its state."""
+    """The number of nodes that should hold each piece of the job's state."""
     packed: bool = False
-    """It takes the fullest ``nodes`` that hold it, which leaves whole nodes for large jobs."""
+    """Whether to use the fullest nodes that fit, leaving whole nodes for large jobs."""
     wish: Wish | None = None
     left_s: float = math.inf
-    """Of its time limit."""
+    """The seconds left until the job's time limit."""
     backfill_s: float = math.inf
-    """For how long it could keep its slots, if it may start out of turn."""
+    """The longest that the job could hold its slots; infinite if it may not be backfilled."""
 
     @property
     def requirement(self) -> Wish | None:
-        """Its wish, if it would rather wait than do without. One node meets any that it can have."""
+        """The topology constraint if it is mandatory; None for a single-node job, which always meets it."""
         return self.wish if self.wish and self.wish.required and not self.one_node else None
 
     @property
     def moves_as_a_whole(self) -> bool:
-        """Whether it leaves all its survivors if there are no slots beside them."""
+        """Whether the job must abandon all its survivors if their node or domain has too few slots."""
         return self.one_node or bool(self.wish and self.wish.within)
 
     @property
@@ -111,43 +111,47 @@ class Request(Struct, frozen=True, kw_only=True):
         return self.fewest or self.workers
 
     def usage(self, ranks: int) -> Usage:
-        """What its project uses in addition once it has so many ranks."""
+        """Return the project's additional usage if the job starts with ``ranks`` ranks."""
         return of_workers(
             max(0, ranks - self.admitted), gpus=self.gpus, jobs=int(not self.recovering)
         )
 
 
 class Placement(Struct, frozen=True):
-    """Where the ranks of a generation go, and its spares."""
+    """The nodes and GPUs of a generation's ranks and spares."""
 
     members: tuple[Member, ...]
     joining: tuple[int, ...] = ()
-    """Ranks of newcomers."""
+    """The ranks that are not filled by survivors."""
     spares: tuple[Member, ...] = ()
     renumbered: tuple[tuple[int, int], ...] = ()
-    """Survivors that could not keep their ranks: the new one and the former."""
+    """The (new rank, former rank) of each survivor whose rank changed."""
     gpus: tuple[str, ...] = ()
-    """Those of the members, then those of the spares, as in ``Generation``."""
+    """The GPUs of the members followed by those of the spares, as in ``Generation``."""
     out_of_turn: bool = False
 
     def keeps_ranks_of(self, generation: Generation) -> bool:
-        """Whether only spares differ. A rank that moves to another GPU of its node is the same member, but joins."""
+        """Return whether the placement differs from ``generation`` in its spares at most.
+
+        A rank that moves to another GPU on its node is an equal member, but is listed in ``joining``.
+        """
         return self.members == generation.members and not self.joining
 
     def with_spares(self, spares: tuple[Member, ...], gpus: Sequence[str]) -> Placement:
-        """``gpus`` has an entry for each spare, or none for a job without GPUs."""
+        """Return a copy with these spares; ``gpus`` has one entry per spare, or none without GPUs."""
         return replace(self, spares=spares, gpus=(*self.gpus[: len(self.members)], *gpus))
 
     def numbered(self, numbers: Mapping[int, int]) -> Placement:
-        """With the ranks in ``numbers`` changed to their values, which are the same ranks in another order."""
-        ranks = [numbers.get(one.rank, one.rank) for one in self.members]
+        """Return a copy with the ranks permuted by ``numbers``, which maps old ranks to new ones."""
+        ranks = [numbers.get(member.rank, member.rank) for member in self.members]
         nodes = [
-            node for _, node in sorted(zip(ranks, (one.node for one in self.members), strict=True))
+            node
+            for _, node in sorted(zip(ranks, (member.node for member in self.members), strict=True))
         ]
         gpus = [uuid for _, uuid in sorted(zip(ranks, self.gpus, strict=False))]
         return replace(
             self,
-            members=_ranked(nodes, {one.node: one for one in self.members}),
+            members=_ranked(nodes, {member.node: member for member in self.members}),
             joining=tuple(sorted(numbers.get(rank, rank) for rank in self.joining)),
             gpus=(*gpus, *self.gpus[len(ranks) :]),
         )
@@ -156,9 +160,9 @@ class Placement(Struct, frozen=True):
 def place_with_gpus(
     request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]], needs: Iterable[GpuNeed]
 ) -> Placement | None:
-    """Like ``place_alike``, with GPUs for the one of ``needs`` that keeps most survivors, and then gives most ranks."""
-    found = (_with_gpus(replace(request, need=need), hosts, groups) for need in needs)
-    return max(filter(None, found), key=_worth, default=None)
+    """Place a GPU job, choosing the need that retains the most survivors, then yields the most ranks."""
+    placements = (_with_gpus(replace(request, need=need), hosts, groups) for need in needs)
+    return max(filter(None, placements), key=_worth, default=None)
 
 
 def _with_gpus(
@@ -166,20 +170,22 @@ def _with_gpus(
 ) -> Placement | None:
     need, pools = request.need, {host.node: host.gpus for host in hosts}
     assert need is not None
-    free = {(node, one.uuid) for node, pool in pools.items() if pool for one in pool.free(need)}
+    free = {
+        (node, device.uuid) for node, pool in pools.items() if pool for device in pool.free(need)
+    }
     own = [
-        (one, uuid)
-        for one, uuid in zip(request.survivors, request.survivor_gpus, strict=True)
-        if pools.get(one.node) is None or (one.node, uuid) in free
+        (member, uuid)
+        for member, uuid in zip(request.survivors, request.survivor_gpus, strict=True)
+        if pools.get(member.node) is None or (member.node, uuid) in free
     ]
-    request = replace(request, survivors=tuple(one for one, _ in own))
+    request = replace(request, survivors=tuple(member for member, _ in own))
     if are_gpus_known(hosts):
         request = replace(request, packed=True, nodes=request.nodes or request.copies)
     placed = place_alike(request, pools_of([host.with_gpus(need) for host in hosts], groups))
     if placed is None:
         return None
     former, kept = dict(placed.renumbered), {}
-    for member in sorted(placed.members, key=lambda one: one.rank in former):
+    for member in sorted(placed.members, key=lambda member: member.rank in former):
         if member.rank not in placed.joining:
             was = (member.node, former.get(member.rank, member.rank))
             survivor = next(pair for pair in own if (pair[0].node, pair[0].rank) == was)
@@ -191,17 +197,20 @@ def _with_gpus(
 
 
 def are_gpus_known(hosts: Iterable[Host]) -> bool:
-    """Only then may a job be packed: another node may have fewer GPUs than slots."""
+    """Return whether every open host's GPUs are known.
+
+    Packing requires this, since a node with unknown GPUs may have fewer GPUs than slots.
+    """
     return all(host.gpus is not None for host in hosts if host.slots and not host.closed)
 
 
 def place_alike(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
-    """Where the ranks of one job go if all must be in one of the ``pools``.
+    """Place a job entirely within one of the ``pools``, or return None if it does not fit.
 
-    It does without as many of the nodes that it avoids as it can at no loss.
+    As many avoided nodes are left out as is possible without a worse placement.
     """
-    usual = _best(request, pools)
-    for count in range(len(request.avoided) if usual else 0, 0, -1):
+    baseline = _best(request, pools)
+    for count in range(len(request.avoided) if baseline else 0, 0, -1):
         avoided, left = request.avoided[:count], request.avoided[: int(request.leaves)]
         others = [
             FreeSlots.on(
@@ -212,28 +221,30 @@ def place_alike(request: Request, pools: Sequence[FreeSlots]) -> Placement | Non
             for pool in pools
         ]
         placed = _best(request, others)
-        if usual and placed and _is_as_good(request, placed, usual):
+        if baseline and placed and _is_as_good(request, placed, baseline):
             return placed
-    return usual
+    return baseline
 
 
-def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
-    """As large, with as many survivors unless it leaves them, and for a script on no more nodes."""
-    if len(placed.members) < len(usual.members):
+def _is_as_good(request: Request, placed: Placement, baseline: Placement) -> bool:
+    """Return whether ``placed`` is no worse than ``baseline`` in size, survivors and node count."""
+    if len(placed.members) < len(baseline.members):
         return False
-    if len(placed.joining) > len(usual.joining) and not request.leaves:
+    if len(placed.joining) > len(baseline.joining) and not request.leaves:
         return False
-    now, before = ({member.node for member in one.members} for one in (placed, usual))
+    now, before = (
+        {member.node for member in placement.members} for placement in (placed, baseline)
+    )
     return request.nodes is None or len(now) <= max(len(before), request.nodes)
 
 
 def _best(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
-    """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
+    """Return the placement with the most survivors, then the most ranks, then the newest version."""
     ideal, best = (min(len(request.survivors), request.workers), request.workers), None
     for pool in _single_nodes(request, pools) if request.one_node else pools:
-        found = _place(request, pool)
-        if found and (best is None or _worth(found) > _worth(best)):
-            best = found
+        placement = _place(request, pool)
+        if placement and (best is None or _worth(placement) > _worth(best)):
+            best = placement
             if _worth(best) >= ideal:
                 break  # for a job on one node, each node is a pool
     return best
@@ -244,17 +255,21 @@ def _worth(placement: Placement) -> tuple[int, int]:
 
 
 def _single_nodes(request: Request, pools: Iterable[FreeSlots]) -> Iterable[FreeSlots]:
-    """Those that hold the job, the preferred first."""
+    """Return a single-node pool for each host that fits the job, in order of preference."""
     roomy = [host for pool in pools for host in pool.hosts.values() if host.free >= request.least]
     fit = request.workers if request.packed else None
     roomy.sort(
-        key=lambda one: (-one.worker_protocol, not one.ready, *_by_room(one.node, one.free, fit))
+        key=lambda host: (
+            -host.worker_protocol,
+            not host.ready,
+            *_by_room(host.node, host.free, fit),
+        )
     )
     return (FreeSlots.on([host]) for host in roomy)
 
 
 def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
-    """Where the ranks of one job go, or None if they do not fit.
+    """Place one job's ranks on ``hosts``, or return None if they do not fit.
 
     Survivors stay. Newcomers go where the job has spares, then to the node with fewest of its ranks, then to the
     one with most free slots (then by name), so that counts differ by at most one unless a node is full.
@@ -264,21 +279,21 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
 
 
 def _place(request: Request, pool: FreeSlots) -> Placement | None:
-    kept, wish = _kept(request, pool.hosts), request.wish
+    survivors, wish = _kept(request, pool.hosts), request.wish
     if request.whole_nodes is not None:
-        return _on_whole_nodes(request, kept, pool.hosts)
-    free = pool.beside(one.node for one in kept)
+        return _on_whole_nodes(request, survivors, pool.hosts)
+    free = pool.beside(member.node for member in survivors)
     if wish and wish.within:
-        free, kept = _best_domain(request, wish, free, kept)
+        free, survivors = _best_domain(request, wish, free, survivors)
     if request.recovering:
         # Training stands still meanwhile: do not wait for a cold node if the warm ones suffice.
         warm = free.where(lambda host: host.ready)
-        free = warm if _room(wish, warm, kept) >= request.workers - len(kept) else free
-    size = min(request.workers, len(kept) + _room(wish, free, kept))
+        free = warm if _room(wish, warm, survivors) >= request.workers - len(survivors) else free
+    size = min(request.workers, len(survivors) + _room(wish, free, survivors))
     if size < request.least:
         return None
     return _completed(
-        kept[:size],
+        survivors[:size],
         size,
         free,
         prepared=request.prepared,
@@ -293,7 +308,7 @@ def _on_whole_nodes(
     request: Request, kept: Sequence[Member], hosts: Mapping[str, Host]
 ) -> Placement | None:
     """Fill each chosen node with consecutive ranks. Survivors keep theirs unless the job's size has moved them."""
-    own = Counter(one.node for one in kept)
+    own = Counter(member.node for member in kept)
     slots = {
         node: host.slots
         for node, host in hosts.items()
@@ -303,30 +318,33 @@ def _on_whole_nodes(
     members = _ranked([node for node in nodes for _ in range(slots[node])], hosts)
     if len(members) < request.least:
         return None
-    before, after = ({(one.node, one.rank) for one in some} for some in (kept, members))
+    before, after = ({(member.node, member.rank) for member in some} for some in (kept, members))
     displaced: dict[str, list[int]] = {}
     for node, rank in sorted(before - after):
         displaced.setdefault(node, []).append(rank)
     joining, renumbered = [], []
-    for one in members:
-        if (one.node, one.rank) in before:
+    for member in members:
+        if (member.node, member.rank) in before:
             continue
-        if displaced.get(one.node):
-            renumbered.append((one.rank, displaced[one.node].pop(0)))
+        if displaced.get(member.node):
+            renumbered.append((member.rank, displaced[member.node].pop(0)))
         else:
-            joining.append(one.rank)
+            joining.append(member.rank)
     return Placement(members, joining=tuple(joining), renumbered=tuple(renumbered))
 
 
 def _best_domain(
     request: Request, wish: Wish, free: FreeSlots, kept: Sequence[Member]
 ) -> tuple[FreeSlots, tuple[Member, ...]]:
-    """Of those that hold it the one with most survivors, then most ranks, then most spares, then the fullest."""
+    """Choose the domain for a job that must stay within one, and return its slots and survivors.
+
+    Among the domains that fit, prefer the most survivors, then ranks, then spares, then the fullest.
+    """
     tier, hosts = wish.within, free.hosts
     survivors: dict[Domain, list[Member]] = {}
-    for one in kept:
-        survivors.setdefault(hosts[one.node].location.domain(tier), []).append(one)
-    spares = Counter(one.domain(tier) for one in _located(request.prepared, hosts))
+    for member in kept:
+        survivors.setdefault(hosts[member.node].location.domain(tier), []).append(member)
+    spares = Counter(location.domain(tier) for location in _located(request.prepared, hosts))
     domains = {domain: some.by_node for domain, some in free.by_domain(tier).items()}
 
     def worth(domain: Domain) -> tuple[bool, int, int, int, int]:
@@ -343,7 +361,7 @@ def _best_domain(
     if (best := max(sorted({*domains, *survivors}), key=worth, default=None)) is None:
         return free, ()
     slots, own = domains.get(best, {}), tuple(survivors.get(best, ()))
-    named = hosts.keys() & {*slots, *request.prepared, *(one.node for one in own)}
+    named = hosts.keys() & {*slots, *request.prepared, *(member.node for member in own)}
     inside = {node: hosts[node] for node in named if hosts[node].location.domain(tier) == best}
     return FreeSlots(slots, inside), own
 
@@ -359,40 +377,40 @@ def _completed(
     nodes: int | None,
     packed: bool,
 ) -> Placement:
-    """``kept`` with newcomers in the ``free`` slots. The slots of ``kept`` count as free only in ``free.hosts``.
+    """Fill a placement up to ``size`` ranks by adding new ranks in the ``free`` slots to ``kept``.
 
-    For the other arguments see ``Request``.
+    The slots of ``kept`` count as free only in ``free.hosts``. See ``Request`` for the other arguments.
     """
-    hosts, own = free.hosts, Counter([one.node for one in kept])
-    ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
+    hosts, own = free.hosts, Counter([member.node for member in kept])
+    ranks, spares = _located((member.node for member in kept), hosts), _located(prepared, hosts)
     unit, free = (1, free) if kept or prepared else _in_units(wish, affinity, size, free)
     shares = shares_of(wish, size - len(kept), free, ranks, spares, unit)
     if kept:
         shares = [
-            (Slots({node: hosts[node].free for node in some.by_node}), count)
-            for some, count in shares
+            (Slots({node: hosts[node].free for node in share.by_node}), count)
+            for share, count in shares
         ]
     if nodes is not None:
         least = math.ceil(nodes / max(1, len(shares)))
         beside = prepared if packed else None
         shares = [
-            (_fewest_hosts(count, least, some.by_node, own, beside), count)
-            for some, count in shares
+            (_fewest_hosts(count, least, share.by_node, own, beside), count)
+            for share, count in shares
         ]
-    newcomers = [node for some, count in shares for node in _deal(count, some, own, prepared)]
+    newcomers = [node for share, count in shares for node in _deal(count, share, own, prepared)]
     placement = _numbered(kept, newcomers, hosts, size)
     if prepared or affinity is None:
         return placement
-    slots = {node: count for some, _ in shares for node, count in some.by_node.items()}
+    slots = {node: count for share, _ in shares for node, count in share.by_node.items()}
     return _grouped(placement, affinity, wish, slots, hosts)
 
 
 def _in_units(
     wish: Wish | None, affinity: Affinity | None, size: int, free: FreeSlots
 ) -> tuple[int, FreeSlots]:
-    """The largest groups of a mesh that can stay whole on nodes while a new job is spread, and the slots for them."""
+    """Return the largest mesh group size that stays whole on nodes when spread, and slots rounded to it."""
     if wish and wish.spread and affinity and size == affinity.workers:
-        for unit in (one for one in affinity.group_sizes if one <= wish.half):
+        for unit in (group_size for group_size in affinity.group_sizes if group_size <= wish.half):
             by_node = {node: count // unit * unit for node, count in free.whole.by_node.items()}
             whole = FreeSlots(by_node, free.hosts)
             if _room(replace(wish, half=wish.half // unit * unit), whole, ()) >= size:
@@ -409,16 +427,16 @@ def resize(
     packed_on: int | None = None,
     wish: Wish | None = None,
 ) -> Placement:
-    """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
+    """Place ``size`` ranks: those in ``kept``, whose slots are not counted as free, plus new ones.
 
-    There must be enough slots. With ``packed_on`` it takes as few nodes as hold it, but so many at least.
+    There must be enough slots. With ``packed_on``, use as few nodes as possible but at least that many.
     """
-    own = Counter(one.node for one in kept)
+    own = Counter(member.node for member in kept)
     with_own = {host.node: replace(host, free=host.free + own[host.node]) for host in hosts}
     free = {
-        node: max(0, one.free - own[node])
-        for node, one in sorted(with_own.items())
-        if not one.closed
+        node: max(0, host.free - own[node])
+        for node, host in sorted(with_own.items())
+        if not host.closed
     }
     return _completed(
         kept,
@@ -439,11 +457,14 @@ def place_spares(
     wish: Wish | None = None,
     beside: Sequence[Location] = (),
 ) -> tuple[Member, ...]:
-    """Up to ``wanted`` slots for spares, placed like further ranks ``beside`` the job's; their numbers follow those of the ranks."""
+    """Place up to ``wanted`` spares like additional ranks, numbered from ``first_rank``.
+
+    ``beside`` has the locations of the job's ranks.
+    """
     barred = outside(wish, hosts.values(), beside)
     free = FreeSlots.on(host for host in hosts.values() if host.node not in barred)
     shares = shares_of(wish, min(wanted, free.whole.total), free, beside)
-    counts = Counter(node for some, count in shares for node in _deal(count, some, {}, ()))
+    counts = Counter(node for share, count in shares for node in _deal(count, share, {}, ()))
     spares: list[Member] = []
     for node, count in counts.items():
         for local_rank in range(count):
@@ -460,7 +481,7 @@ def place_gpu_spares(
     wish: Wish | None = None,
     beside: Sequence[Location] = (),
 ) -> tuple[tuple[Member, ...], tuple[str, ...]]:
-    """Like ``place_spares``, and their GPUs if there is a ``need``."""
+    """Place up to ``wanted`` spares, and return them with their GPUs if ``need`` is set."""
     if need is None:
         return place_spares(wanted, first_rank, hosts, wish, beside), ()
     offered = {name: host.with_gpus(need) for name, host in hosts.items()}
@@ -471,8 +492,8 @@ def place_gpu_spares(
 def without(
     hosts: Mapping[str, Host], members: Iterable[Member], gpus: Iterable[str] = ()
 ) -> dict[str, Host]:
-    """The hosts with these members' slots subtracted, and their ``gpus``."""
-    left, nodes = dict(hosts), [one.node for one in members]
+    """Return the hosts with these members' slots and ``gpus`` marked as taken."""
+    left, nodes = dict(hosts), [member.node for member in members]
     uuids: dict[str, list[str]] = {}
     for node, uuid in zip(nodes, gpus, strict=False):
         uuids.setdefault(node, []).extend([uuid] if uuid else [])
@@ -491,13 +512,13 @@ def side_by_side(placement: Placement) -> Placement:
     first: dict[str, int] = {}
     for member in placement.members:
         first.setdefault(member.node, member.rank)
-    sorted_by_node = sorted(placement.members, key=lambda one: (first[one.node], one.rank))
+    sorted_by_node = sorted(placement.members, key=lambda member: (first[member.node], member.rank))
     numbers = {member.rank: number for number, member in enumerate(sorted_by_node)}
     return replace(placement.numbered(numbers), renumbered=())
 
 
 def describe(members: Sequence[Member]) -> str:
-    """Workers per node, such as ``4 workers on a(2), b(2)``."""
+    """Summarize workers per node, for example as ``4 workers on a(2), b(2)``."""
     counts: dict[str, int] = {}
     for member in members:
         counts[member.node] = counts.get(member.node, 0) + 1
@@ -512,21 +533,21 @@ def _grouped(
     slots: Mapping[str, int],
     hosts: Mapping[str, Host],
 ) -> Placement:
-    dealt = [one.node for one in placement.members]
+    dealt = [member.node for member in placement.members]
     locations = _locations([*dealt, *slots], hosts)
     is_new, limits = len(placement.joining) == len(dealt), None
     if wish and wish.spread:
-        domains = {node: one.domain(wish.spread) for node, one in locations.items()}
+        domains = {node: location.domain(wish.spread) for node, location in locations.items()}
         counts, more = Counter(map(domains.__getitem__, dealt)), 0 if is_new else wish.half
-        limits = Limits(domains, {one: max(counts[one], more) for one in domains.values()})
+        limits = Limits(domains, {domain: max(counts[domain], more) for domain in domains.values()})
     nodes = grouped(affinity, dealt, set(placement.joining), slots, limits)
     nodes = in_order(nodes, locations) if is_new else nodes
     return replace(placement, members=_ranked(nodes, _with_gone(hosts, placement.members)))
 
 
 def _with_gone(hosts: Mapping[str, Host], members: Iterable[Member]) -> Mapping[str, Host | Member]:
-    """Ranks may stay on a node that gets no work. Then they tell its incarnation."""
-    gone = {one.node: one for one in members if one.node not in hosts}
+    """Add members as stand-ins for nodes that are not in ``hosts``, to supply their incarnations."""
+    gone = {member.node: member for member in members if member.node not in hosts}
     return {**hosts, **gone} if gone else hosts
 
 
@@ -539,24 +560,24 @@ def _located(nodes: Iterable[str], hosts: Mapping[str, Host]) -> list[Location]:
 
 
 def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
-    """The survivors that fit where they are, by former rank."""
+    """Return the survivors that still fit on their nodes, sorted by former rank."""
     taken: dict[str, int] = {}
-    kept = []
-    for one in sorted(request.survivors, key=lambda one: (one.rank, one.node)):
-        host = usable.get(one.node)
-        if host is not None and taken.get(one.node, 0) < host.free:
-            taken[one.node] = taken.get(one.node, 0) + 1
-            kept.append(one)
-    return tuple(kept[: request.workers])
+    survivors = []
+    for survivor in sorted(request.survivors, key=lambda survivor: (survivor.rank, survivor.node)):
+        host = usable.get(survivor.node)
+        if host is not None and taken.get(survivor.node, 0) < host.free:
+            taken[survivor.node] = taken.get(survivor.node, 0) + 1
+            survivors.append(survivor)
+    return tuple(survivors[: request.workers])
 
 
 def _room(wish: Wish | None, free: FreeSlots, kept: Sequence[Member]) -> int:
-    """How many newcomers the ``free`` slots take."""
+    """Return how many new ranks fit in the ``free`` slots, within any per-domain limit."""
     if wish is None or not wish.capped:
         return free.whole.total
     domains = free.by_domain(wish.capped).values()
     slots = ((free.location_of(some), some.total) for some in domains)
-    return room(wish, slots, _located((one.node for one in kept), free.hosts))
+    return room(wish, slots, _located((member.node for member in kept), free.hosts))
 
 
 def _fewest_hosts(
@@ -566,17 +587,19 @@ def _fewest_hosts(
     own: Mapping[str, int],
     packed_beside: Sequence[str] | None,
 ) -> Slots:
-    """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
-    then the emptiest.
+    """Choose the fewest hosts, but at least ``least``, that fit ``wanted`` new ranks.
+
+    Hosts that already have ranks of the job come first, then the emptiest.
 
     Args:
-        packed_beside: for a job that is packed, the nodes of its spares. Then come the fullest that hold their part.
+        packed_beside: for a packed job, the nodes of its spares. These come first too, followed
+            by the fullest hosts that fit their share.
     """
     used = {*own, *(packed_beside or ())}
     chosen = [node for node in used if node in slots]
     wanted -= sum(max(0, slots[node] - own.get(node, 0)) for node in chosen)
     part = None if packed_beside is None else math.ceil(wanted / max(1, least - len(chosen)))
-    for node in sorted(slots, key=lambda one: _by_room(one, slots[one], part)):
+    for node in sorted(slots, key=lambda node: _by_room(node, slots[node], part)):
         if node not in used and slots[node] > 0 and (wanted > 0 or len(chosen) < least):
             chosen.append(node)
             wanted -= slots[node]
@@ -584,7 +607,7 @@ def _fewest_hosts(
 
 
 def _by_room(node: str, free: int, fit: int | None) -> tuple[bool, int, str]:
-    """The fullest nodes that have ``fit`` free slots, then the emptiest."""
+    """Return a sort key that puts the fullest nodes with ``fit`` free slots first, then the emptiest."""
     fits = fit is not None and free >= fit
     return (not fits, free if fits else -free, node)
 
@@ -592,22 +615,25 @@ def _by_room(node: str, free: int, fit: int | None) -> tuple[bool, int, str]:
 def _deal(
     wanted: int, some: Slots, own: Mapping[str, int], prepared: Sequence[str]
 ) -> Iterable[str]:
-    """The node of each newcomer, in the order they were dealt to. ``some`` include the slots of the job's ``own`` ranks."""
+    """Return a node for each new rank: the nodes of spares first, then round-robin.
+
+    The given slots include those of the job's ``own`` ranks.
+    """
     if not own and not prepared and wanted <= len(emptiest := some.emptiest()):
         return islice(emptiest, wanted)
     slots = some.by_node
     line = sorted(slots, key=slots.__getitem__, reverse=True)
-    has = {node: own[node] for node in slots if node in own} if own else {}
+    rank_counts = {node: own[node] for node in slots if node in own} if own else {}
     dealt: list[str] = []
     for node in prepared:
-        if len(dealt) < wanted and has.get(node, 0) < slots.get(node, 0):
-            has[node] = has.get(node, 0) + 1
+        if len(dealt) < wanted and rank_counts.get(node, 0) < slots.get(node, 0):
+            rank_counts[node] = rank_counts.get(node, 0) + 1
             dealt.append(node)
-    return dealt + in_rounds(wanted - len(dealt), line, slots, has)
+    return dealt + in_rounds(wanted - len(dealt), line, slots, rank_counts)
 
 
 def _ranked(nodes: Sequence[str], hosts: Mapping[str, Host | Member]) -> tuple[Member, ...]:
-    """A member for each of ``nodes``, with the incarnation that it has in ``hosts``."""
+    """Create one member per entry of ``nodes``, numbering ranks and local ranks in order."""
     local: dict[str, int] = {}
     members = []
     for rank, node in enumerate(nodes):
@@ -619,28 +645,27 @@ def _ranked(nodes: Sequence[str], hosts: Mapping[str, Host | Member]) -> tuple[M
 def _numbered(
     kept: Sequence[Member], dealt: Sequence[str], hosts: Mapping[str, Host], size: int
 ) -> Placement:
-    """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
-    gaps."""
+    """Number the ranks: survivors retain theirs if it is below ``size``, and the rest fill the gaps."""
     counts = Counter(dealt)
     if not kept:
         nodes = in_order(counts, {node: hosts[node].location for node in counts})
         if len(nodes) < size:
             nodes = [node for node in nodes for _ in range(counts[node])]
         return Placement(_ranked(nodes, hosts), tuple(range(size)))
-    locations = _locations([*{one.node for one in kept}, *counts], hosts)
+    locations = _locations([*{member.node for member in kept}, *counts], hosts)
     newcomers = list(counts.elements())
     placed: dict[int, str] = {}
     renumbered: list[Member] = []
-    for one in kept:
-        if one.rank < size and one.rank not in placed:
-            placed[one.rank] = one.node
+    for member in kept:
+        if member.rank < size and member.rank not in placed:
+            placed[member.rank] = member.node
         else:
-            renumbered.append(one)
+            renumbered.append(member)
     gaps = [rank for rank in range(size) if rank not in placed]
-    placed |= zip(gaps, (one.node for one in renumbered), strict=False)
+    placed |= zip(gaps, (member.node for member in renumbered), strict=False)
     if len(set(locations.values())) > 1:
         newcomers = into_gaps(placed, newcomers, locations)
     placed |= zip(gaps[len(renumbered) :], newcomers, strict=True)
     members = _ranked([placed[rank] for rank in range(size)], _with_gone(hosts, kept))
-    former = tuple((rank, one.rank) for rank, one in zip(gaps, renumbered, strict=False))
+    former = tuple((rank, member.rank) for rank, member in zip(gaps, renumbered, strict=False))
     return Placement(members, joining=tuple(gaps[len(renumbered) :]), renumbered=former)

@@ -20,11 +20,14 @@ from distroml.model.commands import Entry, SubmitJob
 from distroml.runtime.coordinator.scheduling.needs import needs_of
 
 WINDOW = 512
-"""QUEUED jobs that are considered; far more than can start in one turn."""
+"""The number of QUEUED jobs that are considered; far more than can start in one turn."""
 LEAST_PER_PROJECT = 4
-"""The projects that have such jobs share the window, and each gets this much of it at least."""
+"""Each project's minimum share of the window."""
 LEAST_PER_KIND = 4
-"""So many of each size and needs are considered beyond the window, until it is twice as long: no node may take those in it."""
+"""The jobs of each size and needs that are considered even beyond the window, up to doubling it.
+
+This matters when no node suits the jobs inside the window.
+"""
 _AT_REST = TERMINAL | {JobStatus.PAUSED}
 
 
@@ -34,12 +37,16 @@ _Order = tuple[int, int, str]
 
 
 def present_part(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
-    """``state`` without jobs that had ended or paused by the log index ``applied_by_all`` or wait for another, and with a ``queue_window``."""
+    """Return ``state`` reduced to the jobs that a turn must consider.
+
+    It omits jobs that finished or paused by log index ``applied_by_all``, jobs that wait for another job, and queued
+    jobs beyond the window.
+    """
     return queue_window(_without_jobs_at_rest(state, applied_by_all), window)
 
 
 def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
-    """``state`` without the QUEUED jobs after the first ``window`` ones.
+    """Return ``state`` without the QUEUED jobs after the first ``window`` ones.
 
     The scheduler skips jobs that are larger than the whole cluster or their quota, so they are counted
     separately: however many are at the head of the queue, they hide no other job.
@@ -48,9 +55,10 @@ def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
 
 
 def contenders(state: ClusterState) -> ClusterState:
-    """``state`` without the new jobs that stand behind more jobs of their project and kind than the cluster has slots.
+    """Return ``state`` without new jobs queued behind more equivalent jobs than the cluster has slots.
 
-    Whatever holds up one of those holds them up too, and not all of those can start. So no decision depends on them.
+    The jobs ahead cannot all start, and whatever blocks them blocks the later ones too, so no decision depends on
+    these.
     """
     slots = sum(node.slots for node in state.nodes.values())
     new = [
@@ -61,9 +69,9 @@ def contenders(state: ClusterState) -> ClusterState:
     ahead: Counter[object] = Counter()
     behind = set()
     for job in sorted(new, key=queue_order):
-        alike = _kind_of(job)
-        ahead[alike] += 1
-        if ahead[alike] > slots + 1:
+        kind = _kind_of(job)
+        ahead[kind] += 1
+        if ahead[kind] > slots + 1:
             behind.add(job.job_id)
     if not behind:
         return state
@@ -71,16 +79,16 @@ def contenders(state: ClusterState) -> ClusterState:
 
 
 def only_queues(entry: Entry | None, events: tuple[Event, ...]) -> bool:
-    """Whether an entry added at most one job to the queue, and changed no other job, no node and no project."""
+    """Return whether an entry only queued a job, without changing other jobs, nodes or projects."""
     return entry is not None and type(entry.command) is SubmitJob and len(events) <= 1
 
 
 class PresentPart:
-    """Keeps a ``present_part`` for as long as it holds: finding it scans every job, and most submits leave it as it is."""
+    """A cache of ``present_part``, which scans every job but is unchanged by most submissions."""
 
     def __init__(self, window: int = WINDOW) -> None:
         self.queued = 0
-        """How many of its jobs are QUEUED."""
+        """The number of QUEUED jobs in the cached result."""
         self._window = window
         self._state: ClusterState | None = None
         self._jobs: dict[str, Job] = {}
@@ -88,30 +96,33 @@ class PresentPart:
         self._kinds = _Kinds()
         self._ends: dict[int, _Order] = {}
         self._applied_from, self._applied_below = 0, math.inf
-        """The values of ``applied_by_all`` that give the same jobs."""
+        """The range of ``applied_by_all`` for which the cached result is valid."""
 
     def of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
-        """``present_part`` of these."""
+        """Return ``present_part(state, applied_by_all)``, from the cache if it is still valid."""
         holds = self._applied_from <= applied_by_all < self._applied_below
         if state is not self._state or not holds:
             self._find(state, applied_by_all)
         return state if self._jobs is state.jobs else replace(state, jobs=self._jobs)
 
     def contenders_of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
-        """The ``contenders`` in the present part."""
+        """Return the cached state further reduced to the jobs that can affect a decision."""
         part = self.of(state, applied_by_all)
         if self._contenders is None:
             self._contenders = contenders(part).jobs
         return part if self._contenders is part.jobs else replace(part, jobs=self._contenders)
 
     def applied(self, state: ClusterState, entry: Entry | None, events: tuple[Event, ...]) -> None:
-        """To be called after each entry, with the state that it led to; or never."""
+        """Carry the cache over to the state after an entry, or invalidate it.
+
+        Call this either after every entry or never.
+        """
         if self._state is None:
             return
         # A submit to a full table first evicts ended jobs, which are seldom in it.
         evictions = ("removed", "leftover_dropped")
         events = tuple(
-            one for one in events if one.type not in evictions or one.job_id in self._jobs
+            event for event in events if event.type not in evictions or event.job_id in self._jobs
         )
         holds = only_queues(entry, events)
         if holds and events:
@@ -121,7 +132,7 @@ class PresentPart:
         self._state = state if holds else None
 
     def leaves_out(self, state: ClusterState, job_id: str) -> bool:
-        """Whether it is known, without scanning all jobs, that this one is not in the present part of ``state``."""
+        """Return whether the cache shows that a job is omitted for ``state``; False if it is stale."""
         return state is self._state and job_id not in self._jobs
 
     def _find(self, state: ClusterState, applied_by_all: int) -> None:
@@ -134,12 +145,12 @@ class PresentPart:
         resting = (job.change_index for job in part.jobs.values() if job.status in _AT_REST)
         self._applied_from = applied_by_all if present is not state else 0
         self._applied_below = min(
-            (one for one in resting if one > applied_by_all), default=math.inf
+            (index for index in resting if index > applied_by_all), default=math.inf
         )
 
 
 def _line_of(job: Job, state: ClusterState, slots: list[int]) -> _Line:
-    """In which line a QUEUED job stands, on nodes with these slots."""
+    """Return a queued job's project, and whether it could ever start within the slots and its quota."""
     resources, project = job.spec.resources, state.project(job.project)
     most = max(slots, default=0) if resources.one_node else sum(slots)
     over = project is not None and exceeded(project.quota, least_of(job.spec))
@@ -147,7 +158,7 @@ def _line_of(job: Job, state: ClusterState, slots: list[int]) -> _Line:
 
 
 class _Kinds:
-    """Numbers the kinds of jobs. Finding those of thousands takes too long for each turn, and they never change."""
+    """A cache that numbers classes of equivalent jobs, which are too slow to recompute every turn."""
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
@@ -164,13 +175,13 @@ class _Kinds:
         return [known.get(job.submit_index) or self.of(job) for job in jobs]
 
     def prune(self, state: ClusterState) -> None:
-        """Begin anew if most of the jobs are gone."""
+        """Clear the cache if most of its jobs are gone."""
         if len(self._by_job) > 2 * len(state.jobs):
             self._numbers, self._by_job = {}, {}
 
 
 def _kind_of(job: Job) -> Hashable:
-    """Equal for jobs of a project of which the later one cannot start while the earlier one waits."""
+    """Return a key that is equal for jobs which cannot overtake each other in a project's queue."""
     spec = job.spec
     return spec.resources, needs_of(job), spec.topology, spec.time_limit_s, spec.backfill
 
@@ -189,7 +200,7 @@ def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterSt
 def _cut_queue(
     state: ClusterState, kinds: _Kinds, window: int
 ) -> tuple[ClusterState, dict[int, _Order]]:
-    """``queue_window``, and for the kinds that have their share of it, the place after which none gets in."""
+    """Apply the queue window, and also return the cutoff position of each class that has its share."""
     queued = [
         job for job in state.jobs.values() if job.status is JobStatus.QUEUED and not job.awaits
     ]
@@ -197,19 +208,21 @@ def _cut_queue(
         return state, {}
     queued.sort(key=queue_order)
     numbers, slots = kinds.of_all(queued), [node.slots for node in state.nodes.values()]
-    one_of_each = dict(zip(numbers, queued, strict=True))
-    lines = {kind: _line_of(job, state, slots) for kind, job in one_of_each.items()}
+    job_by_kind = dict(zip(numbers, queued, strict=True))
+    lines = {kind: _line_of(job, state, slots) for kind, job in job_by_kind.items()}
     by_line: defaultdict[_Line, list[tuple[int, Job]]] = defaultdict(list)
-    for one in zip(numbers, queued, strict=True):
-        by_line[lines[one[0]]].append(one)
-    each = max(window // len({project for project, _ in by_line}), min(window, LEAST_PER_PROJECT))
+    for entry in zip(numbers, queued, strict=True):
+        by_line[lines[entry[0]]].append(entry)
+    per_project = max(
+        window // len({project for project, _ in by_line}), min(window, LEAST_PER_PROJECT)
+    )
     least = min(window, LEAST_PER_KIND)
     behind: list[Job] = []
     ends: dict[int, _Order] = {}
-    for line in (one for one in by_line.values() if len(one) >= each):
-        seen = Counter(kind for kind, _ in line[:each])
-        last, room = line[each - 1][1], each
-        for kind, job in line[each:]:
+    for line in (entries for entries in by_line.values() if len(entries) >= per_project):
+        seen = Counter(kind for kind, _ in line[:per_project])
+        last, room = line[per_project - 1][1], per_project
+        for kind, job in line[per_project:]:
             if room and seen[kind] < least:
                 seen[kind] += 1
                 last, room = job, room - 1
@@ -222,16 +235,19 @@ def _cut_queue(
 
 
 def _of_no_concern(jobs: list[Job]) -> set[str]:
-    """The ids of those that no other job depends on. Of a sweep that begins with one checkpoint, one job keeps it."""
+    """Return the ids of the jobs that can be hidden without affecting others.
+
+    Of the jobs that start from the same checkpoint, one stays visible to protect it.
+    """
     keeping = {job.initial.directory: job.job_id for job in reversed(jobs) if job.initial}
     return {job.job_id for job in jobs if job.preempted is None} - {*keeping.values()}
 
 
 def _concerns_others(job: Job) -> bool:
-    """Whether it keeps another job's checkpoint from being retired, or says who is to have its slots."""
+    """Return whether a job protects another job's checkpoint or names the recipient of its slots."""
     return job.initial is not None or job.preempted is not None
 
 
 def queue_order(job: Job) -> _Order:
-    """Sorts the QUEUED jobs of a project."""
+    """Return the sort key of a queued job: highest priority first, then submission order."""
     return (-job.spec.priority, job.submit_index, job.job_id)

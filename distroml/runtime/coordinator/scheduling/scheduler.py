@@ -1,21 +1,22 @@
-"""Gang scheduling: each project has a strict line, and the projects take turns by their weights.
+"""Gang scheduling, with a strict queue per project and weighted fair sharing between projects.
 
-Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node that
-may get work. A line goes by priority, then those recovering from a failure, then by submission. The next job
-is always the first of the project with the fewest slots per weight, on the nodes that this job can use; for a job
-with GPUs, the project's part of all GPUs counts if that is the larger one (dominant resource fairness).
+Pure; ``reconciler`` calls it with one ``Request`` per waiting job and one ``Host`` per available node. A project's
+queue (its *line*) is ordered by priority, then recovering jobs first, then submission. The next job is the head of the
+project with the fewest slots per weight on the nodes that this job can use. For a GPU job, the project's fraction of
+all GPUs counts instead if it is larger (dominant resource fairness).
 
-The first job that finds too few slots blocks all lines on those nodes: nothing may take the slots it waits for, else a
-large job would starve. While the others drain they come to have fewer slots, which would give them the turn; so a job
-for which slots were kept free gets a claim (``ClusterState.claims``), and keeps its turn until it starts.
+The first job that finds too few slots blocks all queues on its nodes; otherwise a large job would starve. As other
+projects' jobs finish, their usage drops, which would give them the turn. A job for which slots were reserved therefore
+gets a claim (``ClusterState.claims``), and holds its turn until it starts.
 
-One that waits for GPUs keeps only a slot for each free GPU from jobs without GPUs; the other GPUs come free with their slots.
+A job that waits for GPUs reserves only one slot per free GPU against CPU jobs, since busy GPUs are released together
+with their slots.
 
-One that waits for jobs of its own project to end, as under a quota, blocks only its own line. One that is larger than
-its ``Capacity`` or its quota is skipped, since waiting for it would be for nothing.
+A job that waits for its own project's jobs, for example under a quota, blocks only its own queue. A job that exceeds
+its ``Capacity`` or its quota is skipped, since waiting would not help.
 
-At the end, jobs with a time limit fill what is left where that delays none of those that wait (``backfill``). They count
-against quotas, but not in the order of turns, which so stays what it would be without them.
+Finally, jobs with a time limit fill the remaining slots where that delays no waiting job (``backfill``). They count
+against quotas, but do not affect the order of turns.
 """
 
 from __future__ import annotations
@@ -73,47 +74,50 @@ from distroml.runtime.coordinator.scheduling.topology.versions import of_version
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 FOREIGN: Final = "a job of another project"
-"""All that a project ever learns about the others."""
+"""The anonymous description of another project's job in messages."""
 _TOO_LARGE: Final = Obstacle(WaitKind.TOO_LARGE)
 _TurnOrder = tuple[bool, bool, float, float, float, int, str]
 
 
 class Head(Struct, frozen=True, kw_only=True):
-    """The job that holds up its project's line."""
+    """The waiting job that blocks its project's queue."""
 
     request: Request
     by_quota: bool = False
     behind: bool = False
-    """A job of another project has the first claim to free slots."""
+    """Whether a job of another project has priority for the free slots."""
 
 
 class Schedule(Struct, frozen=True, kw_only=True):
-    """Where each job goes that starts now, and why each of the others waits; both in queue order."""
+    """The result of a scheduling pass: placements of starting jobs, and why the others wait.
+
+    Both are in queue order.
+    """
 
     placements: dict[str, Placement]
     waiting: dict[str, str]
     obstacles: dict[str, Obstacle] = {}
-    """Of both kinds of jobs, in the order of their turns."""
+    """The machine-readable status of starting and waiting jobs, in the order they were served."""
     held: dict[str, Placement] = {}
-    """The slots that are kept for jobs that wait for something else, such as the end of a backoff."""
+    """The slots reserved for jobs that wait for something else, such as the end of a backoff."""
     left: dict[str, Host] = {}
-    """What is free after that, for running jobs to grow into."""
+    """The capacity that remains free for running jobs to grow into."""
     blocked: frozenset[str] = frozenset()
     """The nodes on which a job is waiting for slots; running jobs may not grow into them."""
     claiming: tuple[str, ...] = ()
     """Jobs that have earned a claim in this pass."""
     heads: dict[str, Head] = {}
-    """By project, in queue order."""
+    """The blocking job of each project, in queue order."""
     tenants: dict[str, Tenant] = {}
-    """With the jobs that start now."""
+    """Each project's usage, including the jobs that start now."""
     shares: dict[str, Fraction] = {}
     gpu_shares: dict[str, Fraction] = {}
-    """Empty where no GPUs are known."""
+    """Each project's fair share of GPUs; empty if no GPUs are known."""
     is_partial: bool = False
-    """Not all jobs were considered, so what is ``left`` may not be free."""
+    """Whether the pass stopped early, so that unserved jobs may still need what is ``left``."""
 
     def may_grow(self, project: str) -> bool:
-        """Whether there are nodes beside those ``blocked``, and no waiting job of the project needs what its others would take."""
+        """Return whether a project's running jobs may grow without taking capacity from waiting jobs."""
         tenant = self.tenants[project]
         none_may_start = exceeded(tenant.quota, Usage(running_jobs=1), tenant.used)
         is_open = len(self.blocked) < len(self.left)
@@ -161,7 +165,9 @@ def schedule(
         line_up(line)
     while turns:
         if serving.starts >= most_starts:
-            return _cut_short(serving.finish(), [one for line in lines.values() for one in line])
+            return _cut_short(
+                serving.finish(), [request for line in lines.values() for request in line]
+            )
         line = lines[heapq.heappop(turns)[-1]]
         serving.serve(line.popleft())
         line_up(line)
@@ -180,13 +186,13 @@ def _cut_short(plan: Schedule, unserved: Sequence[Request]) -> Schedule:
 
 
 def line_order(request: Request) -> tuple[int, bool, int, str]:
-    """Sorts the jobs of a project."""
+    """Return a request's sort key within its project: priority, then recovery, then submission."""
     return (-request.priority, not request.recovering, request.submit_index, request.job_id)
 
 
 def _without_gpu_slots(host: Host) -> Host:
-    kept = len(host.gpus.free(GpuNeed())) if host.gpus else 0
-    return replace(host, free=host.free - kept)
+    reserved = len(host.gpus.free(GpuNeed())) if host.gpus else 0
+    return replace(host, free=host.free - reserved)
 
 
 class _Pass:
@@ -205,17 +211,20 @@ class _Pass:
         self._left = {host.node: host for host in hosts}
         self._capacities = Capacities(list(self._left.values()), returning_slots)
         self._pools = Pools()
-        self._slots = sum(one.slots for one in self._left.values())
+        self._slots = sum(host.slots for host in self._left.values())
         self._offers: dict[tuple[frozenset[str], GpuNeed | None], str] = {}
         self._absent = absent(unfit)
         self._knows_gpus = any(host.gpus for host in self._left.values())
-        possible = {name: [one for one in line if self._fits(one)] for name, line in lines.items()}
+        possible = {
+            name: [request for request in line if self._fits(request)]
+            for name, line in lines.items()
+        }
         self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
         known = (host for host in self._left.values() if host.gpus and not host.closed)
         self._gpus = sum(host.with_gpus(GpuNeed()).slots for host in known)
         self._gpu_shares = fair_gpu_shares(self._gpus, tenants, possible) if self._gpus else {}
         self._contested = len(lines) > 1
-        self._unserved = {one.job_id for line in possible.values() for one in line}
+        self._unserved = {request.job_id for line in possible.values() for request in line}
         self._starting: list[tuple[Request, Placement]] = []
         self._waiting: dict[str, str] = {}
         self._obstacles: dict[str, Obstacle] = {}
@@ -223,18 +232,18 @@ class _Pass:
         self._ranks: dict[str, Counter[str]] = {}
         self._blocked: frozenset[str] = frozenset()
         self._blockers: dict[str, frozenset[str]] = {}
-        """The jobs that have blocked nodes, with these."""
+        """The nodes blocked by each waiting job."""
         self._blocked_lines: defaultdict[str, frozenset[str]] = defaultdict(frozenset)
-        """By project: the nodes that its waiting jobs keep from those behind them."""
+        """The nodes that each project's waiting jobs block for the jobs behind them."""
         self._keeping: list[tuple[Request, frozenset[str]]] = []
-        """Jobs that block all lines, with the nodes on which they are the first to and slots are free."""
+        """Jobs that block all queues, each with the nodes where it is first and slots are free."""
         self._claiming: dict[str, None] = {}
         self._gpus_awaited: frozenset[str] = frozenset()
         self._slots_awaited: frozenset[str] = frozenset()
         """The nodes on which jobs of any project wait for GPUs, and those on which they wait for slots."""
         self._returning_slots, self._tenures = returning_slots, tenures
         self._placed: list[tuple[Request, Placement]] = []
-        """Those that start, and those whose slots are kept."""
+        """The jobs that start now or have slots reserved, with their placements."""
         self._waiters: list[tuple[Request, frozenset[str]]] = []
         """Jobs that found too few slots, with the nodes on which it was their turn."""
         self._outlooks: dict[str, Outlook] = {}
@@ -246,11 +255,15 @@ class _Pass:
         return len(self._starting)
 
     def passes_over(self, request: Request) -> bool:
-        """Whether the job could not start even if it had the cluster to itself."""
+        """Return whether a job is skipped because it could not start even in an empty cluster."""
         return not self._fits(request) or bool(self._skipped(request))
 
     def turn_order(self, first: Request) -> _TurnOrder:
-        """A failure costs a project no slots, and those freed or kept free for a job go to that job."""
+        """Return the sort key that decides which project's first job is served next.
+
+        Recoveries come first, so that a failure costs a project no slots. Jobs for which slots were freed or reserved
+        follow, and then the least loaded project.
+        """
         tenant = self.tenants[first.project]
         return (
             not first.recovering,
@@ -265,7 +278,7 @@ class _Pass:
     def serve(self, request: Request) -> None:
         """Place the next job, or note why it waits."""
         self._unserved.discard(request.job_id)
-        self._obstacles[request.job_id] = _TOO_LARGE  # unless something else turns out
+        self._obstacles[request.job_id] = _TOO_LARGE  # the default; the checks below overwrite it
         reason = (
             self._skipped(request)
             or self._in_line(request)
@@ -301,7 +314,7 @@ class _Pass:
             free = self._free_nodes()
 
     def finish(self) -> Schedule:
-        """Give the jobs that start their spares, from what all ranks have left."""
+        """Place the starting jobs' spares in the remaining slots, and return the schedule."""
         placements: dict[str, Placement] = {}
         for request, placed in self._starting:
             if not request.spares:
@@ -311,17 +324,17 @@ class _Pass:
                 self.tenants[request.project],
                 self._left[placed.members[0].node].worker_protocol,
             )
-            alike = reachable_from(
-                of_version(self._left, version), (one.node for one in placed.members)
+            hosts = reachable_from(
+                of_version(self._left, version), (member.node for member in placed.members)
             )
             if request.one_node:
-                alike = {placed.members[0].node: self._left[placed.members[0].node]}
-            alike = {node: host for node, host in alike.items() if node not in request.barred}
+                hosts = {placed.members[0].node: self._left[placed.members[0].node]}
+            hosts = {node: host for node, host in hosts.items() if node not in request.barred}
             wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
-            alike_gpus = self._need_of_spares(request, placed)
-            ranks = [self._left[one.node].location for one in placed.members]
+            spare_need = self._need_of_spares(request, placed)
+            ranks = [self._left[member.node].location for member in placed.members]
             spares, gpus = place_gpu_spares(
-                wanted, len(ranks), alike, alike_gpus, request.wish, ranks
+                wanted, len(ranks), hosts, spare_need, request.wish, ranks
             )
             self._left = without(self._left, spares, gpus)
             self.tenants[request.project] = tenant.with_spares(len(spares), gpus=request.gpus)
@@ -330,7 +343,11 @@ class _Pass:
             placements=placements,
             waiting=self._waiting,
             obstacles=self._obstacles,
-            held={one.job_id: kept for one, kept in self._placed if one.job_id not in placements},
+            held={
+                request.job_id: kept
+                for request, kept in self._placed
+                if request.job_id not in placements
+            },
             left=self._left,
             blocked=self._blocked,
             claiming=tuple(self._claiming),
@@ -343,9 +360,9 @@ class _Pass:
     def _need_of_spares(self, request: Request, placed: Placement) -> GpuNeed | None:
         if request.need is None:
             return None
-        pools = (self._left[node].gpus for node in {one.node for one in placed.members})
-        gpus = (one for pool in pools if pool for one in pool.gpus if one.uuid in placed.gpus)
-        models = {one.device.model for one in gpus}
+        pools = (self._left[node].gpus for node in {member.node for member in placed.members})
+        gpus = (gpu for pool in pools if pool for gpu in pool.gpus if gpu.uuid in placed.gpus)
+        models = {gpu.device.model for gpu in gpus}
         model = models.pop() if len(models) == 1 else request.need.model
         return replace(request.need, model=model, kept=frozenset())
 
@@ -412,7 +429,7 @@ class _Pass:
     def _among(
         self, request: Request, nodes: frozenset[str], beside: frozenset[str] = frozenset()
     ) -> Placement | None:
-        """On ``nodes``, and in what the nodes ``beside`` them do not keep for their GPUs."""
+        """Place a job on ``nodes`` and in those slots of ``beside`` that are not reserved for GPUs."""
         groups = self._capacities.of(request).groups
         if request.need is None and not beside:
             return place_alike(request, self._pools.among(self._left, nodes, groups))
@@ -425,7 +442,7 @@ class _Pass:
     def _take(self, request: Request, placed: Placement) -> str:
         self._placed.append((request, placed))
         self._left = without(self._left, placed.members, placed.gpus)
-        nodes = [one.node for one in placed.members]
+        nodes = [member.node for member in placed.members]
         self._pools.note_taken(nodes)
         for node in set(nodes) if request.named_gpus else ():
             if (pool := self._left[node].gpus) is not None:
@@ -485,7 +502,7 @@ class _Pass:
         self._obstacles[request.job_id] = Obstacle(WaitKind.SLOTS, nodes=capacity.nodes)
         hosts = self._allowed(request)
         if request.one_node:
-            free = sum(max(0, one.free) for one in hosts if not one.closed)
+            free = sum(max(0, host.free) for host in hosts if not host.closed)
             advice = TO_SPREAD if free >= request.least else ""
             return self._short_of_slots(request, self._absent, request.held, advice)
         versions = shortage(request.least, hosts)
@@ -517,14 +534,14 @@ class _Pass:
         pools = [(host, host.gpus) for host in hosts if host.gpus and not host.closed]
         idle = sum(len(pool.free(wanted)) - max(0, host.free) for host, pool in pools)
         no_slot = f"{idle} more would be, but for lack of slots" if idle else ""
-        unusable = out_of_use(wanted, [one for _, pool in pools for one in pool.gpus])
+        unusable = out_of_use(wanted, [gpu for _, pool in pools for gpu in pool.gpus])
         lost = beside_lost_gpu([host.node for host, pool in pools if pool.is_closed_to(wanted)])
         return "; ".join(filter(None, (offer(hosts), no_slot, unusable, lost)))
 
     # What a job that waits does to the others.
 
     def _hold_up(self, request: Request, *, by_quota: bool = False) -> Head:
-        """Block the job's line on its nodes, and the others too if what they leave free can start it."""
+        """Block the job's queue on its nodes, and other projects' too if their slots could let it start."""
         tenant, nodes = self.tenants[request.project], self._capacities.of(request).nodes
         head = Head(request=request, by_quota=by_quota, behind=bool(nodes & self._blocked))
         if not by_quota:
@@ -535,7 +552,7 @@ class _Pass:
         is_due = request.recovering or (request.nominated and tenant.releasing)
         if is_due or not (by_quota or self._waits_for_own(request)):
             first = (self._left[node].with_gpus(request.need) for node in nodes - self._blocked)
-            filled = {node for one in self.tenants.values() for node in one.filled}
+            filled = {node for other in self.tenants.values() for node in other.filled}
             kept = (host for host in first if host.free > 0 or host.node in filled)
             free = frozenset(host.node for host in kept if not host.closed)
             self._keeping += [(request, free)] if free else []
@@ -548,7 +565,10 @@ class _Pass:
             self._claiming[request.job_id] = None
 
     def _has_claim(self, request: Request) -> bool:
-        """A job of a higher priority may use its project's claim, but only within the fair share."""
+        """Return whether a job may use its project's claim.
+
+        The claiming job always may. A higher-priority job may only within the project's fair share.
+        """
         tenant = self.tenants[request.project]
         if tenant.claim == request.job_id:
             return True
@@ -558,29 +578,34 @@ class _Pass:
         return is_fair and tenant.claim in self._unserved
 
     def _waits_for_own(self, request: Request) -> bool:
+        """Return whether a job cannot start until other jobs of its own project finish."""
         capacity = self._capacities.of(request)
         used = self.tenants[request.project].used_in_turn
         most = used.gpus if request.need and self._knows_gpus else math.inf
         if not request.one_node and request.requirement is None:
             return min(most, self._used_beside(request)) + request.least > capacity.slots
         own = self._ranks_of(request.project)
-        hosts = (self._left[one].with_gpus(request.need) for one in capacity.nodes)
+        hosts = (self._left[node].with_gpus(request.need) for node in capacity.nodes)
         if wish := request.requirement:
-            left = (replace(one, free=one.slots - int(min(most, own[one.node]))) for one in hosts)
+            left = (
+                replace(host, free=host.slots - int(min(most, own[host.node]))) for host in hosts
+            )
             return most_ranks(wish, left) < request.least
         return all(
-            one.closed or one.slots - min(most, own[one.node]) < request.least for one in hosts
+            host.closed or host.slots - min(most, own[host.node]) < request.least for host in hosts
         )
 
     # Starting out of turn.
 
     def _free_nodes(self) -> dict[str, int]:
         return {
-            one.node: one.free for one in self._left.values() if one.free > 0 and not one.closed
+            host.node: host.free
+            for host in self._left.values()
+            if host.free > 0 and not host.closed
         }
 
     def _gap_for(self, request: Request, free: frozenset[str]) -> frozenset[str]:
-        """Those of the ``free`` nodes that no job needs before this one has ended."""
+        """Return the ``free`` nodes that no waiting job needs before this job would finish."""
         nodes = free & self._capacities.of(request).nodes
         for place, (waiter, awaited) in enumerate(self._waiters):
             if waiter is request or nodes.isdisjoint(awaited):
@@ -595,19 +620,23 @@ class _Pass:
                 Tenure(
                     project=request.project,
                     priority=request.priority,
-                    nodes=[one.node for one in placed.members],
+                    nodes=[member.node for member in placed.members],
                     gpus=placed.gpus,
                     left_s=request.left_s,
                 )
                 for request, placed in self._placed
             )
-            safe = (one for one in (*self._tenures, *starting) if not self._may_yield(one, waiter))
+            safe = (
+                tenure
+                for tenure in (*self._tenures, *starting)
+                if not self._may_yield(tenure, waiter)
+            )
             hosts = (self._left[node] for node in self._capacities.of(waiter).nodes)
             self._outlooks[waiter.job_id] = Outlook(waiter, hosts, safe, self._returning_slots)
         return self._outlooks[waiter.job_id]
 
     def _may_yield(self, running: Tenure, waiter: Request) -> bool:
-        """Whether it could be preempted for the waiter before its time limit."""
+        """Return whether a running job could be preempted for ``waiter`` before its time limit."""
         tenant = self.tenants[running.project]
         if running.project == waiter.project:
             return tenant.project.preemption.by_priority and running.priority < waiter.priority
@@ -616,13 +645,13 @@ class _Pass:
         return tenant.project.preemption.over_share and is_above
 
     def _after_waiters(self, request: Request) -> Tenant:
-        """Its project once the other jobs have started whose turn it is."""
+        """Return the project's usage as it will be once its other jobs that are due have started."""
         head = self._heads.get(request.project)
         ahead = [*(waiter for waiter, _ in self._waiters), *([head.request] if head else [])]
         tenant = self.tenants[request.project]
-        for one in {one.job_id: one for one in ahead if one is not request}.values():
-            if one.project == request.project and one.job_id in self._waiting:
-                tenant = tenant.using(one.usage(one.least))
+        for other in {other.job_id: other for other in ahead if other is not request}.values():
+            if other.project == request.project and other.job_id in self._waiting:
+                tenant = tenant.using(other.usage(other.least))
         return tenant
 
     # What there is for a job.
@@ -635,13 +664,13 @@ class _Pass:
         return [host.with_gpus(request.need) for host in hosts] if request.need else hosts
 
     def _beside_gpu_jobs(self, request: Request) -> frozenset[str]:
-        """The nodes on which a job without GPUs may pass, since all that wait there do so for GPUs."""
+        """Return the nodes where a CPU job may overtake, because all jobs waiting there need GPUs."""
         if request.gpus or not self._gpus_awaited:
             return frozenset()
         return self._capacities.of(request).nodes & self._gpus_awaited - self._slots_awaited
 
     def _used_beside(self, request: Request) -> int:
-        """The slots of its project, without those on nodes that it cannot use."""
+        """Count the slots that the job's project uses on nodes that the job can use."""
         used = self.tenants[request.project].used_in_turn.slots
         others = self._capacities.of(request).others
         if not others:
@@ -656,21 +685,21 @@ class _Pass:
         return max(used, self.tenants[request.project].used_in_turn.gpus * self._slots / self._gpus)
 
     def _ranks_of(self, project: str) -> Counter[str]:
-        """By node, with those of the jobs that start now."""
+        """Return a project's rank count per node, including the jobs that start in this pass."""
         if project not in self._ranks:
             gangs = self.tenants[project].gangs
-            self._ranks[project] = Counter(one.node for members in gangs for one in members)
+            self._ranks[project] = Counter(member.node for members in gangs for member in members)
         return self._ranks[project]
 
     def _after_head(self, request: Request) -> Tenant:
-        """Its project once the job that it passes, if any, has started too."""
+        """Return the project's usage as it will be once the job being overtaken, if any, has started."""
         tenant, head = self.tenants[request.project], self._heads.get(request.project)
         if head is None or head.by_quota:
             return tenant
         return tenant.using(head.request.usage(head.request.least))
 
     def _capped(self, request: Request, tenant: Tenant) -> Request:
-        """An elastic job starts within its quota and, while other projects wait, within its fair share."""
+        """Limit an elastic job's size to its quota and, while other projects wait, to its fair share."""
         most = tenant.ranks_allowed(request)
         if self._contested and not request.recovering:
             most = min(most, int(self._shares[request.project]) - tenant.used.slots)

@@ -28,7 +28,7 @@ class Span(Struct, frozen=True):
 
     name: str
     span_id: int
-    """64 bits."""
+    """The 64-bit span id."""
     began_at: float
     ended_at: float
     attributes: Mapping[str, AttributeValue] = {}
@@ -40,7 +40,7 @@ class IncidentTrace(Struct, frozen=True):
     """All spans of one incident."""
 
     trace_id: int
-    """128 bits."""
+    """The 128-bit trace id."""
     root: Span
     phases: tuple[Span, ...]
     error: str
@@ -48,7 +48,7 @@ class IncidentTrace(Struct, frozen=True):
 
 
 class IncidentWatch:
-    """A replica's listener that hands on each incident which an entry of this node closes.
+    """A replica listener that emits a trace for each incident closed by an entry from this node.
 
     Args:
         state: the replicated state as of the entry being applied.
@@ -67,7 +67,7 @@ class IncidentWatch:
         self._seen = state()
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """An entry was applied, or (None) a snapshot, which closes nothing."""
+        """Emit the traces of incidents that an entry closed; ``entry`` is None for a Raft snapshot."""
         before, self._seen = self._seen, self._state()
         if entry is None or (entry.proposer, entry.incarnation) != self._own:
             return
@@ -79,23 +79,27 @@ class IncidentWatch:
 
 
 def newly_closed(before: Job | None, after: Job) -> list[Incident]:
-    """Incidents that the change from ``before`` to ``after`` closed."""
+    """Return the incidents that the change from ``before`` to ``after`` closed."""
     was = set(_closed_numbers(before)) if before is not None else set()
     now = _closed_numbers(after)
-    return [one for one in after.incidents if one.number in now and one.number not in was]
+    return [
+        incident
+        for incident in after.incidents
+        if incident.number in now and incident.number not in was
+    ]
 
 
 def _closed_numbers(job: Job) -> list[int]:
     last = job.incidents[-1].number if job.incidents else 0
     return [
-        one.number
-        for one in job.incidents
-        if one.first_step_at is not None or one.number != last or job.terminal
+        incident.number
+        for incident in job.incidents
+        if incident.first_step_at is not None or incident.number != last or job.terminal
     ]
 
 
 def trace_of(job: Job, incident: Incident) -> IncidentTrace:
-    """The trace of a closed incident of ``job``."""
+    """Build the trace of a job's closed incident."""
     ended = _ending(job, incident)
     phases = incident.phases
     ended_at = max([ended.at, incident.observed_at, *(end for _, end in phases.values())])
@@ -117,10 +121,10 @@ class _Ending(Struct, frozen=True):
 
 
 def _ending(job: Job, incident: Incident) -> _Ending:
-    """What closed it, and when."""
+    """Return the outcome that closed an incident, and its time."""
     if incident.first_step_at is not None:
         return _Ending("recovered", incident.first_step_at)
-    later = [one for one in job.incidents if one.number > incident.number]
+    later = [other for other in job.incidents if other.number > incident.number]
     if later:
         reason = f"incident {later[0].number} came before it was over: {later[0].reason}"
         return _Ending("failed_again", later[0].decided_at, reason)

@@ -34,7 +34,7 @@ _Details = Mapping[str, AttributeValue | None]
 
 
 class JobSpan(Struct, frozen=True):
-    """A span of a job that has ended."""
+    """A finished span of a job's trace, with its parent."""
 
     parent: SpanContext
     span: Span
@@ -42,7 +42,7 @@ class JobSpan(Struct, frozen=True):
 
 
 class JobWatch:
-    """A replica's listener that hands on each span which an entry of this node ends.
+    """A replica listener that emits each job span ended by an entry from this node.
 
     Args:
         state: the replicated state as of the entry being applied.
@@ -60,10 +60,10 @@ class JobWatch:
         self._state, self._ended = state, ended
         self._seen = state()
         self._status_since: dict[str, float] = {}
-        """By active job. ``changed_at`` also moves with changes that keep the status."""
+        """When each active job entered its status; ``changed_at`` also moves with other changes."""
 
     def on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """An entry was applied, or (None) a snapshot, which ends nothing."""
+        """Emit the spans that an entry ended; ``entry`` is None for a Raft snapshot."""
         known, self._seen = self._seen.jobs, self._state()
         if entry is None:
             self._status_since.clear()
@@ -82,7 +82,7 @@ class JobWatch:
 
 
 class _Change(Struct, frozen=True):
-    """What one entry did to an active job."""
+    """The change that one log entry made to an active job."""
 
     before: Job
     after: Job
@@ -114,22 +114,22 @@ class _Change(Struct, frozen=True):
         return JobSpan(request, span, job.reason if job.status is JobStatus.FAILED else "")
 
     def _generations(self) -> Iterator[JobSpan]:
-        job, going_on = self.after, _live_generations(self.after)
+        job, still_live = self.after, _live_generations(self.after)
         failed = job.failures > self.before.failures or job.status is JobStatus.FAILED
-        for number, one in _live_generations(self.before).items():
+        for number, generation in _live_generations(self.before).items():
             own = self._of_generation(number)
             details: _Details = {
                 "generation": number,
-                "world_size": len(one.members),
-                "resume_step": one.resume_step,
-                "reason": one.reason,
+                "world_size": len(generation.members),
+                "resume_step": generation.resume_step,
+                "reason": generation.reason,
             }
-            if number not in going_on:
-                span = self._span("generation", one.formed_at, details)
+            if number not in still_live:
+                span = self._span("generation", generation.formed_at, details)
                 error = job.reason if failed else ""
                 yield JobSpan(self.root, replace(span, span_id=own.span_id), error)
-            elif one.running_at != going_on[number].running_at:
-                yield JobSpan(own, self._span("start", one.formed_at, details))
+            elif generation.running_at != still_live[number].running_at:
+                yield JobSpan(own, self._span("start", generation.formed_at, details))
 
     def _checkpoints(self) -> Iterator[JobSpan]:
         command, error = self.entry.command, ""
@@ -171,7 +171,7 @@ class _Change(Struct, frozen=True):
             "project": job.project,
             **details,
         }
-        attributes = {f"distroml.{key}": one for key, one in known.items() if one is not None}
+        attributes = {f"distroml.{key}": value for key, value in known.items() if value is not None}
         ended_at = max(began_at, self.entry.at)  # the two may be from different clocks
         return Span(
             name, derived_id(8, job.run_id, name, self.index), began_at, ended_at, attributes
@@ -180,9 +180,9 @@ class _Change(Struct, frozen=True):
 
 def _live_generations(job: Job) -> dict[int, Generation]:
     both = (job.outgoing, job.generation) if job.status in ASSIGNED else ()
-    return {one.number: one for one in both if one is not None}
+    return {generation.number: generation for generation in both if generation is not None}
 
 
 def _directories(job: Job) -> set[str]:
-    """The newest checkpoint directories of a script."""
+    """Return the names of a script's newest checkpoint directories."""
     return {name for part in job.folder.parts for name in part.newest} if job.folder else set()

@@ -1,1 +1,1 @@
-"""What a node does beside the log for workers that others start: their heartbeats, and the expiry of silent ones."""
+"""Heartbeats and expiry of workers that an external launcher starts."""

@@ -1,4 +1,4 @@
-"""Which workers are dead and which groups are abandoned. Pure: the caller says how much time has passed."""
+"""Detection of dead workers and abandoned groups. Pure: the caller supplies the elapsed time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.model.worker_groups import (
 
 
 class Heartbeat(Struct, frozen=True, gc=False, array_like=True):
-    """A session lives."""
+    """A liveness signal from one worker session."""
 
     project: str
     group: str
@@ -26,7 +26,7 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True):
 
 
 class HeartbeatAges:
-    """How long one leader has listened in vain for each living worker."""
+    """The time since each live worker's last heartbeat, as counted by one leader."""
 
     def __init__(self) -> None:
         self._silent_s: dict[Heartbeat, float] = {}
@@ -35,7 +35,7 @@ class HeartbeatAges:
         self._silent_s.pop(heartbeat, None)
 
     def advance(self, groups: WorkerGroups, listened_s: float) -> list[ExpireWorkers]:
-        """Let time pass, and return who has been silent for too long by now."""
+        """Add ``listened_s`` to every worker's silence, and return commands that expire the overdue."""
         before, self._silent_s = self._silent_s, {}
         expired = []
         for group in _each(groups):
@@ -55,12 +55,13 @@ class HeartbeatAges:
 
 
 def abandoned(groups: WorkerGroups, now: float) -> list[RemoveWorkerGroup]:
-    """The removal of each group that has been idle for too long at ``now``, in Unix seconds."""
+    """Return commands that remove the groups which have been idle too long at Unix time ``now``."""
     return [
-        RemoveWorkerGroup(project=one.project, group=one.name, if_changed_at=one.changed_at)
-        for one in _each(groups)
-        if now - one.changed_at > (KEEP_IDLE_WITH_CHECKPOINT_S if one.checkpoint else KEEP_IDLE_S)
-        and one.idle
+        RemoveWorkerGroup(project=group.project, group=group.name, if_changed_at=group.changed_at)
+        for group in _each(groups)
+        if now - group.changed_at
+        > (KEEP_IDLE_WITH_CHECKPOINT_S if group.checkpoint else KEEP_IDLE_S)
+        and group.idle
     ]
 
 

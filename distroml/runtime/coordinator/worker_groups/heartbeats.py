@@ -1,6 +1,6 @@
-"""Heartbeats go from the node that took them to the leader's memory. Only a death enters the log.
+"""Forwarding of heartbeats to the leader, which tracks them in memory and logs only expiries.
 
-A new leader knows of no heartbeats, so it gives every worker its whole timeout again.
+A new leader has seen no heartbeats, so every worker's timeout starts again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 class Heartbeats:
-    """Runs on every node and decides on the leader."""
+    """The heartbeat service: every node forwards heartbeats, and the leader expires silent workers."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Heartbeats:
             raise Unavailable("This node reaches no leader; send the heartbeat to another node.")
 
     def on_frame(self, peer: str, body: bytes) -> None:
-        """A heartbeat that another node took."""
+        """Record a heartbeat that another node has forwarded."""
         with contextlib.suppress(*UNDECODABLE):
             self._silences.heard(_decoder.decode(body))
 
@@ -85,16 +85,16 @@ class Heartbeats:
         if (term := self._raft.status().term) != self._term:
             self._term, self._silences = term, HeartbeatAges()
         expired = self._silences.advance(groups, TICK_S)
-        for one in expired[:MAX_DECISIONS_PER_TICK]:
+        for command in expired[:MAX_DECISIONS_PER_TICK]:
             _log.info(
                 "group %s/%s: no heartbeat of ranks %s",
-                one.project,
-                one.group,
-                sorted(one.sessions),
+                command.project,
+                command.group,
+                sorted(command.sessions),
             )
         due: list[AnyCommand] = [*expired, *abandoned(groups, time.time())]
         await asyncio.gather(
-            *(self._propose(one, LOG_TIMEOUT_S) for one in due[:MAX_DECISIONS_PER_TICK])
+            *(self._propose(command, LOG_TIMEOUT_S) for command in due[:MAX_DECISIONS_PER_TICK])
         )
 
     async def _surely_leads(self) -> bool:

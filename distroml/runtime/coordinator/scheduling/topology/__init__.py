@@ -1,1 +1,1 @@
-"""Which ranks belong near each other, and which apart: on nodes that reach each other, in zones, racks and switches. Pure."""
+"""Hosts and the constraints between them: connectivity, worker versions, zones and racks. Pure."""

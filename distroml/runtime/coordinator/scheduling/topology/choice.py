@@ -14,7 +14,7 @@ from distroml.runtime.coordinator.scheduling.topology.free_slots import FreeSlot
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
 
 Share = tuple[Slots, int]
-"""Nodes, and the newcomers that they take between them."""
+"""A set of nodes and the number of new ranks to place on them."""
 _Taker = TypeVar("_Taker", str, Domain)
 
 
@@ -22,7 +22,7 @@ class _Cell(Struct, frozen=True):
     """A domain of the tier that a job is packed by."""
 
     path: tuple[str, ...]
-    """Its name after those of the domains around it."""
+    """The names of the enclosing domains, outermost first, followed by this domain's name."""
     slots: Mapping[str, int]
     free: int
 
@@ -35,7 +35,11 @@ def shares_of(
     spares: Sequence[Location] = (),
     unit: int = 1,
 ) -> list[Share]:
-    """Where ``wanted`` newcomers go; the arguments are those of ``packed`` and ``spread``. ``free`` is in one of the ``parts``."""
+    """Divide ``wanted`` new ranks among sets of nodes according to the job's topology preference.
+
+    If the job must stay within one domain, ``free`` must already be limited to it. See ``packed`` and ``spread`` for
+    the arguments.
+    """
     if wish is None or not wanted:
         return [(free.whole, wanted)]
     if wish.pack and not wish.required:
@@ -52,7 +56,7 @@ def packed(
     ranks: Sequence[Location],
     spares: Sequence[Location] = (),
 ) -> dict[str, int]:
-    """The nodes of the fewest domains that hold ``wanted`` newcomers; there must be enough.
+    """Return the free slots, by node, of the fewest domains that fit ``wanted``; enough must be free.
 
     First come the domains of the job's ``ranks``, then those of its ``spares``, then the nearest. A job that has none takes
     the fullest domain that holds it, which leaves whole ones for larger jobs. Nodes without the label come last.
@@ -60,13 +64,15 @@ def packed(
     tiers = free.tiers()
     inward, length = itemgetter(*map(TIERS.index, tiers)), tiers.index(tier) + 1
     cells = {
-        domain: _Cell(inward(free.location_of(some))[:length], some.by_node, some.total)
-        for domain, some in free.by_domain(tier).items()
+        domain: _Cell(inward(free.location_of(slots))[:length], slots.by_node, slots.total)
+        for domain, slots in free.by_domain(tier).items()
     }
-    unlabelled = [cells.pop(domain) for domain in sorted([one for one in cells if not one[1]])]
+    unlabelled = [
+        cells.pop(domain) for domain in sorted([domain for domain in cells if not domain[1]])
+    ]
     chosen = []
     for own in (ranks, spares):
-        for domain, _ in Counter(one.domain(tier) for one in own).most_common():
+        for domain, _ in Counter(location.domain(tier) for location in own).most_common():
             if wanted > 0 and domain in cells:
                 chosen.append(cells.pop(domain))
                 wanted -= chosen[-1].free
@@ -74,41 +80,46 @@ def packed(
     if wanted > sum([cell.free for cell in others]):
         chosen += others + unlabelled
     elif wanted > 0:
-        near = {inward(one)[:depth] for one in set(ranks) for depth in range(1, length)}
+        near = {inward(location)[:depth] for location in set(ranks) for depth in range(1, length)}
         chosen += _fewest(others if near else _smallest_holding(others, wanted), wanted, near, 1)
     return {node: count for cell in chosen for node, count in cell.slots.items()}
 
 
 def _groups(cells: Sequence[_Cell], depth: int) -> list[tuple[int, tuple[str, ...], list[_Cell]]]:
-    """The domains around them at a depth, each with its free slots and its path."""
+    """Group cells by their enclosing domain at ``depth``, as (free slots, path, cells)."""
     if depth == len(cells[0].path):
         return [(cell.free, cell.path, [cell]) for cell in cells]
-    found: defaultdict[tuple[str, ...], list[_Cell]] = defaultdict(list)
+    by_path: defaultdict[tuple[str, ...], list[_Cell]] = defaultdict(list)
     for cell in cells:
-        found[cell.path[:depth]].append(cell)
-    return [(sum([one.free for one in some]), path, some) for path, some in found.items()]
+        by_path[cell.path[:depth]].append(cell)
+    return [(sum([cell.free for cell in some]), path, some) for path, some in by_path.items()]
 
 
 def _smallest_holding(cells: list[_Cell], wanted: int) -> list[_Cell]:
-    """The fullest domain that holds all, of the innermost tier that has one."""
+    """Return the cells of the fullest domain that fits ``wanted``, at the innermost possible tier."""
     for depth in range(len(cells[0].path), 0, -1):
-        if holding := [one for one in _groups(cells, depth) if one[0] >= wanted]:
+        if holding := [group for group in _groups(cells, depth) if group[0] >= wanted]:
             return min(holding)[2]
     return cells
 
 
 def _fewest(cells: list[_Cell], wanted: int, near: Set[tuple[str, ...]], depth: int) -> list[_Cell]:
-    """From the outside in: the domains that are ``near``, then the emptiest, and for the rest the fullest that holds it."""
+    """Choose the fewest cells that fit ``wanted``, working from the outermost tier inward.
+
+    Domains in ``near`` come first, then the emptiest; the remainder goes to the fullest domain that fits it.
+    """
     if len(cells) == 1:
         return cells
-    left = sorted(_groups(cells, depth), key=lambda one: (one[1] not in near, -one[0], one[1]))
+    left = sorted(
+        _groups(cells, depth), key=lambda group: (group[1] not in near, -group[0], group[1])
+    )
     chosen: list[_Cell] = []
-    for at, (free, path, some) in enumerate(left):
+    for index, (free, path, group_cells) in enumerate(left):
         if free >= wanted:
-            alike = (one for one in left[at:] if (one[1] in near) == (path in near))
-            last = min(one for one in alike if one[0] >= wanted)
+            alike = (group for group in left[index:] if (group[1] in near) == (path in near))
+            last = min(group for group in alike if group[0] >= wanted)
             return chosen + _fewest(last[2], wanted, near, depth + 1)
-        chosen += some
+        chosen += group_cells
         wanted -= free
     return chosen
 
@@ -121,35 +132,40 @@ def spread(
     spares: Sequence[Location] = (),
     unit: int = 1,
 ) -> list[Share]:
-    """Each newcomer goes to the domain with the fewest ranks, then to the emptiest; there must be ``room``.
+    """Spread ``wanted`` new ranks over domains, each to the one with fewest ranks, then the emptiest.
 
-    Before that it takes the place of a spare, unless that gives a domain more than half.
+    Spares' domains are used first, unless a domain would get more than half. There must be enough room.
 
     Args:
-        unit: the newcomers of a job without ranks and spares go together in groups of this size, of which ``wanted`` and
-            ``free`` are multiples.
+        unit: for a job without ranks or spares, the size of the groups that stay together.
+            ``wanted`` and ``free`` must be multiples of it.
     """
     domains = free.by_domain(wish.spread)
-    left = {domain: some.total // unit for domain, some in domains.items()}
-    has = Counter([one.domain(wish.spread) for one in ranks])
-    most = left | {domain: left[domain] + has[domain] for domain in has if domain in left}
+    left = {domain: slots.total // unit for domain, slots in domains.items()}
+    rank_counts = Counter([location.domain(wish.spread) for location in ranks])
+    most = left | {
+        domain: left[domain] + rank_counts[domain] for domain in rank_counts if domain in left
+    }
     dealt: list[Domain] = []
-    for domain in (one.domain(wish.spread) for one in spares):
-        if len(dealt) < wanted and has[domain] < min(most.get(domain, 0), wish.half):
-            has[domain] += 1
+    for domain in (location.domain(wish.spread) for location in spares):
+        if len(dealt) < wanted and rank_counts[domain] < min(most.get(domain, 0), wish.half):
+            rank_counts[domain] += 1
             dealt.append(domain)
     line = sorted(sorted(left), key=left.__getitem__, reverse=True)
-    counts = Counter(dealt + in_rounds(wanted // unit - len(dealt), line, most, has))
-    return [(some, counts[domain] * unit) for domain, some in domains.items() if domain in counts]
+    counts = Counter(dealt + in_rounds(wanted // unit - len(dealt), line, most, rank_counts))
+    return [(slots, counts[domain] * unit) for domain, slots in domains.items() if domain in counts]
 
 
 def in_rounds(
     wanted: int, line: list[_Taker], most: Mapping[_Taker, int], has: Mapping[_Taker, int]
 ) -> list[_Taker]:
-    """Who takes each of ``wanted``: the first in ``line`` of those that have the fewest, and less than their ``most``."""
+    """Deal out ``wanted`` items evenly, and return the recipient of each.
+
+    Each goes to the first in ``line`` among those that have the fewest and are below their limit in ``most``.
+    """
     dealt: list[_Taker] = []
     level = 0
-    while len(dealt) < wanted and (line := [one for one in line if most[one] > level]):
-        dealt += [one for one in line if has.get(one, 0) <= level] if has else line
+    while len(dealt) < wanted and (line := [taker for taker in line if most[taker] > level]):
+        dealt += [taker for taker in line if has.get(taker, 0) <= level] if has else line
         level += 1
     return dealt[:wanted]

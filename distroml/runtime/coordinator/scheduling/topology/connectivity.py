@@ -17,30 +17,30 @@ def reachable_groups(hosts: Collection[Host]) -> list[frozenset[str]]:
     left = {host.node: host for host in hosts}
     if not any(host.apart for host in hosts):
         return [frozenset(left)]
-    strangers = _unreachable_peers(left)
-    found = []
+    unreachable = _unreachable_peers(left)
+    groups = []
     while left:
         group = set(left)
-        counts = {name: len(strangers[name] & group) for name in group}
+        counts = {name: len(unreachable[name] & group) for name in group}
         while True:
             worst = max(group, key=lambda name: (counts[name], -left[name].slots, name))
             if counts[worst] == 0:
                 break
             group.remove(worst)
-            for name in strangers[worst] & group:
+            for name in unreachable[worst] & group:
                 counts[name] -= 1
-        found.append(frozenset(group))
+        groups.append(frozenset(group))
         left = {name: host for name, host in left.items() if name not in group}
-    return found
+    return groups
 
 
 def reachable_from(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[str, Host]:
-    """The hosts on which new ranks can join ranks that are on ``nodes``."""
+    """Return the hosts on which new ranks can connect with each other and with ranks on ``nodes``."""
     if not any(host.apart for host in hosts.values()):
         return hosts
     there = frozenset(nodes)
-    strangers = _unreachable_peers(hosts)
-    able = {name: host for name, host in hosts.items() if not strangers[name] & there}
+    unreachable = _unreachable_peers(hosts)
+    able = {name: host for name, host in hosts.items() if not unreachable[name] & there}
     group = max(
         reachable_groups(able.values()), key=lambda group: len(there & group), default=frozenset()
     )
@@ -48,13 +48,13 @@ def reachable_from(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[s
 
 
 def largest(hosts: Iterable[Host], groups: Iterable[Set[str]]) -> int:
-    """The slots that one job can have at most."""
+    """Return the slot count of the largest mutually reachable group, ignoring closed hosts."""
     slots = {host.node: host.slots for host in hosts if not host.closed}
     return max((sum(slots.get(name, 0) for name in group) for group in groups), default=0)
 
 
 def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]]) -> str:
-    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
+    """Explain that ``wanted`` slots are free but not all nodes can connect; otherwise return ""."""
     free = {host.node: max(0, host.free) for host in hosts if not host.closed}
     if len(groups) < 2 or sum(free.values()) < wanted:
         return ""
@@ -66,11 +66,11 @@ def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]])
 
 
 def _unreachable_peers(hosts: Mapping[str, Host]) -> dict[str, set[str]]:
-    """For each node, the nodes that it cannot connect with, whichever side reported it."""
-    found: dict[str, set[str]] = {name: set() for name in hosts}
+    """Map each node to the nodes that it cannot connect with, whichever side reported it."""
+    unreachable: dict[str, set[str]] = {name: set() for name in hosts}
     for name, host in hosts.items():
         for other in hosts if ALL_NODES in host.apart else host.apart:
-            if other in found and other != name:
-                found[name].add(other)
-                found[other].add(name)
-    return found
+            if other in unreachable and other != name:
+                unreachable[name].add(other)
+                unreachable[other].add(name)
+    return unreachable

@@ -1,4 +1,4 @@
-"""The free slots of some nodes, also domain by domain. Choices only read them; a pass of the scheduler keeps them up to date."""
+"""Indexes of free slots by node and domain, which placement reads and the scheduler updates."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.runtime.coordinator.scheduling.topology.versions import by_version
 
 
 class Slots:
-    """What is free on some nodes. These are in the order of their names, which so decide among equals."""
+    """The free slot counts of a set of nodes, sorted by name so that names break ties."""
 
     def __init__(self, by_node: dict[str, int]) -> None:
         self.by_node = by_node
@@ -20,14 +20,14 @@ class Slots:
         self._emptiest: dict[str, None] = {}
 
     def emptiest(self) -> Collection[str]:
-        """The nodes that have the most, unless that is none. They are searched again only when each has lost a slot."""
+        """Return the nodes with the most free slots, cached until each of them has lost a slot."""
         if not self._emptiest and self.total > 0:
             most = max(self.by_node.values())
             self._emptiest = {node: None for node, free in self.by_node.items() if free == most}
         return self._emptiest
 
     def lower(self, node: str, free: int) -> None:
-        """A node that is full is left out."""
+        """Reduce a node's free slots to ``free``, removing the node if it is full."""
         self._emptiest.pop(node, None)
         if free > 0:
             self.total += free - self.by_node[node]
@@ -37,45 +37,49 @@ class Slots:
 
 
 class FreeSlots:
-    """What newcomers can have. Nodes are grouped once for each tier that is asked for, not once for each job."""
+    """The slots available to new ranks, with a cached grouping by domain for each tier."""
 
     def __init__(self, by_node: dict[str, int], hosts: dict[str, Host]) -> None:
         self.whole = Slots(by_node)
         self.hosts = hosts
-        """Those of ``whole``, and others on which survivors may stay."""
+        """The hosts in ``whole``, plus others on which only survivors may stay."""
         self._domains: dict[str, dict[Domain, Slots]] = {}
         self._of_nodes: list[dict[str, Slots]] = []
-        """For each tier in ``_domains``, the domain of each node."""
+        """One mapping from node to domain for each tier in ``_domains``."""
         self._nodes_at: Counter[Location] = Counter()
         self._tiers: tuple[str, ...] = ()
 
     @classmethod
     def on(cls, hosts: Iterable[Host]) -> FreeSlots:
-        """Without the hosts that are full."""
-        usable = {one.node: one for one in sorted(hosts, key=attrgetter("node")) if one.free > 0}
-        return cls({node: one.free for node, one in usable.items() if not one.closed}, usable)
+        """Build the index from ``hosts``, omitting full ones."""
+        usable = {
+            host.node: host for host in sorted(hosts, key=attrgetter("node")) if host.free > 0
+        }
+        return cls({node: host.free for node, host in usable.items() if not host.closed}, usable)
 
     def by_domain(self, tier: str) -> Mapping[Domain, Slots]:
-        """In the order in which they first occur."""
+        """Return the free slots grouped by the domains of ``tier``, in order of first occurrence."""
         if tier not in self._domains:
             free = self.whole.by_node
             parts: dict[Domain, dict[str, int]] = {}
-            at = {
-                one: parts.setdefault(one.domain(tier), {})
-                for one in dict.fromkeys(self._locations())
+            by_location = {
+                location: parts.setdefault(location.domain(tier), {})
+                for location in dict.fromkeys(self._locations())
             }
             for node in sorted(free):
-                at[self.hosts[node].location][node] = free[node]
+                by_location[self.hosts[node].location][node] = free[node]
             domains = self._domains[tier] = {name: Slots(part) for name, part in parts.items()}
-            self._of_nodes.append({node: one for one in domains.values() for node in one.by_node})
+            self._of_nodes.append(
+                {node: slots for slots in domains.values() for node in slots.by_node}
+            )
         return self._domains[tier]
 
     def location_of(self, domain: Slots) -> Location:
-        """That of its first node."""
+        """Return the location of a domain's first node."""
         return self.hosts[next(iter(domain.by_node))].location
 
     def tiers(self) -> tuple[str, ...]:
-        """The outermost first. That can change only when the last node of a location is full."""
+        """Return the topology tiers, outermost first, cached until some location has no free node left."""
         if not self._nodes_at or 0 in self._nodes_at.values():
             self._nodes_at = +self._nodes_at or Counter(self._locations())
             self._tiers = outermost_first(self._nodes_at)
@@ -88,7 +92,7 @@ class FreeSlots:
         return FreeSlots(by_node, self.hosts) if len(by_node) < len(self.whole.by_node) else self
 
     def beside(self, taken: Iterable[str]) -> FreeSlots:
-        """Less a slot for each of these nodes."""
+        """Return the free slots with one subtracted for each entry of ``taken``."""
         if not (nodes := [node for node in taken if node in self.whole.by_node]):
             return self
         by_node = dict(self.whole.by_node)
@@ -97,7 +101,7 @@ class FreeSlots:
         return FreeSlots(by_node, self.hosts)
 
     def update(self, hosts: Mapping[str, Host], changed: Iterable[str]) -> None:
-        """Take over the ``changed`` ones of ``hosts``, which have lost slots."""
+        """Update the index in place from ``hosts`` for the ``changed`` nodes, which have lost slots."""
         for node in changed:
             if node not in self.hosts:
                 continue
@@ -112,28 +116,30 @@ class FreeSlots:
                     self._nodes_at[host.location] -= 1
         for tier, domains in self._domains.items():
             if not all(map(attrgetter("total"), domains.values())):
-                self._domains[tier] = {name: one for name, one in domains.items() if one.total}
+                self._domains[tier] = {
+                    name: slots for name, slots in domains.items() if slots.total
+                }
 
     def _locations(self) -> list[Location]:
         return [self.hosts[node].location for node in self.whole.by_node]
 
 
 def pools_of(hosts: Iterable[Host], groups: Sequence[Set[str]]) -> list[FreeSlots]:
-    """The sets of nodes that a gang could run on, the preferred first: of one version, and in one of the ``groups``."""
+    """Split hosts by worker version and reachable group into candidate pools, in order of preference."""
     return [
-        FreeSlots.on([host for host in alike if host.node in group])
-        for alike in by_version(hosts).values()
+        FreeSlots.on([host for host in same_version if host.node in group])
+        for same_version in by_version(hosts).values()
         for group in reversed(groups)  # save the largest for jobs that need it
     ]
 
 
 class Pools:
-    """Finds ``pools_of`` the same nodes once in a pass. After that, a job costs only the nodes that others have taken since."""
+    """A cache of ``pools_of`` for one scheduling pass, updated incrementally as slots are taken."""
 
     def __init__(self) -> None:
         self._taken: list[str] = []
         self._found: dict[tuple[frozenset[str], ...], tuple[list[FreeSlots], int]] = {}
-        """Each with how many of ``_taken`` it knows."""
+        """The cached pools, each with the number of ``_taken`` entries already applied to them."""
 
     def note_taken(self, nodes: Iterable[str]) -> None:
         self._taken += nodes
@@ -141,7 +147,10 @@ class Pools:
     def among(
         self, hosts: Mapping[str, Host], nodes: frozenset[str], groups: Sequence[frozenset[str]]
     ) -> list[FreeSlots]:
-        """``hosts`` may differ from those of the last call only where slots were noted as taken."""
+        """Return the up-to-date candidate pools among ``nodes``.
+
+        ``hosts`` may differ from the last call only on nodes passed to ``note_taken``.
+        """
         key = (nodes, *groups)
         if key in self._found:
             pools, known = self._found[key]

@@ -1,6 +1,7 @@
-"""What the coordinator knows of a state in pieces: which ranks can be spared, and which had better share a node.
+"""Placement rules for sharded state: which ranks are dispensable, and which should share a node.
 
-Pure. It follows from a generation's members and owners by the function that its ranks use themselves, so nothing has to be reported.
+Pure. The layout is derived from a generation's members and owners with the same function that ranks use, so nothing has
+to be reported.
 """
 
 from __future__ import annotations
@@ -17,27 +18,27 @@ from distroml.spec import JobSpec
 
 
 def hold_all_pieces(spec: JobSpec, generation: Generation, some: Iterable[Member]) -> bool:
-    """Whether ``some`` of the members of a generation that trains have each piece between them."""
-    return not layout_in(spec, generation).missing_from({one.rank for one in some})
+    """Return whether the given members of a training generation together hold every piece of state."""
+    return not layout_in(spec, generation).missing_from({member.rank for member in some})
 
 
 def copies_of(spec: JobSpec) -> int:
-    """How many nodes a job that is packed takes at least, so that its pieces survive the loss of one."""
+    """Return the fewest nodes that a packed job must use to keep the copies of its pieces apart."""
     return spec.distributed.copies if has_pieces(spec) else 1
 
 
 class Affinity(Struct, frozen=True):
-    """Consecutive ranks that exchange something in each layer, and are faster on one node."""
+    """Groups of consecutive ranks that communicate in every layer, and so should share a node."""
 
     group_sizes: tuple[int, ...]
-    """The most desirable first."""
+    """The group sizes to try, in order of preference."""
     workers: int
-    """With fewer ranks than this the groups are others."""
+    """The job's full size; the groups do not apply with fewer ranks."""
     copies: int
 
 
 def affinity_of(spec: JobSpec) -> Affinity | None:
-    """The slices of a layer belong together, and with them its shards if there is capacity."""
+    """Return a job's node affinity: tensor-parallel groups, with their shard groups if they fit."""
     if not has_pieces(spec) or spec.distributed.kind == "zero":
         return None
     mesh = mesh_of(spec)
@@ -48,12 +49,12 @@ def affinity_of(spec: JobSpec) -> Affinity | None:
 
 
 class Limits(Struct, frozen=True):
-    """For a job that is spread."""
+    """The per-domain rank limits of a job that is spread."""
 
     domains: Mapping[str, Hashable]
-    """Of each node."""
+    """The domain of each node."""
     ranks: Mapping[Hashable, int]
-    """The most that each domain may have."""
+    """The most ranks that each domain may have."""
 
 
 def grouped(
@@ -63,20 +64,22 @@ def grouped(
     slots: Mapping[str, int],
     limits: Limits | None = None,
 ) -> Sequence[str]:
-    """The node of each rank, with newcomers moved to their groups if that fits and leaves enough nodes for the copies.
+    """Return each rank's node, with new ranks moved so that affinity groups share nodes.
+
+    ``nodes`` is returned unchanged if that does not fit, or would leave too few nodes for the state's copies.
 
     Args:
-        nodes: of each rank, as they were spread.
-        slots: that the job may have on each node which takes newcomers, those of its other ranks included.
+        nodes: each rank's node before grouping.
+        slots: the slots that the job may use on each open node, including its existing ranks'.
     """
     if len(nodes) != affinity.workers:
         return nodes
     staying = {rank: node for rank, node in enumerate(nodes) if rank not in joining}
     for size in affinity.group_sizes:
         groups = [range(first, first + size) for first in range(0, len(nodes), size)]
-        found = _filled(groups, staying, slots, limits)
-        if found and len(set(found)) >= min(affinity.copies, len(set(nodes))):
-            return found
+        regrouped = _filled(groups, staying, slots, limits)
+        if regrouped and len(set(regrouped)) >= min(affinity.copies, len(set(nodes))):
+            return regrouped
     return nodes
 
 
@@ -97,7 +100,7 @@ def _filled(
             roomy = [node for node in roomy if left[limits.domains[node]] >= len(missing)]
         if not roomy:
             return None
-        node = min(roomy, key=lambda one: (taken[one], -slots[one], one))
+        node = min(roomy, key=lambda name: (taken[name], -slots[name], name))
         placed |= dict.fromkeys(missing, node)
         taken[node] += len(missing)
         if limits:

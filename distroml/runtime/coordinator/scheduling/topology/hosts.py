@@ -11,32 +11,32 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
 
 
 class Host(Struct, frozen=True, kw_only=True, gc=False):
-    """A node that may get work, and what is free on it."""
+    """A schedulable node with its free slots and GPUs."""
 
     node: str
     incarnation: int
     slots: int
     free: int
     ready: bool = True
-    """False while its forkserver is not warm: a start there takes seconds."""
+    """Whether the node's forkserver is warm; otherwise starting a worker takes seconds."""
     closed: bool = False
-    """True while it is drained: existing workers may stay, but no new ones are placed."""
+    """Whether new workers are excluded, as on a drained node. Existing workers may stay."""
     worker_protocol: int = FIRST_PROTOCOL
-    """Version of its workers."""
+    """The protocol version of the node's workers."""
     apart: tuple[str, ...] = ()
     """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
     gpus: GpuPool | None = None
-    """None: they are not known, and each slot is taken to have one."""
+    """The node's GPUs; None if they are unknown, in which case each slot is assumed to have one."""
     location: Location = NOWHERE
 
     def with_gpus(self, need: GpuNeed | None) -> Host:
-        """With only those slots that come with a GPU for such a job."""
+        """Return the host limited to the slots that have a GPU matching ``need``."""
         if need is None or self.gpus is None:
             return self
         slots, free = len(self.gpus.suitable(need)), len(self.gpus.free(need))
         return replace(self, slots=min(self.slots, slots), free=min(self.free, free))
 
     def without(self, gpu: str) -> Host:
-        """Without a slot, and without ``gpu`` unless that is empty."""
+        """Return a copy with one slot taken, and ``gpu`` too unless it is empty."""
         gpus = self.gpus.without([gpu]) if gpu and self.gpus else self.gpus
         return replace(self, free=self.free - 1, gpus=gpus)

@@ -1,4 +1,4 @@
-"""What people read about a job that asks to be packed or spread: where it is, and why it waits. Pure."""
+"""Messages about where a packed or spread job runs, and why it waits. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TO_RELAX: Final = "leave out topology.required"
 
 
 def condition(wish: Wish | None) -> str:
-    """What follows ``needs 8 slots``."""
+    """Return the topology suffix for a message like ``needs 8 slots``, such as ``in one rack``."""
     if wish is None:
         return ""
     within = f" in one {wish.within}" if wish.within else ""
@@ -22,7 +22,7 @@ def condition(wish: Wish | None) -> str:
 
 
 def scattered(wish: Wish | None, least: int, hosts: Sequence[Host]) -> str:
-    """Why a job does not start although ``least`` slots are free; empty if they are not, or this is not the cause."""
+    """Explain that ``least`` slots are free but in the wrong domains; otherwise return ""."""
     if wish is None or not wish.required:
         return ""
     most = most_ranks(wish, hosts)
@@ -32,7 +32,7 @@ def scattered(wish: Wish | None, least: int, hosts: Sequence[Host]) -> str:
 
 
 def never_fits(most: int) -> str:
-    """Advice for a job that would not fit the domains even if they were empty."""
+    """Return advice for a job that would not fit its required domains even if they were empty."""
     return (
         f"the nodes hold {most} in that way, so other jobs go first: start more nodes, ask for fewer workers, "
         f"or {TO_RELAX}"
@@ -40,13 +40,13 @@ def never_fits(most: int) -> str:
 
 
 def whereabouts(wish: Wish | None, ranks: Sequence[Location]) -> str:
-    """Such as ``in zone west, over 3 racks``; it also shows where a preference was not met."""
+    """Describe where the ranks actually are, for example as ``in zone west, over 3 racks``."""
     tiers = filter(None, (wish.pack, wish.spread)) if wish else ()
     return ", ".join(_at_tier(tier, ranks) for tier in tiers)
 
 
 def _at_tier(tier: str, ranks: Iterable[Location]) -> str:
-    counts = Counter(one.domain(tier) for one in ranks)
+    counts = Counter(location.domain(tier) for location in ranks)
     if not any(name for _, name in counts):
         return f"its nodes have no label {tier}"
     if len(counts) == 1:

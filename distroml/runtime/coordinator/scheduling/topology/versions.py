@@ -13,24 +13,26 @@ from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 
 
 def by_version(hosts: Iterable[Host]) -> dict[int, list[Host]]:
-    """The hosts by the version of their workers, the newest first."""
+    """Group hosts by worker version, newest first."""
     hosts = list(hosts)
     versions = sorted({host.worker_protocol for host in hosts}, reverse=True)
     if len(versions) == 1:
         return {versions[0]: hosts}
-    return {one: [host for host in hosts if host.worker_protocol == one] for one in versions}
+    return {
+        version: [host for host in hosts if host.worker_protocol == version] for version in versions
+    }
 
 
 def free_slots(hosts: Iterable[Host]) -> dict[int, int]:
-    """Slots that newcomers can have, by the version of workers."""
+    """Count the free slots on open hosts, by worker version."""
     return {
-        version: sum(max(0, host.free) for host in alike if not host.closed)
-        for version, alike in by_version(hosts).items()
+        version: sum(max(0, host.free) for host in same_version if not host.closed)
+        for version, same_version in by_version(hosts).items()
     }
 
 
 def shortage(wanted: int, hosts: Iterable[Host]) -> str:
-    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
+    """Explain that ``wanted`` slots are free but split among worker versions; otherwise return ""."""
     free = free_slots(hosts)
     if len(free) < 2 or sum(free.values()) < wanted:
         return ""
@@ -41,5 +43,5 @@ def shortage(wanted: int, hosts: Iterable[Host]) -> str:
 
 
 def of_version(hosts: Mapping[str, Host], version: int | None) -> dict[str, Host]:
-    """Nodes whose workers have that version."""
+    """Return the hosts whose workers have this version."""
     return {name: host for name, host in hosts.items() if host.worker_protocol == version}

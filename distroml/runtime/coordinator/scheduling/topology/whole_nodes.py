@@ -14,7 +14,9 @@ def line_up(slots: Mapping[str, int], former: Sequence[str], workers: int, most:
     others = sorted(slots.keys() - set(former))
     room = workers - sum(slots[node] for node in staying)
     largest_first = sorted(others, key=lambda node: -slots[node])
-    choices = (_fitting(one, slots, room, most - len(staying)) for one in (others, largest_first))
+    choices = (
+        _fitting(order, slots, room, most - len(staying)) for order in (others, largest_first)
+    )
     new = iter(sorted(max(choices, key=lambda nodes: sum(slots[node] for node in nodes))))
     places = [node if node in slots else next(new, "") for node in former]
     return [*filter(None, places), *new]

@@ -1,4 +1,4 @@
-"""What a job asks of the topology, and how many ranks some nodes can take for it. Pure."""
+"""A job's topology constraints, and how many ranks fit under them. Pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from distroml.spec import JobSpec
 
 
 class Wish(Struct, frozen=True, kw_only=True):
-    """As ``topology`` in a specification."""
+    """A job's preference or requirement to pack or spread its ranks, from ``topology`` in its spec."""
 
     pack: str = ""
     spread: str = ""
     required: bool = False
     half: int
-    """Of its workers, rounded up. It does not shrink with the job, which so continues when one of two domains is lost."""
+    """Half the job's full size, rounded up, which is the per-domain limit when spreading.
+
+    It does not shrink with the job, so that the job can continue when one of two domains is lost.
+    """
 
     @property
     def within(self) -> str:
@@ -33,59 +36,67 @@ class Wish(Struct, frozen=True, kw_only=True):
 
 
 def wish_of(spec: JobSpec) -> Wish | None:
-    asked = spec.topology
-    if asked.pack is None and asked.spread is None:
+    topology = spec.topology
+    if topology.pack is None and topology.spread is None:
         return None
     return Wish(
-        pack=asked.pack or "",
-        spread=asked.spread or "",
-        required=asked.required,
+        pack=topology.pack or "",
+        spread=topology.spread or "",
+        required=topology.required,
         half=(spec.resources.workers + 1) // 2,
     )
 
 
 def by_domain(hosts: Iterable[Host], tier: str) -> dict[Domain, list[Host]]:
     # By location first: that is one look-up for each of a thousand hosts, and no call.
-    alike: defaultdict[Location, list[Host]] = defaultdict(list)
+    by_location: defaultdict[Location, list[Host]] = defaultdict(list)
     for host in hosts:
-        alike[host.location].append(host)
-    found: dict[Domain, list[Host]] = {}
-    for location, some in alike.items():
-        found.setdefault(location.domain(tier), []).extend(some)
-    return found
+        by_location[host.location].append(host)
+    domains: dict[Domain, list[Host]] = {}
+    for location, group in by_location.items():
+        domains.setdefault(location.domain(tier), []).extend(group)
+    return domains
 
 
 def parts(wish: Wish | None, hosts: Iterable[Host]) -> list[list[Host]]:
-    """The sets of nodes of which one must hold the whole job."""
+    """Split hosts by domain if the job must stay within one; otherwise return them as a single set."""
     return list(by_domain(hosts, wish.within).values()) if wish and wish.within else [list(hosts)]
 
 
 def room(
     wish: Wish | None, slots: Iterable[tuple[Location, int]], ranks: Iterable[Location] = ()
 ) -> int:
-    """How many of these ``slots``, which are in one of the ``parts``, a job can take beside its ``ranks``."""
+    """Return how many of ``slots`` a job can add to its ``ranks`` within its per-domain limit.
+
+    The slots must all belong to one of the sets that ``parts`` returns.
+    """
     if wish is None or not wish.capped:
         return sum(max(0, count) for _, count in slots)
     free: Counter[Domain] = Counter()
     for location, count in slots:
         free[location.domain(wish.capped)] += max(0, count)
-    has = Counter(one.domain(wish.capped) for one in ranks)
-    return sum(max(0, min(count, wish.half - has[domain])) for domain, count in free.items())
+    rank_counts = Counter(location.domain(wish.capped) for location in ranks)
+    return sum(
+        max(0, min(count, wish.half - rank_counts[domain])) for domain, count in free.items()
+    )
 
 
 def free_room(wish: Wish | None, hosts: Iterable[Host], ranks: Iterable[Location] = ()) -> int:
-    """``room`` in the free slots of those ``hosts`` that take newcomers."""
-    return room(wish, ((one.location, one.free) for one in hosts if not one.closed), ranks)
+    """Return how many new ranks fit in the open hosts' free slots, within the per-domain limit."""
+    return room(wish, ((host.location, host.free) for host in hosts if not host.closed), ranks)
 
 
 def most_ranks(wish: Wish | None, hosts: Iterable[Host]) -> int:
-    """The largest gang that the free slots hold."""
+    """Return the size of the largest gang that fits in the free slots under ``wish``."""
     return max((free_room(wish, part) for part in parts(wish, hosts)), default=0)
 
 
 def outside(wish: Wish | None, hosts: Iterable[Host], ranks: Sequence[Location]) -> set[str]:
-    """The nodes that may get no newcomer or spare beside these ranks. If labels have changed, most ranks decide."""
+    """Return the nodes outside the domain that a job must stay within.
+
+    If labels have changed, the domain with the most ranks counts.
+    """
     if wish is None or not wish.within or not ranks:
         return set()
-    ((own, _),) = Counter(one.domain(wish.within) for one in ranks).most_common(1)
+    ((own, _),) = Counter(location.domain(wish.within) for location in ranks).most_common(1)
     return {host.node for host in hosts if host.location.domain(wish.within) != own}
