@@ -281,7 +281,9 @@ class Spawner:
                     await self._end()
         except (OSError, TimeoutError, BadFrame) as error:
             if has_connected:
-                _log.warning("the workers of an earlier agent are lost: %s", error or "no response")
+                _log.warning(
+                    "the workers of an earlier agent are lost: %s", str(error) or "no response"
+                )
         if has_connected:
             self._events.lost()
 
