@@ -1,6 +1,5 @@
-"""Users' own scripts as the ranks of a run: what they find in their environment, their processes,
-and what they report.
+"""Support for running users' own scripts as ranks: their environment, processes and progress.
 
-A worker that runs a script stays while the script restarts; to the agent it is a worker like any
-other. What knows how a training step works belongs to ``training``.
+A worker that runs a script stays alive while the script restarts, and the agent treats it like any other worker. Code
+that knows how a training step works belongs in ``training``.
 """

@@ -1,4 +1,4 @@
-"""How long a script that is asked to end may take, and the file in which it can read that."""
+"""The grace period of a script that is asked to exit, and the file that publishes its deadline."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from distroml.common.files import replacing
 
 VARIABLE: Final = "DISTROML_DEADLINE_FILE"
 GRACE_S: Final = 30.0
-"""For a run that ends; torchrun gives as much."""
+"""The grace period when a run is stopped. It matches torchrun's."""
 MOVE_GRACE_S: Final = 18.0
-"""For one that resumes elsewhere or later, if no notice says otherwise."""
+"""The default grace period when a run will resume elsewhere or later."""
 FILES_S, FILES_SHARE = 7.0, 0.1
-"""What is kept back from a notice, so that other nodes get the files that the script has saved."""
+"""The time (seconds, share) reserved from a termination notice for replicating the script's files."""
 
 
 def grace_within(notice_s: float) -> float:
-    """A script's part of the time that a notice leaves. Of a short one, the files get their share only."""
+    """Return the script's grace period within a termination notice of ``notice_s`` seconds.
+
+    If the notice is short, only ``FILES_SHARE`` of it is reserved for replicating files.
+    """
     return min(notice_s * (1 - FILES_SHARE), max(MOVE_GRACE_S, notice_s - FILES_S))
 
 
@@ -30,8 +33,11 @@ def file_of(run_dir: str, worker: int) -> Path:
 
 
 def announce(file: Path, left_s: float | None) -> None:
-    """Write the Unix time at which the script is killed, rounded down; None: take it back."""
-    with contextlib.suppress(OSError):  # on a full disk it must be asked to end all the same
+    """Write the Unix time at which the script will be killed, rounded down, to ``file``.
+
+    If ``left_s`` is None, remove the file instead.
+    """
+    with contextlib.suppress(OSError):  # a full disk must not prevent the shutdown
         if left_s is None:
             file.unlink(missing_ok=True)
             return
@@ -40,9 +46,10 @@ def announce(file: Path, left_s: float | None) -> None:
 
 
 def time_left() -> float | None:
-    """Seconds until this script is killed, once it was asked to end; before that, and outside of a script's job, None.
+    """Return the seconds until this script is killed, or None if it has not been asked to exit.
 
-    A shorter notice may follow, so ask again before each part of a long save.
+    Outside a script job, the result is always None. A shorter notice may follow the first, so call this function again
+    before each part of a long save.
     """
     try:
         return max(0.0, float(Path(os.environ[VARIABLE]).read_text()) - time.time())

@@ -1,7 +1,7 @@
-"""The life of a worker that runs a script, from its plan to its last message.
+"""The entry point and main loop of a worker that runs a script.
 
-The worker stays while its script comes and goes: when a rank fails, all scripts of the generation end, and the same workers start
-the next ones. To the agent it is a worker like any other.
+The worker outlives its script: when a rank fails, all scripts of the generation exit, and the same workers start new
+ones. The agent treats it like any other worker.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     """Run the worker and return the process's exit code.
 
     Args:
-        heir: where the last message is left, in case this process ends before it has sent it.
+        heir: the socket that gets a copy of the final message, in case this process dies before sending it.
     """
     worker = ScriptWorker(plan)
     try:
@@ -53,7 +53,9 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last = Failed(failure=_failure(error), step=worker.step)
-    with contextlib.suppress(KillFailed):  # the next generation waits for it, and names it
+    with contextlib.suppress(
+        KillFailed
+    ):  # the next generation waits for leftovers and reports them
         end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)
@@ -62,7 +64,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
 
 
 class ScriptWorker:
-    """One process and the generations that it is part of."""
+    """A worker process that runs a user's script in one generation after another."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self.plan = plan
@@ -82,14 +84,14 @@ class ScriptWorker:
 
     @property
     def step(self) -> int:
-        """Steps that its script has completed, as far as is known."""
+        """The number of steps that the script is known to have completed."""
         return self._membership.progress.step if self._membership is not None else 0
 
     def live(self) -> NoReturn:
-        """Take part in generations until the agent ends this process.
+        """Take part in generations until the agent terminates this process.
 
-        It stays when its script has finished: other ranks may need its store, a restarted agent its outcome, and the
-        generation may have failed meanwhile.
+        The worker stays alive after its script has finished: other ranks may need its store, a restarted agent may need
+        its outcome, and the generation may have failed in the meantime.
 
         Raises:
             Exception: the script cannot be started.
@@ -98,7 +100,7 @@ class ScriptWorker:
         self._own.mkdir(parents=True, exist_ok=True)
         self._manager = manager = ProcessManager(self.plan, self.link)
         keeper = Keeper(RunDirectory(Path(self.plan.run_dir)).memory, self.plan.worker)
-        around = WorkerContext(
+        context = WorkerContext(
             self.plan,
             self.link,
             self._orders,
@@ -113,7 +115,7 @@ class ScriptWorker:
             self._join = join = self._orders.wait_for_join(after=generation)
             generation = join.generation
             self._membership = membership = Membership(
-                join, around, self._left_at, self._membership
+                join, context, self._left_at, self._membership
             )
             end = membership.live()
             if isinstance(end, WorkerOutcome):
@@ -125,7 +127,7 @@ class ScriptWorker:
                 self._part(generation, end)
 
     def send(self, message: Rendezvous, /) -> None:
-        """Take a key from the relay's thread."""
+        """Queue a rendezvous key for the agent. Called on the relay's thread."""
         self._relayed.append(message)
         self._alarm.ring()
 
@@ -141,6 +143,7 @@ class ScriptWorker:
         return self._membership.status.waiting_s if self._membership is not None else 0.0
 
     def _part(self, generation: int, end: Left) -> None:
+        """Report to the agent that this worker has left ``generation`` and is parked."""
         self._left_at = host_time()
         self.link.send(
             Parked(

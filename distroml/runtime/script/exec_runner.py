@@ -1,8 +1,8 @@
-"""Runs one command of ``distroml exec``, and leaves nothing of it behind. A program of its own, for ``python -I -S``.
+"""A standalone program that runs one ``distroml exec`` command and cleans up all its processes.
 
-Its standard input is a socket to the agent. From there come the command's three streams, and to there goes the exit code. When the
-agent closes it, or dies, the command is ended. Orphans of the command come to this process and not to the worker, which would take
-them for the script's.
+It runs under ``python -I -S``. Its standard input is a socket to the agent, over which it receives the command's three
+standard streams and sends the exit code. When the agent closes the socket or dies, the command is terminated. This
+process adopts the command's orphans, because the worker would mistake them for the script's.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ import time
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 GRACE_S = 2.0
-"""Between SIGTERM and SIGKILL."""
+"""The delay between SIGTERM and SIGKILL."""
 END_TIMEOUT_S = 30.0
 POLL_S = 0.005
 NOT_EXECUTABLE_EXIT, NOT_FOUND_EXIT = 126, 127
-"""As in a shell."""
+"""The exit codes that a shell uses for the same errors."""
 
 _prctl = ctypes.CDLL(None).prctl
 
@@ -78,29 +78,29 @@ def _run(command: list[str], streams: list[int], agent: socket.socket) -> int:
 
 def _become_command() -> None:
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    # At the job's memory limit, the kernel is to kill this and not the training.
+    # At the job's memory limit, the kernel should kill the command rather than the training.
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("1000")
 
 
 def _given_environment() -> dict[bytes, bytes]:
-    """``os.environ`` may have a locale that Python has added."""
+    """Return this process's initial environment, without the locale that Python may have added."""
     with open("/proc/self/environ", "rb") as file:
-        pairs = [one.partition(b"=") for one in file.read().split(b"\0") if one]
+        pairs = [entry.partition(b"=") for entry in file.read().split(b"\0") if entry]
     return {name: value for name, _, value in pairs}
 
 
 def _reap() -> dict[int, int]:
-    """The exit codes of the children that have ended."""
-    ended = {}
+    """Reap the children that have exited, and return their exit codes by pid."""
+    exit_codes = {}
     with contextlib.suppress(ChildProcessError):
-        while (found := os.waitpid(-1, os.WNOHANG))[0]:
-            ended[found[0]] = os.waitstatus_to_exitcode(found[1])
-    return ended
+        while (child := os.waitpid(-1, os.WNOHANG))[0]:
+            exit_codes[child[0]] = os.waitstatus_to_exitcode(child[1])
+    return exit_codes
 
 
 def _kill_children() -> None:
-    """Their children become this process's, until there are none."""
+    """Kill all descendants, repeating as orphans are reparented to this process."""
     deadline_s = time.monotonic() + END_TIMEOUT_S
     while (children := _children()) and time.monotonic() < deadline_s:
         for pid in children:

@@ -1,4 +1,4 @@
-"""A worker's part in ``distroml exec``: it starts the runner of a command where its job runs, and connects that with the agent."""
+"""The worker side of ``distroml exec``: starting a command runner and connecting it to the agent."""
 
 from __future__ import annotations
 
@@ -26,10 +26,12 @@ _RUNNER = str(Path(__file__).with_name("exec_runner.py"))
 
 
 def start_exec(order: Exec, control_path: str, launch: Callable[[], Launch | None]) -> None:
-    """Returns at once, and never raises: a command that cannot be started must not harm the job.
+    """Start a ``distroml exec`` command in the background.
+
+    This function never raises, because a command that cannot be started must not harm the job.
 
     Args:
-        launch: has the job's directory and environment; None while those are being prepared.
+        launch: returns the job's directory and environment, or None while they are being prepared.
     """
     thread = threading.Thread(
         target=_serve, args=(order, control_path, launch), name="exec", daemon=True
@@ -39,7 +41,7 @@ def start_exec(order: Exec, control_path: str, launch: Callable[[], Launch | Non
 
 
 def own_launch() -> Launch:
-    """For a worker that is the job's program itself."""
+    """Return this process's directory and environment, for a worker that runs the job's code itself."""
     return Launch([], torchrun_env.inherited(os.environ, sys.executable), Path.cwd())
 
 
@@ -54,10 +56,10 @@ def _serve(order: Exec, control_path: str, launch: Callable[[], Launch | None]) 
         agent.settimeout(None)
         problem = ""
         try:
-            if (found := launch()) is None:
+            if (job_launch := launch()) is None:
                 problem = "its code and packages are still being prepared; try again once it runs"
             else:
-                running.enter_context(apart(lambda: _spawn(found, order.command, agent)))
+                running.enter_context(apart(lambda: _spawn(job_launch, order.command, agent)))
         except (OSError, ValueError, subprocess.SubprocessError) as error:
             problem = ascii(str(error))[1:-1][:MAX_PROBLEM_CHARS]
         agent.sendall(msgspec.json.encode(ExecReply(order.ticket, problem)) + b"\n")
@@ -66,7 +68,7 @@ def _serve(order: Exec, control_path: str, launch: Callable[[], Launch | None]) 
 def _spawn(
     launch: Launch, command: tuple[str, ...], agent: socket.socket
 ) -> subprocess.Popen[bytes]:
-    """In a session of its own, so that it outlives the worker and can end the command."""
+    """Start the runner in a new session, so that it outlives the worker and can terminate the command."""
     container = launch.view.container
     return launch.view.popen(
         [
@@ -85,7 +87,10 @@ def _spawn(
 
 
 def _words(launch: Launch, command: tuple[str, ...]) -> list[str]:
-    """As at submit, ``python`` is the job's own. Its directory is the first on the path, but may have only ``python3``."""
+    """Return the command's arguments, with ``python`` resolved to the job's interpreter as at submission.
+
+    The interpreter's directory is first on ``PATH``, but may contain only ``python3``.
+    """
     first = launch.environment.get("PATH", "").partition(os.pathsep)[0]
     python = launch.view.which("python", first) or launch.view.which("python3", first)
     if python is None and launch.view.container is not None:
@@ -94,5 +99,8 @@ def _words(launch: Launch, command: tuple[str, ...]) -> list[str]:
 
 
 def _environment(launch: Launch) -> dict[str, str]:
-    """A command that waits for a dataset must not excuse a script that hangs."""
+    """Return the job's environment without the variable through which data waits are reported.
+
+    Otherwise a command that waits for a dataset would hide a hang of the script.
+    """
     return {k: v for k, v in launch.environment.items() if k != data_waits.VARIABLE}

@@ -1,4 +1,4 @@
-"""A script's part in one generation: the ranks meet, all start at once, and each is watched until it ends or is to leave."""
+"""One generation of a script rank: the rendezvous, and starting, monitoring and stopping the script."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ from distroml.runtime.workspace.workdir.restoring import Restart
 POLL_S = 0.2
 """How often a script is polled while nothing happens."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
-"""How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
+"""The timeouts for a survivor to finish its loop iteration: overall, and while it is idle."""
 MAX_KIND_CHARACTERS = 100
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
 class WorkerContext(NamedTuple):
-    """What a worker has for all of its life."""
+    """The objects that a script worker shares across all of its generations."""
 
     plan: WorkerPlan
     link: ControlLink
@@ -81,28 +81,30 @@ class WorkerContext(NamedTuple):
     manager: ProcessManager
     relay: Relay
     relayed: deque[Rendezvous]
-    """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it
-    considers the rank to be training."""
+    """Rendezvous keys of ``distroml.elastic`` that are queued for the agent.
+
+    They are sent after the status, because the agent drops keys while it considers the rank to be training.
+    """
     keeper: Keeper
 
 
 class Left(NamedTuple):
-    """Why a rank is not part of its generation any more, although its work is not done."""
+    """The reason why a rank left its generation before finishing its work."""
 
     reason: str
     program_end: ProgramEnd | None = None
 
 
 class _Stopped(Exception):
-    """The rank is to shut down gracefully before its script has started."""
+    """The rank was asked to shut down gracefully before its script had started."""
 
 
 class Membership:
-    """One rank of one generation.
+    """The supervisor of one rank's script during one generation.
 
     Args:
-        left_at: when this worker had left the generation before.
-        before: that generation.
+        left_at: the time at which this worker left its previous generation.
+        before: the worker's membership in the previous generation.
     """
 
     def __init__(
@@ -142,7 +144,7 @@ class Membership:
         self._data_waits = WaitMeter(around.link.data_waits.waited_s)
 
     def live(self) -> WorkerOutcome | Left:
-        """Until the script is done, has failed, or is to stop. Call ``leave`` before the next one.
+        """Run the script until it finishes, fails or is stopped. Call ``leave`` before the next generation.
 
         Raises:
             DistroMLError: it cannot be started.
@@ -151,7 +153,7 @@ class Membership:
         try:
             return self._watch(*self._start(*self._meet()))
         except _Stopped:
-            self._kill()  # an installer, perhaps
+            self._kill()  # an installer may be running
             return self._outcome(stopped=True)
         except NotMet as error:
             return Left(str(error))
@@ -159,11 +161,11 @@ class Membership:
             self._manager.folder.pause()
 
     def leave(self) -> None:
-        """End the script, unless it waits for the next generation with its state."""
+        """Kill the script, unless it parks with its state to wait for the next generation."""
         manager = self._manager
         parks = manager.program is not None and self._parks()
         if self._survival.in_place and manager.program is not None and self._observer is not None:
-            self._look(self._observer)  # it will not report again what it has until now
+            self._look(self._observer)  # the script will not send these reports again
             self._survival.gives_up()
         if parks and manager.program is not None:
             manager.program.tenancy.rest()
@@ -180,7 +182,10 @@ class Membership:
     # --- before it starts --------------------------------------------------------------------------------------
 
     def _meet(self) -> tuple[Join, dict[str, str]]:
-        """Find the others, and make the folder ready. Returns the script's place, and its variables that describe them."""
+        """Rendezvous with the other ranks and prepare the working directory.
+
+        Return the rank assignment as the script should see it, and the generation's environment variables.
+        """
         join, manager = self._join, self._manager
         if manager.program is not None and not self._survival.keeps_script():
             self._kill()
@@ -191,18 +196,20 @@ class Membership:
         keeps_files = join.local_rank == 0 and not self._around.plan.script_dir
         served = run if keeps_files and join.node_count > 1 else None
         self._place = Place(join.host, keeps_store=keeps_store, store_at=store_at, serves=served)
-        own = self._place.offer(
+        own_offer = self._place.offer(
             self.progress.saves, manager.program is not None, manager.last_start
         )
-        own = replace(own, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back)
-        offers = self._exchange(replace(own, holds_state=self._survival.holds_state))
+        own_offer = replace(
+            own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
+        )
+        offers = self._exchange(replace(own_offer, holds_state=self._survival.holds_state))
         if keeps_files:
-            list_nodes(run, [one.files for one in offers if one.files], join.node_rank)
+            list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
         failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
         self._around.keeper.seat = partial(
             seat_of, join, self._around.plan.spec, offers[0].store, failed_at_start=failed_at_start
         )
-        offers, seen = self._survival.decide(offers)
+        offers, script_join = self._survival.decide(offers)
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
         recovers_in_place = self._survival.in_place and self._has_survivors
@@ -221,29 +228,33 @@ class Membership:
         manager.prepare(join, self._while_preparing, restart)
         if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
             raise _Stopped
-        told = torchrun_env.of_generation(join, offers[0].store, [one.address for one in offers])
+        variables = torchrun_env.of_generation(
+            join, offers[0].store, [offer.address for offer in offers]
+        )
         if self._has_survivors:
-            told[AMONG_SURVIVORS] = "1"
-        return seen, told | {ADDRESS_VARIABLE: self._relay.address}
+            variables[AMONG_SURVIVORS] = "1"
+        return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
 
     def _has_newcomer_here(self, offers: list[Offer]) -> bool:
         places = zip(self._join.nodes, offers, strict=False)
-        return any(node == self._around.plan.node and not one.survivor for node, one in places)
+        return any(node == self._around.plan.node and not offer.survivor for node, offer in places)
 
     def _exchange(self, own: Offer) -> list[Offer]:
-        """Collect the offers of all ranks, however long they take: the coordinator decides what is
-        too long."""
-        join, around = self._join, self._around
+        """Publish this rank's offer and wait for the offers of all ranks.
+
+        There is no timeout here, because the coordinator enforces one.
+        """
+        join, context = self._join, self._around
         prefix = rendezvous_prefix(join.generation)
         keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]
-        around.orders.feed(keys[join.rank], own.encode())
-        around.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
-        while (found := around.orders.published(keys)) is None:
+        context.orders.feed(keys[join.rank], own.encode())
+        context.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
+        while (values := context.orders.published(keys)) is None:
             self._check_start()
-            around.alarm.wait(POLL_S)
-        return [Offer.decode(value) for value in found]
+            context.alarm.wait(POLL_S)
+        return [Offer.decode(value) for value in values]
 
-    def _start(self, join: Join, late: dict[str, str]) -> tuple[Program, Observer]:
+    def _start(self, join: Join, variables: dict[str, str]) -> tuple[Program, Observer]:
         manager = self._manager
         log = Path(self._around.plan.log_path)
         observer = Observer(self.progress, log, manager.folder, reads=join.rank == 0)
@@ -258,18 +269,19 @@ class Membership:
         is_restart = join.generation > 1 or self._around.plan.spec.continues is not None
         self._outlook.begin(self.progress, is_restart=is_restart, has_survivors=self._has_survivors)
         program = manager.start(
-            join, late, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
+            join, variables, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
         )
         manager.last_start = LastStart(manager.last_start.error)
         observer.begin(program)
         self._observer, self._last_observer = observer, None
         manager.folder.watch(join, program.pid)
         self._relay.begin(join)
-        how = "after a cold start" if program.is_cold else "in standby processes"
-        self.status.mark(restored_at=host_time(), source=how)
+        source = "after a cold start" if program.is_cold else "in standby processes"
+        self.status.mark(restored_at=host_time(), source=source)
         return program, observer
 
     def _tell_if_spread(self, join: Join) -> None:
+        """Log a notice if the ranks span several nodes although the job did not request that."""
         spec = self._around.plan.spec
         is_asked = spec.resources.nodes > 1 or spec.topology.spread or runs_the_program(spec)
         if join.node_count > 1 and not is_asked:
@@ -279,12 +291,13 @@ class Membership:
             )
 
     def _check(self) -> None:
+        """Raise ``NotMet`` if the generation is over."""
         if self._around.orders.is_over(self._join.generation):
             raise NotMet(f"generation {self._join.generation} is over")
 
     def _check_start(self) -> None:
         self._check()
-        # Later on there may be survivors, whose steps can only be saved once all ranks have met.
+        # Later generations may have survivors, whose steps can only be saved after the rendezvous.
         if self._around.orders.is_to_end(self._join.generation) and self._join.generation == 1:
             raise _Stopped
 
@@ -295,44 +308,47 @@ class Membership:
     # --- while it runs -----------------------------------------------------------------------------------------
 
     def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Left:
-        around = self._around
+        """Monitor the script until it exits or this rank has to leave the generation."""
+        context = self._around
         while (exit_code := program.exit_code()) is None:
             self._look(observer)
             if self._manager.launcher and self._has_outdated_store:
-                # Another rank's error would pass for the script's own, and end the run.
+                # Another rank's error would be mistaken for an error of the script, and fail the run.
                 return self._failed(program, observer, 1)
-            if why := self._survival.gives_up():
-                return Left("it gave up", _given_up(why))
+            if reason := self._survival.gives_up():
+                return Left("it gave up", _given_up(reason))
             self._check()
             if self.progress.counted:
                 self._check_options()
             if broken := self._relay.broken:
                 return Left(broken)
-            if around.orders.is_to_end(self._join.generation):
+            if context.orders.is_to_end(self._join.generation):
                 return self._stop_gracefully(program, observer)
             self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
             # Only the first step is urgent.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
-            around.alarm.wait(POLL_S, urgent)
+            context.alarm.wait(POLL_S, urgent)
         if self._survival.in_place:
             self._relay.hear_out()
             exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
         if self._manager.await_shutdown():
-            exit_code = -signal.SIGTERM  # however it answered, its work is left to other hosts
-        if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
+            exit_code = -signal.SIGTERM  # whatever its exit code, other hosts take over its work
+        if exit_code != 0 and not context.orders.is_to_end(self._join.generation):
             return self._failed(program, observer, exit_code)
         if exit_code == 0:
             self._look(observer)
-            if why := self._survival.gives_up("it ended" if self._survival.is_loading else ""):
-                return Left("it gave up", _given_up(why))
+            if reason := self._survival.gives_up("it ended" if self._survival.is_loading else ""):
+                return Left("it gave up", _given_up(reason))
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
 
     def _check_options(self) -> None:
-        """For a script that trains or has ended: only ``distroml.elastic`` acts on a strategy or on compression.
+        """Reject or warn about strategy and compression options if the script does not use ``distroml.elastic``.
+
+        Call this only once the script is training or has exited.
 
         Raises:
-            InvalidSpec: it has a process group of its own, and so will not come to that.
+            InvalidSpec: the script has its own process group, so the options will never take effect.
         """
         spec = self._around.plan.spec
         if self._relay.was_used or not (
@@ -348,8 +364,9 @@ class Membership:
             say(f"distroml: {text}")
 
     def _look(self, observer: Observer, *, final: bool = False) -> None:
-        around, standby = self._around, self._manager.standby
-        keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
+        """Poll the script's progress, report it to the agent, and forward queued rendezvous keys."""
+        context, standby = self._around, self._manager.standby
+        keys = [context.relayed.popleft() for _ in range(len(context.relayed))]
         program, was_loading = self._manager.program, self._survival.is_loading
         if program is not None and program.is_elastic:
             self._survival.in_place = False
@@ -377,12 +394,12 @@ class Membership:
             holds_state=self._survival.holds_state,
         )
         for key in keys:
-            around.link.send(key)
+            context.link.send(key)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
-            # After a step that was only printed, an optimizer may still show more.
+            # If the step was only parsed from output, the optimizer may still reveal more.
             self._owes_outcome = not (final or self.progress.counted)
             outcome = restart_outcome(self.progress, has_files=self._manager.folder.saved)
-            # distroml.elastic says where its state comes from
+            # distroml.elastic logs the source of its state itself.
             if outcome != self._said_outcome and (
                 self._survival.in_place or not self._relay.was_used
             ):
@@ -390,15 +407,18 @@ class Membership:
                 say(f"distroml: {outcome}")
 
     def _loop_progress(self) -> Progress | None:
-        """What the script's loop has last reported, with the step from which it has resumed."""
+        """Return the latest progress report of the script's loop, with the step from which it resumed."""
         loop, program = self._relay.progress, self._manager.program
         if loop and loop.marks and program and program.first_top and not self._has_survivors:
-            # Its ranks met before the script had loaded its save.
+            # The rendezvous took place before the script had loaded its checkpoint.
             return replace(loop, marks=replace(loop.marks, resume_step=program.first_top))
         return loop
 
     def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
-        """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
+        """Ask the script to exit, and kill it when the grace period for saving its state expires.
+
+        A ``distroml.elastic`` loop stops without a signal.
+        """
         manager = self._manager
         manager.standby.dismiss("the script was stopped")
         orders, generation, began_s = self._around.orders, self._join.generation, time.monotonic()
@@ -412,7 +432,7 @@ class Membership:
         while not manager.has_terminated() and not self._waits_in_vain(observer):
             self._check()
             if (noticed_s := orders.deadline_s(generation)) is not None:
-                observer.signs_of_life += 1  # the time is its own: a quiet save is no hang
+                observer.signs_of_life += 1  # a silent save within the notice is not a hang
                 if noticed_s != ends_s:
                     ends_s = noticed_s
                     deadline.announce(self._deadline_file, ends_s - time.monotonic())
@@ -425,19 +445,23 @@ class Membership:
         return self._finish(observer, program.exit_code(), stopped=True)
 
     def _waits_in_vain(self, observer: Observer) -> bool:
-        """Whether a script that is to end has lost the others. One that recovers in place may still be saving then."""
+        """Return whether a stopping script has lost its peers, so that waiting for it is pointless.
+
+        A script that recovers in place may still be saving, so it gets more time while it is busy.
+        """
         is_busy = self._survival.in_place and time.monotonic() - observer.busy_s < IDLE_PARK_S
         return bool(self._relay.broken) and not is_busy
 
     # --- when it has ended -------------------------------------------------------------------------------------
 
     def _failed(self, program: Program, observer: Observer, exit_code: int) -> WorkerOutcome | Left:
+        """Classify the script's failure, and clean up its processes and working directory."""
         self._manager.folder.pause()
         end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
         self._look(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
-        if why := self._survival.gives_up(error):
-            end = replace(end, error=_given_up(why).error)
+        if reason := self._survival.gives_up(error):
+            end = replace(end, error=_given_up(reason).error)
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES)
         elif self._has_outdated_store:
@@ -445,7 +469,7 @@ class Membership:
         self._kill()
         if exit_code > 0:
             by_itself = not is_echo(end.error)
-            if by_itself and not why:
+            if by_itself and not reason:
                 self._note_failure(error)
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
             self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
@@ -453,12 +477,15 @@ class Membership:
             self._manager.folder.leave_failed(
                 by_itself=True, was_killed=True, waiting=self._while_committing
             )
-        if self._around.orders.is_to_end(self._join.generation):  # another rank received that first
+        if self._around.orders.is_to_end(self._join.generation):  # another rank got the stop first
             return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
 
     def _may_end_the_job(self, exit_code: int) -> bool:
-        """Whether the files matter more than early news. Among several ranks, late news would get another one the blame."""
+        """Return whether this failure may be final, so that files should be committed before reporting it.
+
+        This is never true with several ranks, where a late report would put the blame on another rank.
+        """
         join, spec = self._join, self._around.plan.spec
         is_last = exit_code == MISCONFIGURED_EXIT or join.generation > spec.max_restarts
         return is_last and join.world_size == 1
@@ -468,7 +495,10 @@ class Membership:
         self.status.prepares()
 
     def _note_failure(self, error: str) -> None:
-        """A script that fails at once may have been given half a save, or none."""
+        """Record the failure for the next start.
+
+        A script that fails before its first step may have found an incomplete checkpoint, or none.
+        """
         manager, at_start = self._manager, self.progress.stepped_s is None
         kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
         folder = manager.view.path if manager.view else manager.folder.path
@@ -494,6 +524,7 @@ class Membership:
         return self._outcome(stopped=stopped)
 
     def _parks(self) -> bool:
+        """Wait for the script to park with its state, and return whether it did so in time."""
         began_s = time.monotonic()
         while self._relay.attached:
             if self._relay.await_parked(self._join.generation, POLL_S):
@@ -526,9 +557,9 @@ class Membership:
         )
 
 
-def _given_up(why: str) -> ProgramEnd:
+def _given_up(reason: str) -> ProgramEnd:
     return ProgramEnd(
         exit_code=1,
         at=host_time(),
-        error=GIVEN_UP + why,
+        error=GIVEN_UP + reason,
     )

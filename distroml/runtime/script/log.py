@@ -1,4 +1,4 @@
-"""What a script reports explicitly: ``distroml.log``, ``distroml.saved``, and the calls of loops that recover in place.
+"""A script's explicit reports: ``distroml.log``, ``distroml.saved``, and the calls of recovering loops.
 
 Runs in the script's process, and needs no torch.
 """
@@ -52,16 +52,19 @@ def saved() -> None:
 
 
 def count_steps(completed: Callable[[], int] | None) -> None:
-    """For a loop that reports its steps by itself: optimizers are not watched, and metrics belong to ``completed()``. None ends that."""
+    """Let the script's loop count steps instead of the optimizer hooks, or stop that with None.
+
+    Metrics are then attributed to the step that ``completed()`` returns.
+    """
     if (rank := _rank()) is not None:
         rank.own_count = completed
 
 
 def fall_back(reason: str) -> None:
-    """For a job that asks for recovery in place: this script restarts after a failure.
+    """Report that recovery in place is disabled, so that a failure will restart the script.
 
     Args:
-        reason: a clause for the job's log. Another one after a semicolon says what to change.
+        reason: a clause for the job's log, optionally followed by a semicolon and advice.
     """
     if (rank := _rank()) is not None:
         rank.falls_back(reason)
@@ -70,7 +73,7 @@ def fall_back(reason: str) -> None:
 
 
 def at_risk(source: str, reason: str, advice: str = "") -> None:
-    """Report that a failure would restart this script as things stand, although it asks for recovery in place.
+    """Report that a failure would currently restart this script, although it requests recovery in place.
 
     Unlike ``fall_back`` this is not final. It is cheap while nothing changes, so any rank may call it in each step.
 
@@ -84,30 +87,36 @@ def at_risk(source: str, reason: str, advice: str = "") -> None:
 
 
 def caught_up() -> None:
-    """This process has the job's state, and is at the top of a step. What a newcomer did to existing files on its way is undone."""
+    """Report that this process is at a step boundary with the job's state.
+
+    In a newcomer, this undoes the changes that its setup made to existing files.
+    """
     if (rank := _rank()) is not None:
         rank.caught_up()
 
 
 def has_saved() -> bool:
-    """Whether this rank has written a save for which ``keep_saves`` would wait."""
+    """Return whether this rank has written a checkpoint that ``keep_saves`` would wait for."""
     return (rank := _rank()) is not None and rank.has_saved()
 
 
 def keep_saves() -> None:
-    """Between two steps: if this rank has saved in the last one, wait until the loss of its node would not lose the files."""
+    """Wait until the files that this rank saved in the last step would survive the loss of its node.
+
+    Call it between two steps.
+    """
     if (rank := _rank()) is not None:
         rank.keep_saves()
 
 
 def step_committed() -> None:
-    """For ``distroml.elastic``: no rank will repeat this step, so what was saved in it is finished."""
+    """Report that no ``distroml.elastic`` rank will repeat this step, so its saves are complete."""
     if (rank := _rank()) is not None:
         rank.step_committed()
 
 
 def loop_ended() -> None:
-    """No ``step_committed`` follows any more."""
+    """Report that the loop has finished, and that no more ``step_committed`` calls follow."""
     if (rank := _rank()) is not None:
         rank.loop_ended()
 
@@ -120,13 +129,13 @@ def begins_loop() -> bool:
 
 
 def loop_resumes(step: int) -> None:
-    """Report how many steps that loop begins with."""
+    """Report the step at which a loop that restarts from memory starts or resumes."""
     if (rank := _rank()) is not None:
         rank.loop_resumes(step)
 
 
 def loop_stepped(step: int) -> None:
-    """Report that it has completed so many."""
+    """Report that a loop that restarts from memory has completed ``step`` steps."""
     if (rank := _rank()) is not None:
         rank.loop_stepped(step)
 
@@ -138,13 +147,13 @@ def await_saves() -> None:
 
 
 def snapshot_taken(every: int) -> None:
-    """Report that a restart would find its state in memory, and the steps until the next snapshot."""
+    """Report that a memory snapshot is available, and that the next follows in ``every`` steps."""
     if (rank := _rank()) is not None:
         rank.snapshot_taken(every)
 
 
 def is_at_risk() -> bool:
-    """Whether any report of ``at_risk`` stands."""
+    """Return whether any ``at_risk`` report is still active."""
     return (rank := _rank()) is not None and rank.is_at_risk()
 
 

@@ -1,19 +1,20 @@
-"""``distroml submit --in-place``: survivors wait in their collectives while a new process catches up. It runs in the script's process.
+"""Recovery in place (``--in-place``): survivors wait in their collectives while a newcomer catches up.
 
-``steps`` is what the support of a framework calls, and ``hooks`` what torch calls. Both lead to the ``session``, which has a
-``member`` for its generations, a ``loop`` for its steps and a ``channel`` for each group. See docs/architecture/in-place.md.
+This package runs in the script's process. Framework integrations call ``steps``, and torch calls ``hooks``. Both lead
+to the ``session``, which has a ``member`` for its generations, a ``loop`` for its steps and a ``channel`` for each
+process group. In names, a *top* is a step boundary: the top of the training loop. See docs/architecture/in-place.md.
 """
 
 from __future__ import annotations
 
 
 def install() -> None:
-    """Prepare torch, and each supported framework once the script imports it. Nothing is connected yet.
+    """Patch torch now, and each supported framework when the script imports it. Nothing is connected yet.
 
     Raises:
-        DistroMLError: this torch lacks a name; nothing was changed.
+        DistroMLError: a required name is missing from this version of torch; nothing was changed.
     """
-    # Not at the top: parts of this package are imported without torch.
+    # Imported lazily, because parts of this package are imported without torch.
     from distroml.runtime.script.in_place.hooks import installing
 
     installing.install()

@@ -1,4 +1,4 @@
-"""The collectives of one group, in the order in which the script makes them, through all generations."""
+"""Ordered execution of one process group's collectives, across failures and generations."""
 
 from __future__ import annotations
 
@@ -33,15 +33,20 @@ from distroml.runtime.training.state.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 MAX_QUEUED = 1024
-"""Asynchronous collectives under way; one more waits for them."""
+"""The limit on pending asynchronous collectives. Beyond it, submitting blocks."""
 MAX_KEPT_WEIGHTS_BYTES = 32 * 2**20
-"""Of the first weights that DDP sends. With more, a new process keeps its own until it gets the snapshot."""
+"""The size limit for journaling DDP's broadcast of the initial weights.
+
+Above it, a newcomer uses its own weights until it receives the memory snapshot.
+"""
 
 refuses_collectives = ContextVar("refuses_collectives", default=False)
-"""As ``steps.without_collectives`` sets it."""
+"""Whether submitting a collective raises an error. Set by ``steps.without_collectives``."""
 
 
 class _Call(NamedTuple):
+    """A queued collective, with its position in the journal and the future for its result."""
+
     operation: Operation
     deliver: Callable[[Tensor], object]
     plain: Callable[[], Any]
@@ -50,14 +55,14 @@ class _Call(NamedTuple):
     is_first_weights: bool
     stream: torch.Stream | None
     ready: torch.Event | None
-    """For gradients on a GPU: follows the kernels that compute them."""
+    """The event that fires when the GPU has computed the gradients, or None for host tensors."""
     future: Future[Any]
     is_awaited: bool
-    """Whether the thread that submitted it carries it out."""
+    """Whether the submitting thread executes the collective itself."""
 
 
 class Work(c10d.Work):
-    """Whoever waits carries out what is queued, which saves two changes of thread."""
+    """A handle to a queued collective. ``wait`` executes the queue itself, which saves two thread switches."""
 
     def __init__(self, future: Future[Any], drain: Callable[[Future[Any]], None]) -> None:
         super().__init__()
@@ -79,10 +84,12 @@ class Work(c10d.Work):
 
 
 class Channel:
-    """Asynchronous collectives are carried out by a thread, one after the other, so that they overlap with computing.
+    """The queue that executes and journals the collectives of one process group.
+
+    A background thread executes asynchronous collectives in order, so that they overlap with computation.
 
     Args:
-        name: the same in each process.
+        name: identifies the group, and is identical in every process.
         members: the ranks of the group.
     """
 
@@ -90,17 +97,17 @@ class Channel:
         self._loop, self._member, self.name, self.members = loop, loop.member, name, members
         self.rank = members.index(loop.member.group.rank)
         self.has_fallen_back = False
-        """Whether all of its ranks know, by one and the same collective, that one has given up recovery in place."""
+        """Whether the group has disabled recovery in place. All ranks learn this from the same collective."""
         self.device: torch.device | None = None
-        """The GPU whose gradients it exchanges without the host. A generation connects only one of each rank."""
+        """The GPU whose gradients are exchanged directly. A generation connects only one GPU per rank."""
         self._calls: deque[_Call] = deque()
         self._completed: deque[Entry] = deque()
-        """The entries of the next calls, which were carried out in one batch with an earlier call."""
+        """The journal entries of upcoming calls that already ran in a batch with an earlier call."""
         self._issuing, self._running = threading.Lock(), threading.RLock()
         self._wakes: queue.SimpleQueue[None] | None = None
         self._transport: Transport | None = None
         self._top, self._count = OPENING, 0
-        """Its collectives since that top."""
+        """The latest step boundary, and the number of collectives on this channel since then."""
 
     @property
     def is_plain(self) -> bool:
@@ -115,10 +122,11 @@ class Channel:
         *,
         waits: bool,
     ) -> c10d.Work:
-        """Start a collective; ``plain`` starts it in torch's own group, should it come to that.
+        """Queue a collective and return its work handle.
 
         Args:
-            deliver: gets the result, and returns the value of the work's future.
+            deliver: receives the result, and returns the value of the work's future.
+            plain: starts the same collective in torch's own group, for use after a fallback.
         """
         if refuses_collectives.get():
             raise DistroMLError(f"only this rank has come to {operation.signature}")
@@ -135,9 +143,9 @@ class Channel:
                 self._top, self._count = loop.top, 0
             if self.name == WORLD:
                 operation.notes = loop.take_notes()
-            place = (self.name, self._top), self._count, loop.sends_first_weights
+            position = (self.name, self._top), self._count, loop.sends_first_weights
             self._calls.append(
-                _Call(operation, deliver, plain, *place, stream, ready, future, waits)
+                _Call(operation, deliver, plain, *position, stream, ready, future, waits)
             )
             self._count += not loop.is_joining
         if waits:
@@ -147,17 +155,20 @@ class Channel:
         return Work(future, self.drain)
 
     def drain(self, until: Future[Any] | None = None) -> None:
-        """Carry out what is queued, or as much of it as ``until`` needs."""
+        """Execute all queued collectives, or only as many as are needed to complete ``until``."""
         while self._calls and not (until is not None and until.done()):
             with self._running:
                 if self._calls and not (until is not None and until.done()):
                     self._run(self._calls[0])
         if until is None:
-            with self._running:  # the last one's result may be on its way
+            with self._running:  # another thread may still be delivering the last result
                 pass
 
     def leave_together(self) -> None:
-        """After the last collective: a rank that ended at once could cut off another's part in that."""
+        """Wait for all ranks after the last collective, then disconnect the GPUs.
+
+        A rank that exited immediately could break that collective for a slower rank.
+        """
         if self._transport is not None:
             with suppress(CollectiveBroken):
                 self._transport.gather(b"")
@@ -178,13 +189,16 @@ class Channel:
                     while self._run_asynchronous():
                         pass
             except BaseException:
-                # DDP's reducer would take a failed future for a result.
+                # DDP's reducer would mistake a failed future for a result.
                 traceback.print_exc()
                 sys.stderr.flush()
                 os._exit(1)
 
     def _run_asynchronous(self) -> bool:
-        """Carry out the next collective unless its caller does: unpickling a result may need an import lock that the caller holds."""
+        """Execute the next collective if it is asynchronous, and return whether it was.
+
+        A blocking collective is left to its caller, which may hold an import lock that unpickling the result needs.
+        """
         with self._running:
             if not self._calls or self._calls[0].is_awaited:
                 return False
@@ -195,7 +209,7 @@ class Channel:
         try:
             result = None
             while result is None and (self._completed or not self._is_for_torch(call.operation)):
-                with torch.inference_mode(False):  # what is allocated is written to later
+                with torch.inference_mode(False):  # tensors allocated here are modified later
                     result = self._result(call)
             with call.stream or nullcontext():
                 value = _value_of(call.plain()) if result is None else call.deliver(result)
@@ -207,7 +221,7 @@ class Channel:
         return self.has_fallen_back and (operation.kind in OURS or not self._member.has_recovered)
 
     def _result(self, call: _Call) -> Tensor | None:
-        """None: the ranks have fallen back without completing it."""
+        """Return the result of ``call``, or None if the ranks fell back without completing it."""
         operation, loop = call.operation, self._loop
         if len(self.members) == 1:
             return self._alone(operation).clone()
@@ -223,11 +237,15 @@ class Channel:
         return self._alone(operation) if entry is None or entry.result is None else entry.result
 
     def _alone(self, operation: Operation) -> Tensor:
-        """As if all ranks had sent what this one does."""
+        """Return the result that ``operation`` would have if every rank sent this rank's data."""
         return operation.combine([flat_bytes(operation.sent)] * len(self.members))
 
     def _of_opening(self, operation: Operation) -> Entry | None:
-        """A new process finds caches filled and checkpoints absent, so it may leave collectives out, and add barriers."""
+        """Return the journal entry for a collective that a newcomer issues before its first step, if any.
+
+        A newcomer finds caches filled and checkpoints absent, so it may skip collectives and add barriers. Any other
+        mismatch restarts all ranks.
+        """
         if self._loop.is_steered:
             return None
         with self._member.steady() as holdings:
@@ -246,6 +264,7 @@ class Channel:
         return None
 
     def _kept(self, call: _Call) -> Entry | None:
+        """Return the journal entry of ``call``, if there is one, after checking that the replay matches it."""
         with self._member.steady() as holdings:
             entry = holdings.journal.find(call.section, call.number)
         if entry is not None:
@@ -253,7 +272,7 @@ class Channel:
         return entry
 
     def _complete(self, call: _Call) -> list[Entry]:
-        """Return the entries of ``call`` and of the calls in its batch, in however many generations that takes."""
+        """Execute the batch of ``call`` and return its journal entries, retrying in each new generation."""
         member, operation, journal = self._member, call.operation, self._member.holdings.journal
         while True:
             if entry := self._kept(call):
@@ -271,7 +290,7 @@ class Channel:
             except CollectiveBroken:
                 continue
             with member.steady():
-                if member.group is not group:  # the next generation was not told of it
+                if member.group is not group:  # the new generation does not know this result
                     continue
                 entries = [self._keep(*pair) for pair in zip(batch, entries, strict=False)]
                 if call.ready is not None:  # the reducer and a recovery read on other streams
@@ -293,9 +312,10 @@ class Channel:
         return self._transport
 
     def _batch(self, first: _Call) -> list[_Call]:
-        """Return the next call and, on a GPU, the gradients behind it that are computed already.
+        """Return ``first`` and, on a GPU, the following gradient calls whose inputs are already computed.
 
-        The hosts meet twice for each batch. That takes about as long as NCCL needs for a bucket, and would otherwise add up.
+        The hosts synchronize twice per batch, which takes about as long as NCCL needs for a bucket. Batching amortizes
+        that cost.
         """
         batch, size_bytes = [first], first.operation.sent.nbytes
         while first.ready is not None and len(batch) < len(self._calls):
@@ -309,26 +329,30 @@ class Channel:
         return batch
 
     def _keep(self, call: _Call, entry: Entry) -> Entry:
-        """Add a completed collective to the journal, and return its entry with the result that the script is to get."""
-        operation, journal, kept = call.operation, self._member.holdings.journal, entry.result
-        assert kept is not None
+        """Add a completed collective to the journal, and return its entry with the result for the script."""
+        operation, journal, stored_result = (
+            call.operation,
+            self._member.holdings.journal,
+            entry.result,
+        )
+        assert stored_result is not None
         is_borrowed = operation.kind is Kind.GRADIENTS and operation.kept_on is None
         if is_borrowed or not operation.sent.is_cpu:
-            kept = flat_bytes(operation.sent).copy_(kept)
-            entry = entry._replace(result=kept)
+            stored_result = flat_bytes(operation.sent).copy_(stored_result)
+            entry = entry._replace(result=stored_result)
             if operation.kept_on is not None:
-                kept = journal.copy_of(kept, operation.kept_on)
+                stored_result = journal.copy_of(stored_result, operation.kept_on)
         elif call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES:
-            kept = None
-        journal.add(call.section, entry._replace(result=kept), is_borrowed=is_borrowed)
+            stored_result = None
+        journal.add(call.section, entry._replace(result=stored_result), is_borrowed=is_borrowed)
         return entry
 
 
 @contextmanager
 def _beside_backward(call: _Call) -> Iterator[None]:
-    """Wait until a GPU has computed the gradients of ``call``, and run the block on its stream for exchanges.
+    """Wait until the GPU has computed the gradients of ``call``, then run the block on its exchange stream.
 
-    The script's streams never wait for that one, so a kernel whose partner has died holds up none of them.
+    The script's streams never wait for the exchange stream, so a kernel whose peer has died cannot block them.
     """
     assert call.ready is not None
     device = call.operation.sent.device

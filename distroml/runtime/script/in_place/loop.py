@@ -1,4 +1,4 @@
-"""The steps of a script: a snapshot at the top of each, and the checks that a new process continues the lost one's run."""
+"""Step boundaries of a script: taking memory snapshots, and verifying a newcomer's replay."""
 
 from __future__ import annotations
 
@@ -24,27 +24,32 @@ from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training import torch_compat
 
 THOROUGH_EVERY = 100
-"""Snapshots between two comparisons of all weights. At the others, ranks compare a sample."""
+"""The number of snapshots between full comparisons of the weights. In between, ranks compare a sample."""
 THOROUGH_AFTER_MEETING = 4
-"""Snapshots at which they do after a recovery: those that a new process repeats, and the next ones."""
+"""The number of fully compared snapshots at the start of a generation, including replayed ones."""
 FROZEN_CHECKS = 2
-"""Snapshots after a recovery at which they compare frozen parameters and large variables too: a survivor may have passed the first one already."""
+"""The number of snapshots after a recovery that also compare frozen parameters and large variables.
+
+One is not enough, because a survivor may already have passed the first.
+"""
 KEPT_EXCHANGES = 4
-"""Synchronized backward passes, in the two steps that are kept, for whose gradients there is room beside ``MAX_KEPT_BYTES``."""
+"""The number of gradient exchanges in two steps that the journal holds on top of ``MAX_KEPT_BYTES``."""
 
 
 class ResumePoint(NamedTuple):
-    """The top of a step to which a new process is to be steered."""
+    """The step boundary at which a newcomer must resume."""
 
     step: int
     position: Any
 
 
 class Loop:
-    """Lives as long as ``member``.
+    """The step tracker of one process, which takes memory snapshots and checks that the ranks agree.
+
+    It lives as long as ``member``.
 
     Args:
-        wrappers: gives the process's DDP objects.
+        wrappers: returns the process's DDP objects.
     """
 
     def __init__(
@@ -54,15 +59,15 @@ class Loop:
         self.top = OPENING
         self.step = 0
         self.is_joining = member.is_behind
-        """Whether it replaces a lost rank, and has yet to come to the top at which it resumes."""
+        """Whether this process replaces a lost rank and has not yet reached its resume point."""
         self.is_steered = self.sends_first_weights = False
         self.reason = ""
-        """Why it has fallen back."""
+        """The reason why recovery in place was disabled, or an empty string."""
         self._snapshots: Snapshots | None = None
         self._notes: list[Note] = []
         self._has_ended = self._has_said_why_copied = False
         self._changed_here: set[str] | None = set() if member.is_behind else None
-        """The variables that a new process has changed, until all ranks have compared their large ones in full."""
+        """The variables that a newcomer has changed, tracked until all ranks have fully compared large ones."""
         self._ended_with: int | None = None
         """The checksum of the weights at the end of training."""
         self._generation = self._thorough_until = self._frozen_checks = 0
@@ -78,12 +83,15 @@ class Loop:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether the lost rank had passed the next top."""
+        """Whether this process is replaying a step that the lost rank had completed."""
         with self.member.steady() as holdings:
             return any(top > self.top for _, top in holdings.journal.sections)
 
     def fall_back(self, reason: str) -> None:
-        """Be a script like any other from now on."""
+        """Disable recovery in place, so that a failure restarts the script.
+
+        A newcomer that has not caught up restarts all ranks instead.
+        """
         if self.member.is_behind:
             self.member.restart(reason)
         if not self.reason:
@@ -96,7 +104,10 @@ class Loop:
                 snapshots.trained.close()
 
     def pass_top(self, step: int, state: State, position: Any) -> None:
-        """No collective is under way."""
+        """Take a memory snapshot at a step boundary; a newcomer first restores the lost rank's state.
+
+        No collective may be in progress.
+        """
         if self._snapshots is not None and (state is not self._snapshots.state or self._has_ended):
             self.fall_back(
                 "it has a second training loop, to which a new process could not be steered"
@@ -127,7 +138,7 @@ class Loop:
                 own_memory.trim_heap()  # no step reuses what the threads that loaded the model have freed
 
     def end(self) -> None:
-        """Training is over: have the ranks compare all weights."""
+        """Mark the end of training, and schedule a comparison of all weights across ranks."""
         if self._snapshots is not None and not self._has_ended:
             self._has_ended = True
             with suppress(RuntimeError):  # without memory for a copy, the snapshot stays live
@@ -139,14 +150,14 @@ class Loop:
                 self._notes.append(note)
 
     def exit(self) -> None:
-        """Ranks that have changed their weights since the end of training, as to an average, compare them again."""
+        """Schedule a final comparison of the weights if they changed after training, for example by averaging."""
         self.end()
         if self._snapshots is not None:
-            now = self.checksum()
-            self._notes.append(Note(None, 0, None if now == self._ended_with else now))
+            checksum = self.checksum()
+            self._notes.append(Note(None, 0, None if checksum == self._ended_with else checksum))
 
     def note_weights(self) -> None:
-        """Have the ranks compare all that they train, and its optimizers' state, with their next collective."""
+        """Schedule a comparison of the trained weights and optimizer state with the next collective."""
         if self._snapshots is None or self._has_ended:
             return
         note = Note(None, 0, None)
@@ -156,25 +167,29 @@ class Loop:
         self._notes.append(note)
 
     def checksum(self) -> int | None:
-        """Of all weights; None if they are not to be had."""
+        """Return a checksum of all weights, or None if they are unavailable."""
         with suppress(Exception):  # the script may have taken its model apart
             if self._snapshots is not None:
                 return checksum_of(_parameters(self._snapshots.state))
         return None
 
     def take_notes(self) -> bytes:
-        """For the next collective of all ranks."""
+        """Remove and serialize the pending notes, which are sent with the default group's next collective."""
         notes, self._notes = self._notes, []
         return msgspec.msgpack.encode(notes) if notes else b""
 
     def made_group(self) -> None:
+        """Handle the creation of a process group, which disables recovery in place during training."""
         if self.top != OPENING and not self._has_ended:
             self.fall_back(
                 "it makes a process group during training, which a new process would not have"
             )
 
     def check_thread(self) -> None:
-        in_backward = torch_compat.current_backward_id() != -1  # a device's has a thread of its own
+        """Disable recovery in place if the calling thread is neither the training thread nor autograd's."""
+        in_backward = (
+            torch_compat.current_backward_id() != -1
+        )  # on a GPU, backward has its own thread
         if (
             self.top != OPENING
             and threading.current_thread() is not self._thread
@@ -185,7 +200,10 @@ class Loop:
             )
 
     def check_repeated(self, operation: Operation, entry: Entry, rank: int) -> None:
-        """Of a collective whose result was kept. ``rank`` is that within its group."""
+        """Restart all ranks if a replayed collective differs from its journal entry.
+
+        ``rank`` is the rank within the collective's group.
+        """
         if difference := _difference(operation, entry, rank):
             self.member.restart(
                 f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. The script has "
@@ -193,14 +211,14 @@ class Loop:
             )
 
     def check(self, entry: Entry) -> None:
-        """Of each collective that is complete, before the script gets its result."""
+        """Verify the notes of a completed collective and trim the journal, before the script gets the result."""
         if any(entry.notes) and not self.reason:
-            notes = [decode_notes(one) for one in entry.notes]
+            notes = [decode_notes(data) for data in entry.notes]
             self._compare(notes)
             if self._snapshots is not None:
                 self._replicate(self._snapshots, notes)
                 self._check_late_changes(notes)
-                if reason := max(note.why_copied for each in notes for note in each):
+                if reason := max(note.why_copied for rank_notes in notes for note in rank_notes):
                     self._snapshots.trained.conclude(reason)
         if entry.has_gradients:
             self._drop_last_step()
@@ -225,7 +243,7 @@ class Loop:
                 )
 
     def _drop_last_step(self) -> None:
-        """Free the step before this one, since a new process can now show in this one that it computes the same."""
+        """Free the previous step, now that replaying the current step is enough to verify a newcomer."""
         with self.member.steady() as holdings:
             if self.top - 1 in holdings.snapshots and holdings.note_of(0, self.top):
                 self._drop_before(holdings, self.top, reuses=True)
@@ -236,7 +254,7 @@ class Loop:
             self._snapshots.trained.drop_before(top)
 
     def _compare(self, notes: list[list[Note]]) -> None:
-        if len({tuple(one.top for one in each) for each in notes}) > 1:
+        if len({tuple(note.top for note in rank_notes) for rank_notes in notes}) > 1:
             self.fall_back("its ranks do not begin and end their steps together")
         elif not all(map(_have_equal_weights, zip(*notes, strict=True))):
             reason = f"its ranks have different weights or optimizer states after step {self.step}"
@@ -246,7 +264,9 @@ class Loop:
                 self.fall_back(reason)
 
     def _replicate(self, snapshots: Snapshots, notes: list[list[Note]]) -> None:
-        if updates := [one.logs for each in notes for one in each if one.top is not None]:
+        if updates := [
+            note.logs for rank_notes in notes for note in rank_notes if note.top is not None
+        ]:
             replicas = snapshots.replicas
             lost = replicas.receive(updates, self.member.group.rank)
             log.at_risk(
@@ -257,8 +277,8 @@ class Loop:
             )
 
     def _check_late_changes(self, notes: list[list[Note]]) -> None:
-        """Restart if any rank finds a change which the lost one may have made too, and which this process lacks."""
-        late = {name for each in notes for one in each for name in one.late}
+        """Restart if a rank reports a late change that the lost rank may have made but this newcomer has not."""
+        late = {name for rank_notes in notes for note in rank_notes for name in note.late}
         if self._changed_here is not None and (missed := late - self._changed_here):
             self.member.restart(
                 f"'{min(missed)}' is too large to be compared in each step, and had changed shortly before the failure"
@@ -273,7 +293,7 @@ class Loop:
         return changes.late
 
     def _report_last_step(self, holdings: Holdings) -> None:
-        """Tell whether a new process could repeat the step before this top."""
+        """Report whether a newcomer could verifiably replay the previous step."""
         if self.top - 1 not in holdings.snapshots:
             return
         journal, reason = holdings.journal, ""
@@ -282,6 +302,7 @@ class Loop:
         log.at_risk("collectives", reason, "run a backward pass through DDP in each step")
 
     def _overflow(self, excess: str) -> None:
+        """Drop history because the journal is over its limit, or fall back if training has not started."""
         if self.top == OPENING:
             self.fall_back(f"it makes {excess} before its first step, which are too many to keep")
             return
@@ -299,10 +320,10 @@ class Loop:
             "gather less, such as metrics instead of logits",
         )
 
-    def _restore(self, snapshots: Snapshots, here: ResumePoint) -> None:
+    def _restore(self, snapshots: Snapshots, reached: ResumePoint) -> None:
         member = self.member
-        if here != (there := self.resume_point):
-            member.restart(f"the new process has come to {here}, not to {there}")
+        if reached != (expected := self.resume_point):
+            member.restart(f"the new process has come to {reached}, not to {expected}")
         with member.steady() as holdings:
             snapshot, note = (
                 holdings.snapshots[holdings.top],
@@ -314,9 +335,9 @@ class Loop:
         snapshots.restore(snapshot, tensors, note)
         self.top, self.is_joining = snapshot.top, False
         say(
-            f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {here.step}"
+            f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {reached.step}"
         )
-        member.restored(here.step)
+        member.restored(reached.step)
 
     def _take(self, snapshots: Snapshots, step: int, position: Any, *, is_first: bool) -> None:
         member, number = self.member, self.top - 1
@@ -343,23 +364,27 @@ class Loop:
 
 
 def _parameters(state: State) -> list[torch.Tensor]:
-    return [one for model in state.models for one in model.parameters()]
+    return [parameter for model in state.models for parameter in model.parameters()]
 
 
 def _trained(state: State) -> list[torch.Tensor]:
-    tensors = [one for one in _parameters(state) if one.requires_grad]
+    tensors = [parameter for parameter in _parameters(state) if parameter.requires_grad]
     for optimizer in state.optimizers:
-        slots = (one for each in optimizer.state.values() for one in each.values())
-        tensors += (one for one in slots if isinstance(one, torch.Tensor))
+        slots = (
+            slot
+            for parameter_state in optimizer.state.values()
+            for slot in parameter_state.values()
+        )
+        tensors += (slot for slot in slots if isinstance(slot, torch.Tensor))
     return tensors
 
 
 def _difference(operation: Operation, entry: Entry, rank: int) -> str:
-    """In what a new process differs from the lost one, whose part ``entry`` has; empty if in nothing."""
+    """Describe how a replayed collective differs from the lost rank's ``entry``; empty if it does not."""
     if operation.signature != entry.signature:
         return f"makes {operation.signature}, where the lost one made {entry.signature}"
     own, lost = decode_notes(operation.notes), decode_notes(entry.notes[rank])
-    if [one.top for one in own] != [one.top for one in lost]:
+    if [note.top for note in own] != [note.top for note in lost]:
         return "has not ended the step where the lost one did"
     for pair in zip(own, lost, strict=True):
         if not _have_equal_weights(pair):
@@ -372,6 +397,6 @@ def _difference(operation: Operation, entry: Entry, rank: int) -> str:
 
 
 def _have_equal_weights(notes: tuple[Note, ...]) -> bool:
-    checksums = {one.checksum for one in notes} - {None}
-    frozen = {one.frozen for one in notes} - {None}
-    return len({one.sample for one in notes}) == 1 and len(checksums) <= 1 and len(frozen) <= 1
+    checksums = {note.checksum for note in notes} - {None}
+    frozen = {note.frozen for note in notes} - {None}
+    return len({note.sample for note in notes}) == 1 and len(checksums) <= 1 and len(frozen) <= 1

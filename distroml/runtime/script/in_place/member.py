@@ -1,8 +1,9 @@
-"""One rank through all generations that its process lives to see.
+"""A rank's membership in successive generations, for the lifetime of its process.
 
-A thread of its own meets the other ranks whenever a generation ends, wherever the script is at that moment. The script's
-collectives only wait for that. These waits have no time limit here, since a replacement may wait for a slot and then load for
-long: the workers end an attempt that makes no progress. What they cannot see is a deadlock between the two threads.
+Whenever a generation ends, a background thread performs the next rendezvous, regardless of where the script is. The
+script's collectives just wait for it. These waits have no timeout, because a replacement may wait for a slot and then
+load for a long time; the workers abort an attempt that makes no progress. They cannot detect a deadlock between the two
+threads, so this module does.
 """
 
 from __future__ import annotations
@@ -35,41 +36,46 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
 
 LOOK_S = 1.0
-"""How often a waiting script looks at the member's thread."""
+"""The interval at which a waiting script checks the recovery thread for a deadlock."""
 IMPORT_LOCK_LIMIT_S = 30.0
-"""How long that thread may wait for one module's import lock while the script waits for it."""
+"""The longest time that the recovery thread may wait for an import lock while the script is blocked."""
 FLUSH_TIMEOUT_S = 1.0
 CATCH_UP_LIMIT_S = 2 * 3600.0
-"""For setting up and repeating the lost rank's step. Workers take a process that keeps printing for a healthy one."""
+"""The timeout for a newcomer's setup and replay. Workers consider any process that prints healthy."""
 
 
 class Member:
-    """Returns once the ranks have met. A newcomer's script sets itself up while the state arrives.
+    """A rank's connection to its peers, which a background thread rebuilds after each failure.
+
+    The constructor blocks until the first rendezvous. A newcomer's script then sets itself up while the state arrives.
 
     Args:
-        address: of the worker's relay.
+        address: the address of the worker's relay.
     """
 
     def __init__(self, address: str) -> None:
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
         self.holdings = Holdings()
         self.step = 0
-        """The most steps that the script was seen to complete."""
+        """The highest step that the script is known to have completed."""
         self._common_step = 0
-        """The most that no failure can take back. Only these are reported, or a rank that dies ahead of the others would seem to lose one."""
+        """The highest step that all ranks have completed, which no failure can undo.
+
+        Only this step is reported; otherwise a rank that dies ahead of the others would appear to lose a step.
+        """
         self.is_behind = False
-        """Whether it replaces a lost rank, and has yet to come to a collective without a kept result."""
+        """Whether this process replaces a lost rank and is still replaying collectives from the journal."""
         self.has_recovered = False
-        """Whether the run has outlived a generation, and with it torch's own groups."""
+        """Whether a recovery has taken place, which leaves torch's own process groups unusable."""
         self._obstacle = ""
-        """While it is set, a failure leads to a restart for this reason."""
+        """The reason why a failure would currently force a restart, or an empty string."""
         self._changed = threading.Condition()
         self._is_new = self._is_meeting = True
         self._is_open = self._has_left = False
         self._marks, self._transferred_bytes = Marks(), 0
         self._worker = Worker(address, self._progress)
         self._restarting = threading.Lock()
-        """Taken for good by the first thread that asks for a restart."""
+        """The lock that the first thread to request a restart acquires and never releases."""
         self._thread = threading.Thread(target=self._live, name="in-place-member", daemon=True)
         self._thread.start()
         with self._changed:
@@ -79,14 +85,14 @@ class Member:
 
     @contextmanager
     def steady(self) -> Iterator[Holdings]:
-        """Its holdings, while no recovery reads them."""
+        """Wait until no recovery is reading the holdings, then yield them with the lock held."""
         with self._changed:
             self._await(lambda: not self._is_meeting)
             yield self.holdings
 
     @contextmanager
     def unrecoverable(self, reason: str) -> Iterator[None]:
-        """A failure meanwhile leads to a restart, unless one was recovered from already."""
+        """Make a failure within the block restart all ranks. After a recovery, this has no effect."""
         if self.has_recovered:
             yield
             return
@@ -100,10 +106,10 @@ class Member:
             self._obstacle = before
 
     def open_group(self) -> RankGroup:
-        """Wait for a generation in which all ranks have caught up. Whoever needs one has done so.
+        """Mark this rank as caught up, wait until all others are too, and return the generation's group.
 
         Raises:
-            CollectiveBroken: none will come, since this rank has left.
+            CollectiveBroken: the group is broken, and this rank no longer takes part in recoveries.
         """
         with self._changed:
             if self.is_behind:
@@ -114,13 +120,13 @@ class Member:
             return self.group
 
     def restored(self, step: int) -> None:
-        """A newcomer has the state of the lost rank."""
+        """Report that this rank has its state and resumes at ``step``."""
         self._mark(restored_at=host_time(), resume_step=max(step, self.step))
 
     def stepped(self, step: int) -> None:
-        """The script has completed ``step`` steps."""
-        is_further, self.step = step > self.step, max(step, self.step)
-        if is_further and self._is_open and self._marks.stepped_at is None:
+        """Record that the script has completed ``step`` steps."""
+        has_advanced, self.step = step > self.step, max(step, self.step)
+        if has_advanced and self._is_open and self._marks.stepped_at is None:
             self._mark(stepped_at=host_time())
 
     def all_reached(self, step: int) -> None:
@@ -128,7 +134,7 @@ class Member:
         self._common_step = max(step, self._common_step)
 
     def leave(self) -> None:
-        """Be a script like any other from now on. The present generation's group still works."""
+        """Stop taking part in recoveries and free the holdings. The current generation's group stays usable."""
         with self._changed:
             self._await(lambda: self._has_left or self._is_open)
             self._has_left = True
@@ -137,16 +143,16 @@ class Member:
         self._worker.leave()
 
     def finish(self) -> None:
-        """All ranks have come to the end of the script."""
+        """Stop the recovery thread and notify the worker, once all ranks have reached the end of the script."""
         with self._changed:
             self._has_left = True
             self._changed.notify_all()
         self._worker.finish()
 
     def restart(self, reason: str) -> NoReturn:
-        """Have all ranks start anew, whatever the other threads of this process are doing."""
+        """Restart all ranks, regardless of what the other threads of this process are doing."""
         if self.is_behind and self._changed.acquire(timeout=ORDER_TIMEOUT_S):
-            # The member's thread tells the survivors, if it can. Otherwise they hear it from their workers.
+            # The recovery thread notifies the survivors if it can. Otherwise their workers do.
             self._obstacle = reason
             self._changed.notify_all()
             self._changed.release()
@@ -154,7 +160,10 @@ class Member:
         self._restart(reason)
 
     def _await(self, condition: Callable[[], object]) -> None:
-        """Wait, with the lock held, for the member's thread. Restart if that needs a module which the script is still importing."""
+        """Wait for the recovery thread to make ``condition`` true. The caller must hold the lock.
+
+        Restart if that thread is deadlocked on a module that the script is still importing.
+        """
         module, since_s = None, 0.0
         while not self._changed.wait_for(condition, LOOK_S):
             if (awaited := awaited_by(self._thread.ident)) != module:
@@ -165,7 +174,7 @@ class Member:
                     "train in a function that is called after the import"
                 )
 
-    # --- its own thread ----------------------------------------------------------------------------------------
+    # --- the recovery thread -----------------------------------------------------------------------------------
 
     def _live(self) -> None:
         try:
@@ -181,7 +190,7 @@ class Member:
             self._restart(f"the recovery has failed ({error})")
 
     def _await_failure(self) -> bool:
-        """False: this rank has left."""
+        """Wait until a rendezvous is needed and return True, or return False once this rank has left."""
         with self._changed:
             self._changed.wait_for(lambda: self._has_left or self.group.broken or self._is_new)
             if self._has_left:
@@ -198,33 +207,34 @@ class Member:
         if (group := self._worker.next_group(waiting)) is None:
             self._restart("a rank's number or the world size has changed")
         self._marks = Marks(left_at=left_at)
-        # A rank may wait for hours at its exit. Whether a job hangs is the coordinator's to say.
+        # A rank may wait for hours at its exit. The coordinator decides whether a job hangs.
         group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake
         self.group = group
         return group
 
     def _meet(self, group: RankGroup) -> None:
+        """Connect to the new generation, agree on a plan, transfer state, and wait for newcomers to catch up."""
         group.open()
-        met_at, everybody = host_time(), Transport(group, group.ranks, "meeting")
+        met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
         own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step
-        told = everybody.gather(msgspec.msgpack.encode(own))
-        rows = [msgspec.msgpack.decode(one, type=tuple[Standing, int]) for one in told]
+        messages = transport.gather(msgspec.msgpack.encode(own))
+        rows = [msgspec.msgpack.decode(message, type=tuple[Standing, int]) for message in messages]
         if len({standing.format for standing, _ in rows}) > 1:
-            # Older ranks do not notice, and hear it from their workers.
+            # Ranks of an older version do not detect this; their workers notify them.
             self._restart("its processes run different versions of DistroML")
-        decided = plan([standing for standing, _ in rows])
-        if isinstance(decided, Restart):
-            self._restart_together(everybody, decided.reason)
-        if decided is None and self.is_behind:  # its script has left out torch's own rendezvous
+        decision = plan([standing for standing, _ in rows])
+        if isinstance(decision, Restart):
+            self._restart_together(transport, decision.reason)
+        if decision is None and self.is_behind:  # its script has skipped torch's own rendezvous
             self._restart("all survivors were lost before a new process had their state")
         source = "scratch"
-        if isinstance(decided, Resume):
+        if isinstance(decision, Resume):
             if self._is_new:
                 with self._changed:
                     self.has_recovered = self.is_behind = True
                     self._changed.notify_all()
-            self.holdings.exchange(group, decided, self._count)
-            self.has_recovered, source = True, f"rank {decided.source}"
+            self.holdings.exchange(group, decision, self._count)
+            self.has_recovered, source = True, f"rank {decision.source}"
             self._common_step = max(step for _, step in rows)
             self.step = max(self.step, self._common_step)
         self._mark(met_at=met_at, source=source)
@@ -239,17 +249,17 @@ class Member:
                 self._obstacle = (
                     f"the new process has not caught up within {CATCH_UP_LIMIT_S / 60:.0f} minutes"
                 )
-        if decided is not None and (obstacle := max(everybody.gather(self._obstacle.encode()))):
-            self._restart_together(everybody, obstacle.decode())
+        if decision is not None and (obstacle := max(transport.gather(self._obstacle.encode()))):
+            self._restart_together(transport, obstacle.decode())
         if self._marks.restored_at is None:
             self.restored(self.step)
         with self._changed:
             self._is_open = True
             self._changed.notify_all()
 
-    def _restart_together(self, everybody: Transport, reason: str) -> NoReturn:
+    def _restart_together(self, transport: Transport, reason: str) -> NoReturn:
         with suppress(CollectiveBroken):
-            everybody.gather(b"")  # a rank that has yet to hear of it would wait for another try
+            transport.gather(b"")  # an uninformed rank would wait for another attempt
         self._restart(reason)
 
     def _restart(self, reason: str) -> NoReturn:

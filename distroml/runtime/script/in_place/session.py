@@ -1,4 +1,4 @@
-"""The one session of a process: whether it recovers in place, and its life from ``init_process_group`` to its exit."""
+"""The process-wide session of recovery in place, from ``init_process_group`` until exit."""
 
 from __future__ import annotations
 
@@ -30,30 +30,33 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 class Session:
-    """Implements ``steps.Recovery`` with survivors. Before ``connect`` it only remembers a reason to fall back."""
+    """The ``steps.Recovery`` implementation in which surviving ranks continue to run.
+
+    Before ``connect``, it only records a reason to fall back.
+    """
 
     def __init__(self) -> None:
         self.member: Member | None = None
         self.loop: Loop | None = None
         self.logs: Logs | None = None
         self.wrappers: WeakKeyDictionary[DistributedDataParallel, object] = WeakKeyDictionary()
-        """Each DDP object, with the group of its reducer."""
+        """The process group of each DDP object's reducer."""
         self.is_between_steps = True
         self._has_begun = False
         self._reason, self._pid = "", 0
         self._channels: dict[str, Channel] = {}
         self._groups_made: Counter[tuple[int, ...]] = Counter()
         self._updates = 0
-        """Steps of optimizers since the last top."""
+        """The number of optimizer steps since the last step boundary."""
 
     @property
     def reason(self) -> str:
-        """Why it has fallen back; empty if it has not."""
+        """The reason why recovery in place was disabled, or an empty string."""
         return self._reason if self.loop is None else self.loop.reason
 
     @property
     def active_loop(self) -> Loop | None:
-        """None after falling back, and in a forked child, which has none of the threads."""
+        """The loop, or None after a fallback and in a forked child, which has none of the threads."""
         return self.loop if not self.reason and os.getpid() == self._pid else None
 
     @property
@@ -69,7 +72,7 @@ class Session:
         return self.member is not None and self.member.has_recovered
 
     def connect(self, address: str) -> None:
-        """Meet the other ranks."""
+        """Rendezvous with the other ranks through the worker's relay, or fall back if it is unreachable."""
         try:
             self.member, self._pid = Member(address), os.getpid()
         except DistroMLError:
@@ -109,7 +112,7 @@ class Session:
             loop.end()
 
     def needs_plain(self, reason: str) -> None:
-        """Fall back, and return if torch's own groups work."""
+        """Fall back to torch's own process groups, or restart all ranks if a recovery has broken those."""
         assert self.member is not None
         self.fall_back(reason)
         if self.member.has_recovered:
@@ -117,7 +120,10 @@ class Session:
 
     @contextmanager
     def making_groups(self) -> Iterator[bool]:
-        """Says whether torch's own can be made: a new process could not meet survivors that have passed this point."""
+        """Guard the creation of a process group, and yield whether torch's own group can be created.
+
+        After a recovery it cannot: a newcomer could not rendezvous with survivors that have passed this point.
+        """
         assert self.member is not None
         with self.member.unrecoverable("a rank was lost while the ranks made a process group"):
             yield not self.member.has_recovered
@@ -134,7 +140,7 @@ class Session:
                 loop.sends_first_weights = False
 
     def channel(self, members: Sequence[int]) -> Channel:
-        """For a new group; the default one has no ``members``."""
+        """Return the channel for a new process group. Empty ``members`` stand for the default group."""
         assert self.loop is not None
         name = WORLD
         if ranks := tuple(members):
@@ -142,8 +148,8 @@ class Session:
             name = f"group {self._groups_made[ranks]} of {ranks}"
             self.loop.made_group()
         if name not in self._channels:
-            everybody = range(self.loop.member.group.world_size)
-            self._channels[name] = Channel(self.loop, name, ranks or everybody)
+            all_ranks = range(self.loop.member.group.world_size)
+            self._channels[name] = Channel(self.loop, name, ranks or all_ranks)
         return self._channels[name]
 
     def top_of_step(self, step: int, state: State, position: Any) -> None:
@@ -159,18 +165,18 @@ class Session:
             self._updates, self.is_between_steps = 0, True
         if (
             is_first and loop.top <= OPENING + 1
-        ):  # so that the notes of the first top are known at once
+        ):  # exchange the notes of the first step boundary immediately
             self.meet(Kind.AGREEMENT)
 
     @contextmanager
     def _keeping_logs(self, state: State, *, is_joining: bool) -> Iterator[None]:
-        """Make the script's logs part of the state that is taken, or restored, at a top."""
+        """Include the script's logs in the state that the block captures or restores at a step boundary."""
         if self.logs is None:
             yield
             return
         state.own = {**state.own, "logs": self.logs}
         if is_joining:
-            self.logs.flush()  # what it wrote on its way must be on disk to be undone
+            self.logs.flush()  # output from the setup must be on disk before it can be undone
             yield
             self.logs.rewind_and_warn()
         else:
@@ -178,7 +184,7 @@ class Session:
             yield
 
     def updated(self) -> None:
-        """An optimizer has made a step."""
+        """Record an optimizer step, and fall back if it is outside the loop of a supported framework."""
         if torch.compiler.is_compiling() or (loop := self.active_loop) is None:
             return
         self._updates += 1
@@ -187,7 +193,7 @@ class Session:
             loop.fall_back("it trains outside of the loop of a supported framework")
 
     def meet(self, kind: Kind) -> None:
-        """A collective of ours with all ranks, unless they know that they have fallen back."""
+        """Run an internal barrier with all ranks, unless the group has fallen back."""
         if (world := self._channels.get(WORLD)) is not None:
             world.drain()
             if not world.has_fallen_back:
@@ -209,32 +215,32 @@ class Session:
         self._gather(b"" if loop is None else str(loop.checksum()).encode(), is_repeatable=True)
 
     def _gather(self, own: bytes, *, is_repeatable: bool) -> bytes:
-        """What all ranks have sent; nothing once they have fallen back."""
-        world, found = self._channels.get(WORLD), bytearray()
+        """Gather and concatenate ``own`` from all ranks. The result is empty after a fallback."""
+        world, gathered = self._channels.get(WORLD), bytearray()
         if world is not None and not world.has_fallen_back and os.getpid() == self._pid:
             operation = Operation(Kind.AGREEMENT, tensor_of(own), is_repeatable=is_repeatable)
             world.submit(
-                operation, lambda result: found.extend(result.tolist()), lambda: None, waits=True
+                operation, lambda result: gathered.extend(result.tolist()), lambda: None, waits=True
             )
-        return bytes(found)
+        return bytes(gathered)
 
     def decide(self, value: Any) -> Any:
-        world, found = self._channels.get(WORLD), [value]
+        world, decision = self._channels.get(WORLD), [value]
         if world is None or world.has_fallen_back or os.getpid() != self._pid:
             return value
         sent = tensor_of(pickle.dumps(value) if world.rank == 0 else b"")
 
         def deliver(result: Tensor) -> None:
             if len(result):
-                found[0] = pickle.loads(tensor_view(result))
+                decision[0] = pickle.loads(tensor_view(result))
 
         operation = Operation(Kind.DECISION, sent, root=0, is_repeatable=False)
         world.submit(operation, deliver, lambda: None, waits=True)
         self.meet(Kind.AGREEMENT)
-        return found[0]
+        return decision[0]
 
     def exit(self) -> None:
-        """Wait until all ranks have come here: one that is lost in its final save needs the others."""
+        """Wait until all ranks have reached their exit, because a rank lost in its final save needs the others."""
         loop, world = self.loop, self._channels.get(WORLD)
         if loop is None or world is None or os.getpid() != self._pid:
             return
@@ -246,7 +252,7 @@ class Session:
             return
         loop.exit()
         with suppress(DistroMLError, CollectiveBroken):  # the others are elsewhere, or gone
-            self.meet(Kind.EXIT)  # it compares the weights, so it comes before a save is kept
+            self.meet(Kind.EXIT)  # compares the weights, so it precedes accepting a save
             log.keep_saves()
             self.meet(Kind.EXIT)
             if not loop.reason:

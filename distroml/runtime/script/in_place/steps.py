@@ -1,6 +1,7 @@
-"""What the support of a framework calls. All of it is harmless in a script that does not recover in place.
+"""The recovery API for framework integrations. It is harmless in scripts that do not recover in place.
 
-Survivors serve these calls, unless the framework has asked for ``restart_from_memory``. Then every process of a restart is a new one.
+By default, surviving processes continue and a newcomer catches up. After ``restart_from_memory``, a failure restarts
+every process from a memory snapshot instead.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ T = TypeVar("T")
 
 
 class Recovery(Protocol):
-    """A way of recovering a training. Each member stands for the function of the same name here."""
+    """A recovery mechanism. Each member implements this module's function of the same name."""
 
     is_between_steps: bool
 
@@ -75,15 +76,16 @@ _from_memory: Callable[[], Recovery] | None = None
 
 
 def offer(make: Callable[[], Recovery]) -> None:
-    """Provide what ``restart_from_memory`` uses."""
+    """Register the factory of the ``Recovery`` that ``restart_from_memory`` switches to."""
     global _from_memory
     _from_memory = make
 
 
 def restart_from_memory(what: str) -> None:
-    """Have all ranks restart from snapshots after a failure, since survivors cannot keep ``what``, such as "FSDP".
+    """Switch to restarting all ranks from memory snapshots after a failure.
 
-    All ranks call this before their first step. Before ``init_process_group`` it leaves the groups to torch.
+    ``what`` names the feature that rules out survivors, such as "FSDP". All ranks call this before their first step. If
+    it is called before ``init_process_group``, torch's own process groups are used.
     """
     global _recovery
     if session.reason:
@@ -94,52 +96,58 @@ def restart_from_memory(what: str) -> None:
 
 
 def restarts_from_memory() -> bool:
+    """Return whether ``restart_from_memory`` has taken effect."""
     return _recovery is not session
 
 
 def leave(reason: str) -> None:
-    """Leave the recovery to the script's own loop."""
+    """Disable this recovery because the script's own loop provides one."""
     _recovery.leave(reason)
 
 
 def is_active() -> bool:
-    """Whether the ranks have met or will restart from memory, and this one has not fallen back."""
+    """Return whether recovery in place or from memory is set up, and this rank has not fallen back."""
     return _recovery.is_active
 
 
 def fall_back(reason: str) -> None:
-    """From now on a failure restarts the script, and the log says why. Before ``init_process_group`` it leaves all to torch."""
+    """Disable recovery in place and log ``reason``, so that a failure restarts the script.
+
+    If it is called before ``init_process_group``, torch's own process groups are used.
+    """
     _recovery.fall_back(reason)
 
 
 def restart(reason: str) -> NoReturn:
-    """Have all ranks restart from the script's own save.
+    """Restart all ranks from the script's own checkpoint.
 
     Raises:
-        DistroMLError: the ranks have not met.
+        DistroMLError: the rendezvous has not taken place.
     """
     _recovery.restart(reason)
 
 
 def resume_point() -> ResumePoint | None:
-    """Return where this process is to resume, if it replaces a lost rank and has yet to get there."""
+    """Return the point at which this newcomer must resume, or None if there is none or it was reached."""
     return _recovery.resume_point()
 
 
 def steer() -> ResumePoint | None:
-    """Return the ``resume_point`` of a process that now leaves the path that the others took.
+    """Declare that a newcomer now skips ahead to its ``resume_point``, and return that point.
 
-    Until its ``top_of_step``, its collectives end as if all ranks had sent what it does.
+    Until its ``top_of_step``, its collectives complete locally, as if all ranks had sent the same data.
     """
     return _recovery.steer()
 
 
 def top_of_step(step: int, state: State, position: Any = None) -> None:
-    """All ranks call this before a step, where no gradient counts any more. A new process gets its state here.
+    """Mark a step boundary, at which the state is captured, or restored in a newcomer.
+
+    All ranks call this before each step, when no accumulated gradient is needed any more.
 
     Args:
-        step: how many are complete.
-        position: what ``resume_point`` is to say beside that; small, and comparable.
+        step: the number of completed steps.
+        position: a small, comparable value that ``resume_point`` returns along with the step.
     """
     _recovery.top_of_step(step, state, position)
 
@@ -150,50 +158,60 @@ def end_of_training() -> None:
 
 
 def before_save() -> None:
-    """All ranks call this before a save.
+    """Prepare for a checkpoint that the script is about to save. All ranks must call this.
 
-    Survivors compare their weights, so that no restart resumes from weights on which they disagree. Ranks that restart from memory
-    take a snapshot at the next top, so that memory is never older than the save.
+    Survivors compare their weights, so that no restart resumes from weights on which they disagree. Ranks that restart
+    from memory take a memory snapshot at the next step boundary, so that it is never older than the checkpoint.
     """
     _recovery.before_save()
 
 
 def check_for_saves() -> None:
-    """Do as ``before_save`` if any rank has saved by itself. All ranks call this before a top, until which that save is unfinished."""
+    """Run ``before_save`` if any rank has saved on its own.
+
+    All ranks call this before a step boundary. Until that boundary, such a save counts as unfinished.
+    """
     _recovery.check_for_saves()
 
 
 def weights_loaded() -> None:
-    """All ranks call this where they have loaded weights. They may differ, but a new process must have what the lost one had."""
+    """Record a checksum of weights that were just loaded. All ranks must call this.
+
+    The weights may differ between ranks, but a newcomer's must equal those of the rank that it replaces.
+    """
     _recovery.weights_loaded()
 
 
 def is_replaying() -> bool:
-    """Whether this process repeats a step that the lost rank had finished, with all of its files."""
+    """Return whether this process is replaying a step that the lost rank had finished, including its files."""
     return (loop := session.active_loop) is not None and loop.is_replaying
 
 
 def has_rewound_logs() -> bool:
-    """Whether this process has put a log back to the step at which it resumed, so that repeated steps must write theirs again."""
+    """Return whether this process has rewound a log file, so that replayed steps must log again."""
     return session.logs is not None and session.logs.were_rewound
 
 
 def is_between_steps() -> bool:
-    """Whether there was no backward pass through DDP since the last top or step of an optimizer."""
+    """Return whether no DDP backward pass has run since the last step boundary or optimizer step."""
     return _recovery.is_between_steps
 
 
 def decide(value: T) -> T:
-    """Rank 0's value, once all ranks have it. A new process gets what the lost one did, whatever it would decide itself."""
+    """Broadcast rank 0's ``value``, and return it once all ranks have it.
+
+    During a replay, a newcomer gets the value that the lost rank got, regardless of its own.
+    """
     return _recovery.decide(value)
 
 
 @contextmanager
 def without_collectives() -> Iterator[None]:
-    """Run code of the script that the other ranks do not run, so that a collective in it raises instead of hanging.
+    """Make collectives in the block raise instead of hanging, for code that only this rank runs.
 
     Raises:
-        DistroMLError: it makes one; or the script has fallen back, so that its collectives are no longer seen.
+        DistroMLError: the block issues a collective, or the script has fallen back, so that its collectives are no
+            longer intercepted.
     """
     if session.reason:
         raise DistroMLError(session.reason)

@@ -41,17 +41,20 @@ def is_library(path: str) -> bool:
 
 
 def is_classifying() -> bool:
-    """Return whether it is ``is_library`` that reads a file now, and not the script."""
+    """Return whether this thread is inside ``is_library``, whose file reads are not the script's."""
     return _thread.get_ident() in _classifying
 
 
 def is_in_environment(path: str) -> bool:
-    """Return whether a path lies where no script saves. The source folder of a library does not count."""
+    """Return whether a path is in the Python environment or DistroML, where scripts do not save.
+
+    The source folder of a library does not count.
+    """
     return path.startswith(_DISTROML) or bool(_rule.is_in_environment(path))
 
 
 def files() -> Iterator[str]:
-    """The files of the functions that are running, the innermost first, without those of this folder."""
+    """Yield the source file of each stack frame, innermost first, skipping those of this package."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if not frame.f_code.co_filename.startswith(_HERE):
@@ -60,7 +63,7 @@ def files() -> Iterator[str]:
 
 
 def is_importing() -> bool:
-    """Whether what happens now is part of importing a library, and nothing that the user's code asked for by itself."""
+    """Return whether the current call comes from importing a library, rather than from the user's code."""
     for path in files():
         if path.startswith("<frozen importlib"):
             return True
@@ -70,7 +73,7 @@ def is_importing() -> bool:
 
 
 def is_within(*modules: str) -> bool:
-    """Whether one of these modules of the standard library is running, by itself or through others of it."""
+    """Return whether the call comes from one of these standard modules, directly or through other ones."""
     wanted = tuple(_STANDARD + name for name in modules)
     for path in files():
         if path.startswith(wanted):
@@ -81,5 +84,5 @@ def is_within(*modules: str) -> bool:
 
 
 def is_user() -> bool:
-    """Whether the user's own code has called into the standard library."""
+    """Return whether the nearest caller outside the standard library is the user's own code."""
     return not is_library(next((path for path in files() if not _is_standard(path)), _STANDARD))

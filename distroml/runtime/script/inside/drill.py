@@ -1,4 +1,4 @@
-"""The part of ``distroml drill`` that runs in each rank: it records the steps, and stops where the drill kills or ends the run.
+"""The in-rank part of ``distroml drill``, which records steps and pauses where the drill kills the run.
 
 All processes of a run append to one file, from which a later process learns where it resumes. ``distroml.local_cluster.drill.records``
 describes the records.
@@ -30,37 +30,37 @@ if TYPE_CHECKING:
     from .imports import Imports
 
 SAMPLED_ELEMENTS = 1024
-"""Elements of each tensor by which a step is recognized. Only the last step reads all weights."""
+"""The number of elements per tensor that identify a step. Only the last step reads all weights."""
 CHUNK_ELEMENTS = 2**24
-"""Elements that are copied from a device at a time."""
+"""The number of elements copied from a device at a time."""
 SAVE_SUFFIXES = (".bin", ".ckpt", ".distcp", ".npz", ".pkl", ".pt", ".pth", ".safetensors", ".tar")
 
 
 def install(
     orders: str, imports: Imports, gate: Gate | None, loop_step: Callable[[], int | None]
 ) -> None:
-    """Follow the drill's orders in this process.
+    """Install the drill's hooks and seeds in this process, as configured by the JSON in ``orders``.
 
     Args:
-        loop_step: gives the number of the current step, if the script's loop reports one.
+        loop_step: returns the number of the current step, if the script's loop reports one.
     """
-    given = json.loads(orders)
-    recorder = Recorder(given, loop_step)
+    settings = json.loads(orders)
+    recorder = Recorder(settings, loop_step)
     imports.after("torch.optim.optimizer", recorder.watch_optimizers)
     imports.after("torch.autograd", lambda module: wrap(module, "backward", recorder.backward))
     if gate is None:
         recorder.check_saves()
     else:
         gate.on_release.append(recorder.check_saves)
-    if given["seed"] is not None:
-        seed = given["seed"] + int(os.environ["RANK"])
+    if settings["seed"] is not None:
+        seed = settings["seed"] + int(os.environ["RANK"])
         imports.after("random", lambda module: module.seed(seed))
         imports.after("numpy.random", lambda module: module.seed(seed))
         imports.after("torch", lambda module: module.manual_seed(seed))
 
 
 class Recorder:
-    """Numbers the steps of one process as those of the whole run, and records them."""
+    """A recorder of one process's steps, which numbers them consistently across restarts."""
 
     def __init__(self, orders: dict[str, Any], loop_step: Callable[[], int | None]) -> None:
         self._orders, self._loop_step = orders, loop_step
@@ -69,14 +69,14 @@ class Recorder:
         self._active: dict[int, Any] = {}
         """The optimizers that have made an update. They must outlive a ``main()``, for the digest at the exit."""
         self._updated: set[int] = set()
-        """The keys of those that took part in the current step."""
+        """The keys of the optimizers that have made an update in the current step."""
         self._step = self._depth = self._pid = self._rank = 0
         self._ranks = 1
         self._has_hook = False
         self._last_loop_step: int | None = None
         self._before: dict[str, Any] = {}
         self._update_count: int | None = None
-        """What the optimizers had counted after the last update of this process."""
+        """The optimizers' own step count after the last update in this process."""
         self._kill_step: int | None = orders["kill_step"]
         self._missing: list[str] = []
 
@@ -92,11 +92,11 @@ class Recorder:
             wrap(module.Optimizer, "add_param_group", add_group)
 
     def check_saves(self) -> None:
-        """Note which saves are missing, before the script can change any."""
+        """Record which checkpoint files are missing, before the script can change any."""
         self._missing = missing_saves(self._read(), self._folder)
 
     def backward(self, backward: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-        """Stop for the kill before any gradient of its step is exchanged, so that no rank can finish that step."""
+        """Run a backward pass, but pause for the kill first if it is due, so that no rank finishes that step."""
         if self._step + 1 == self._kill_step and len(self._updated) == len(self._active):
             last = self._last_loop_step
             self._reach_kill(self._marks(), None if last is None else last + 1)
@@ -135,7 +135,7 @@ class Recorder:
             if self._step + 1 == self._kill_step:  # no backward pass was seen to begin this step
                 self._reach_kill(self._before, loop_step)
             self._step += 1
-        else:  # a further optimizer of this step, or an elastic loop repeats it
+        else:  # another optimizer in the same step, or an elastic loop repeats the step
             self._updated.add(key)
             return
         self._updated = {key}
@@ -146,10 +146,10 @@ class Recorder:
             _await_kill()
 
     def _first_step(self, loop_step: int | None) -> int:
-        earlier = [one for one in self._read() if "sample" in one]
-        if not any(one["kind"] == "kill" for one in earlier):
+        earlier = [record for record in self._read() if "sample" in record]
+        if not any(record["kind"] == "kill" for record in earlier):
             return 1
-        own = [one for one in earlier if one["rank"] == self._rank]
+        own = [record for record in earlier if record["rank"] == self._rank]
         if own:
             self._kill_step = None
         return matching_step(own, {**self._before, "loop_step": loop_step})
@@ -174,14 +174,19 @@ class Recorder:
         }
 
     def _is_watched(self) -> bool:
-        """Return whether an optimizer's state is hidden until its update. Reading it would make recovery in place copy it in each step."""
+        """Return whether recovery in place is watching an optimizer's state.
+
+        Reading the state then would force a copy of it in every step.
+        """
         return any("state" not in vars(optimizer) for optimizer in self._optimizers)
 
     def _count_updates(self) -> int:
         counts = [0]
         for optimizer in self._optimizers:
             with contextlib.suppress(Exception):  # its state may be anything
-                counts += [int(one["step"]) for one in optimizer.state.values() if "step" in one]
+                counts += [
+                    int(state["step"]) for state in optimizer.state.values() if "step" in state
+                ]
         return max(counts)
 
     def _whole_digest(self) -> str:
@@ -205,15 +210,16 @@ class Recorder:
     def _write(self, kind: str, step: int, **fields: object) -> None:
         fields.update(kind=kind, step=step, at_ns=time.time_ns())
         fields.update(pid=self._pid, rank=self._rank, ranks=self._ranks)
-        # A file from open() would be taken for a log of the script, which a recovery puts back.
+        # A file from open() would be mistaken for a log of the script, which a recovery rewinds.
         with io.FileIO(self._orders["records"], "a") as file:
             file.write(json.dumps(fields).encode() + b"\n")
 
 
 def matching_step(earlier: list[dict[str, Any]], marks: dict[str, Any]) -> int:
-    """Find the recorded step that began from the same state as a new process does; 1 if there is none.
+    """Return the recorded step that started from the state described by ``marks``, or 1 without records.
 
-    The weights decide. Counters settle ties, as after a step with a learning rate of 0, and stand in if a save rounds the weights.
+    The weights decide. Counters break ties, as after a step with a learning rate of 0, and are the fallback if a
+    checkpoint rounds the weights.
     """
 
     def likeness(record: dict[str, Any]) -> tuple[int, ...]:
@@ -236,12 +242,12 @@ def missing_saves(records: list[dict[str, Any]], folder: str) -> list[str]:
 def digest(tensors: Iterable[Any], *, sampled: bool) -> str:
     """Hash this rank's part of some tensors, in any order. The result is empty if they cannot be read."""
     try:
-        each = sorted(_hash(tensor, sampled=sampled) for tensor in tensors)
+        hashes = sorted(_hash(tensor, sampled=sampled) for tensor in tensors)
     except Exception as error:  # a subclass of Tensor may refuse anything
         if not sampled:
             sys.stderr.write(f"distroml: the drill cannot read the weights: {error!r}\n")
         return ""
-    return hashlib.sha256(b"".join(each)).hexdigest() if each else ""
+    return hashlib.sha256(b"".join(hashes)).hexdigest() if hashes else ""
 
 
 def _hash(tensor: Any, *, sampled: bool) -> bytes:
@@ -260,17 +266,19 @@ def _hash(tensor: Any, *, sampled: bool) -> bytes:
 
 def _parameters(optimizers: Iterable[Any]) -> list[Any]:
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
-    return list({id(one): one for group in groups for one in group["params"]}.values())
+    return list(
+        {id(parameter): parameter for group in groups for parameter in group["params"]}.values()
+    )
 
 
 def _uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
-    """Keep ``torch.compile`` from tracing a hook of a compiled step. Torch 2.0 cannot be told that."""
+    """Prevent ``torch.compile`` from tracing ``hook``. On torch 2.0, which cannot, return it unchanged."""
     compiler = getattr(sys.modules["torch"], "compiler", None)
     return compiler.disable(hook) if compiler else hook
 
 
 def _place() -> tuple[int, int]:
-    """Return this rank and the number of ranks. Only torch knows them if the script starts its own."""
+    """Return the rank and world size. Only torch knows them if the script spawns its own ranks."""
     distributed: Any = sys.modules["torch.distributed"]
     if distributed.is_available() and distributed.is_initialized():
         return distributed.get_rank(), distributed.get_world_size()

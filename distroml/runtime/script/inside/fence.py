@@ -1,9 +1,8 @@
-"""Stops a standby process before the first thing that others could see, or that may be different when its turn comes.
+"""Interception of a standby process's first side effect, or first read of something that may change.
 
-It may import, compute, and read its own code. It waits at the gate before it writes, reads anything
-else, asks where the other ranks are, uses the network or a GPU, starts a process, or trains. What
-libraries do outside of the run's folder while they are imported is allowed: they probe and fill
-caches, and a process that waited there would save nothing.
+A standby process may import, compute, and read its own code. It waits at the gate before it writes, reads anything
+else, looks up the other ranks, uses the network or a GPU, starts a process, or trains. Libraries may act outside the
+run's folder while they are imported: they probe and fill caches, and a process that waited there would save no time.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from .imports import Imports
 
 BUDGET_S = 30
-"""CPU time that it may use beside imports."""
+"""The CPU time that a standby process may use outside of imports."""
 _SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
 _SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -65,7 +64,7 @@ _UNSEEN = {
 }
 """Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
 _DEVICE_CALLS = ("_lazy_init", "set_device")
-"""Where the module of an accelerator, such as ``torch.cuda``, begins to use one. Counting devices takes nothing of them."""
+"""The functions by which a module such as ``torch.cuda`` starts to use a device. Counting uses none."""
 _USES_OF_A_LIST = (
     *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
     *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
@@ -86,7 +85,7 @@ class _Arguments(list):  # type: ignore[type-arg]
 
 
 class _Unbound(functools.partial):  # type: ignore[type-arg]
-    """Stands in for a built-in function, which a class does not bind as a method. Python 3.14 binds a plain partial."""
+    """A partial that, like a built-in function, is never bound as a method. Python 3.14 binds plain ones."""
 
     def __get__(self, instance: object, owner: type | None = None) -> _Unbound:
         return self
@@ -120,7 +119,7 @@ class Fence:
             if event in _EVENTS and self._gate.holds and not callers.is_classifying():
                 self._on_event(event, arguments)
 
-        sys.addaudithook(on_event)  # it stays for good, and a method would cost twice as much
+        sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
         signal.signal(signal.SIGURG, self._on_release)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
@@ -174,18 +173,18 @@ class Fence:
         return path.replace(self._folder, "", 1)
 
     def _watch_lookups(self, name: str) -> None:
-        look = getattr(os, name)
-        watched = functools.update_wrapper(_Unbound(self._before_lookup, look), look)
-        for able in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
-            if look in able:
-                able.add(watched)
+        lookup = getattr(os, name)
+        watched = functools.update_wrapper(_Unbound(self._before_lookup, lookup), lookup)
+        for supported in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+            if lookup in supported:
+                supported.add(watched)
         setattr(os, name, watched)
-        self._gate.on_open.append(lambda: setattr(os, name, look))
+        self._gate.on_open.append(lambda: setattr(os, name, lookup))
 
     def _before_lookup(self, look: Callable[..., Any], path: Any, *more: Any, **named: Any) -> Any:
         if self._gate.holds and not callers.is_classifying():
-            for found in _paths([path]):
-                self._before_reading(found)
+            for absolute_path in _paths([path]):
+                self._before_reading(absolute_path)
         return look(path, *more, **named)
 
     # --- variables, libraries, time ----------------------------------------------------------------------------
@@ -219,7 +218,7 @@ class Fence:
             wrap(getattr(module, kind, None) if kind else module, name, self._before_call)
 
     def _watch_accelerators(self, torch: Any) -> None:
-        """Those that torch has now, and those that a plugin adds later."""
+        """Intercept device use in torch's current accelerator modules, and in those that plugins add later."""
         for module in list(vars(torch).values()):
             self._watch_device_module(module)
         if self._gate.holds and hasattr(torch, "_register_device_module"):
@@ -232,9 +231,11 @@ class Fence:
     def _watch_device_module(self, module: Any) -> None:
         if isinstance(module, type(sys)) and _DEVICE_CALLS[0] in vars(module):
             self._watch_calls(_DEVICE_CALLS, module)
-            for name, one in list(sys.modules.items()):  # these have imported the functions by name
+            for name, submodule in list(
+                sys.modules.items()
+            ):  # these have imported the functions by name
                 if name.startswith(f"{module.__name__}."):
-                    self._watch_calls(_DEVICE_CALLS, one)
+                    self._watch_calls(_DEVICE_CALLS, submodule)
 
     def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._gate.wait(f"calls {function.__name__}")
@@ -249,14 +250,18 @@ class Fence:
             self._gate.wait(f"computes for more than {BUDGET_S} s", run_ahead=False)
 
 
-def _paths(given: Any) -> list[str]:
-    """The absolute paths among some arguments, without those that say nothing of anybody's work."""
+def _paths(arguments: Any) -> list[str]:
+    """Return the arguments that are paths, made absolute, except system files and bytecode caches."""
     named = [
-        one or "." for one in given if one is None or isinstance(one, (str, bytes, os.PathLike))
+        value or "."
+        for value in arguments
+        if value is None or isinstance(value, (str, bytes, os.PathLike))
     ]
-    paths = [os.path.abspath(os.fsdecode(one)) for one in named]
+    paths = [os.path.abspath(os.fsdecode(path)) for path in named]
     return [
-        one for one in paths if not (one + os.sep).startswith(_SYSTEM) and "/__pycache__" not in one
+        path
+        for path in paths
+        if not (path + os.sep).startswith(_SYSTEM) and "/__pycache__" not in path
     ]
 
 

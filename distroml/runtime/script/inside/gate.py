@@ -1,4 +1,4 @@
-"""Where a standby process waits until its worker releases it. ``fence`` says when it has come there."""
+"""The point where a standby process blocks until its worker releases it. ``fence`` decides when."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ _stat = os.stat  # the fence replaces it
 
 
 class Gate:
-    """Closed at first, then open for good.
+    """A one-shot gate that blocks a standby process until its worker releases it.
 
     Args:
-        descriptor: a pipe that delivers the generation's variables and added arguments, or ends where the process is not needed.
+        descriptor: a pipe that delivers the generation's environment variables and extra arguments. It is closed
+            without data if the process is not needed.
     """
 
     def __init__(self, directory: str, descriptor: int, line: Line, imports: Imports) -> None:
@@ -38,12 +39,12 @@ class Gate:
         self._line, self._imports = line, imports
         with open(os.path.join(directory, ORDERS), "rb") as file:
             self.orders = json.load(file)
-        """As ``processes.program.StandbyOrders``."""
+        """The worker's settings, with the fields of ``processes.program.StandbyOrders``."""
         self.on_open: list[Callable[[], object]] = []
         self.on_release: list[Callable[[], object]] = []
-        """Called later than those, when the process has its variables."""
+        """Callbacks that run after ``on_open``, once the generation's environment variables are set."""
         self.arguments = sys.argv
-        """Gets the arguments that are added to the command."""
+        """The list to which the command's extra arguments are appended on release."""
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
         self._closed = True
@@ -53,20 +54,20 @@ class Gate:
 
     @property
     def holds(self) -> bool:
-        """Whether this thread would have to wait; what the gate does itself is free."""
+        """Whether the calling thread must wait at the gate. The gate's own operations are exempt."""
         return self._closed and not getattr(self._own, "busy", False)
 
     def saw(self, path: str) -> None:
-        """The script has accessed a file that is not expected to change. If it does, the script restarts."""
+        """Record that the script has accessed a file. If it changes before the release, the script restarts."""
         if path not in self._seen:
             self._seen[path] = _signature(path)
 
     def writes(self, path: str) -> None:
-        """The process writes a private file, as a library does that generates a module. That change needs no restart."""
+        """Exempt a private file that this process writes, such as a generated module, from the change check."""
         self._seen.pop(path, None)
 
     def wait(self, before: str, *, run_ahead: bool = True) -> None:
-        """Return when the process is a rank; ``before`` says what it was about to do."""
+        """Block until the process is released as a rank. ``before`` describes what it was about to do."""
         if not self.holds:
             return
         is_main = threading.current_thread() is threading.main_thread()
@@ -94,16 +95,18 @@ class Gate:
 
     def _released(self) -> tuple[dict[str, str], list[str]]:
         with open(self._descriptor, "rb", closefd=False) as pipe:
-            told = pipe.read()
-        if not told:
+            message = pipe.read()
+        if not message:
             os._exit(0)  # exit handlers could have effects
-        variables, words = json.loads(told)
+        variables, words = json.loads(message)
         return variables, words
 
     def _open(self, variables: dict[str, str], words: list[str]) -> None:
         for undo in self.on_open:
             undo()
-        changed = [path for path, was in self._seen.copy().items() if _signature(path) != was]
+        changed = [
+            path for path, signature in self._seen.copy().items() if _signature(path) != signature
+        ]
         with contextlib.suppress(OSError):
             self._take_streams(shows_held=not changed)
             if changed:
@@ -140,9 +143,9 @@ class Gate:
 
 
 def _signature(path: str) -> object:
-    """A value that changes when a file does. For a directory only its existence counts."""
+    """Return a value that changes when a file does. For a directory, only its existence counts."""
     try:
-        found = _stat(path)
+        status = _stat(path)
     except (OSError, ValueError):
         return None
-    return stat.S_ISDIR(found.st_mode) or (found.st_size, found.st_mtime_ns)
+    return stat.S_ISDIR(status.st_mode) or (status.st_size, status.st_mtime_ns)

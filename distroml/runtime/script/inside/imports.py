@@ -1,7 +1,8 @@
-"""Watches what a script imports: to hook into libraries once they are there, and for its standby process to import ahead.
+"""Import hooks for patching libraries, and a record of imports for the standby process to preload.
 
-Much is imported late, such as torch's compiler by the first optimizer. A standby process that waits has the time for it. But a
-library may read variables or ``sys.path`` that the script sets further on, so each import is noted with how far that had got.
+Many modules are imported late, such as torch's compiler by the first optimizer, and a waiting standby process has time
+for them. But a library may read environment variables or ``sys.path`` entries that the script sets later, so each
+import is recorded with the state of those settings.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ _IS_RUNNING = "_initializing"
 
 
 class Imports:
-    """A finder for the front of ``sys.meta_path`` that finds nothing by itself.
+    """A ``sys.meta_path`` finder that runs post-import hooks and records imports, but finds nothing itself.
 
     Args:
-        notes: the file in which imports are noted. Only the first process of a script does that.
+        notes: the file in which imports are recorded. Only the first process of a script writes it.
     """
 
     def __init__(self, notes: str) -> None:
@@ -48,7 +49,7 @@ class Imports:
             os.putenv = functools.partial(self._put_variable, os.putenv)
 
     def after(self, name: str, hook: Callable[[Any], None]) -> None:
-        """Call ``hook`` with a module once it has been run, before anybody else gets it."""
+        """Call ``hook`` with module ``name`` as soon as it has been executed, or now if it already has."""
         if name not in sys.modules:
             self._hooks.setdefault(name, []).append(hook)
         elif getattr(spec := getattr(sys.modules[name], "__spec__", None), _IS_RUNNING, False):
@@ -74,7 +75,7 @@ class Imports:
         return spec
 
     def run_ahead(self, notes: bytes, goes_on: Callable[[], bool]) -> None:
-        """Import the libraries that another process noted, in its order: with cycles, another order may fail."""
+        """Import the libraries that another process recorded, in the same order, which matters for cycles."""
         for line in notes.decode(errors="replace").split("\n")[:-1]:
             name, _, stage = line.partition(" ")
             if not goes_on():
@@ -83,19 +84,19 @@ class Imports:
                 self._tried.add(name)
                 with contextlib.suppress(
                     Exception
-                ):  # it failed there too, or will say so in its turn
+                ):  # the script's own import will raise the error if it matters
                     if self._may_run_ahead(name, stage):
                         with _without_collections():
                             importlib.import_module(name)
 
     def set_variables(self, variables: dict[str, str]) -> None:
-        """Set variables that the script does not set itself."""
+        """Set environment variables without counting them as changes by the script."""
         before = self._variables_set
         os.environ.update(variables)
         self._variables_set = before
 
     def _find_with_others(self, name: str, path: Any, target: Any) -> ModuleSpec | None:
-        """Ask the finders behind this one.
+        """Find a module with the finders that follow this one in ``sys.meta_path``.
 
         ``importlib.util.find_spec`` would wait for a thread that is importing the parent package, which in turn needs the
         global import lock under which finders run.
@@ -135,7 +136,7 @@ class Imports:
 
 
 class _Hooked:
-    """Stands in for the loader of a module until that is run."""
+    """A loader proxy that runs hooks after the module has been executed."""
 
     def __init__(self, spec: ModuleSpec, hooks: list[Callable[[Any], None]]) -> None:
         self._spec, self._hooks = spec, hooks
@@ -169,7 +170,10 @@ def _call_when_run(spec: Any, hook: Callable[[Any], None]) -> None:
 
 @contextlib.contextmanager
 def _without_collections() -> Iterator[None]:
-    """A large library makes a million objects that stay; collecting among them takes a sixth of the time of its import."""
+    """Disable automatic garbage collection within the block.
+
+    A large library creates a million long-lived objects, and collections take a sixth of its import time.
+    """
     before = gc.get_threshold()
     gc.set_threshold(0)
     try:
@@ -189,7 +193,7 @@ def awaited_by(thread: int | None) -> str | None:
 
 
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
-    """Have ``around(function, *arguments)`` called in place of a function, where this version of a library has it."""
+    """Replace the function ``owner.name`` with a call of ``around(original, *arguments)``, if it exists."""
     function = getattr(owner, name, None)
     if function is None:
         return

@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 ARRIVAL_S, POLL_S = 60.0, 0.02
 """How long a launcher waits for those of the other workers, which may never call one."""
 _LAUNCH = "DISTROML_LAUNCH"
-"""Variable of a rank that has replaced a launcher: how many launchers its script had called before."""
+"""The variable that gives a rank, which replaced a launcher, the number of earlier launches."""
 _PROGRAMS = (
     *("torchrun", "torch.distributed.run", "torch.distributed.launch"),
     *("accelerate", "accelerate-launch", "accelerate.commands.launch"),
 )
-"""These do nothing after their ranks have ended, unlike other callers of torch's launcher."""
+"""The launchers that can be replaced, because they do nothing after their ranks have exited."""
 _AGREED = "agreed"
 _UNCOMPARED = (b"DISTROML_", b"MASTER_", b"PET_", b"NODE_RANK", b"RANK", b"OLDPWD", b"SHLVL", b"_")
-"""How the variables begin that belong to launchers or to the shell."""
+"""The prefixes of launcher and shell variables, which are not compared between workers."""
 
 
 def launch_agent(launch: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-    """Stand in for the function with which torchrun and ``accelerate launch`` start their ranks."""
+    """Wrap the function with which torchrun and ``accelerate launch`` start their ranks."""
     if (_main_module() or os.path.basename(sys.argv[0])) in _PROGRAMS and len(arguments) >= 3:
         config, program, words = arguments[:3]
         if isinstance(program, str):
@@ -53,18 +53,18 @@ def share_ranks(command: list[str], nodes: tuple[int, int], per_node: int) -> No
     workers, (fewest, most) = int(size), nodes
     if fewest <= workers <= most:
         return  # each worker is one of the launcher's nodes
-    why = f"it asks for {most * per_node} ranks, and the job has --workers {workers}"
+    reason = f"it asks for {most * per_node} ranks, and the job has --workers {workers}"
     if fewest * per_node <= workers <= most * per_node:
         number = _count_launch()
-        if AMONG_SURVIVORS in os.environ:  # they are ranks, and are long past their launchers
+        if AMONG_SURVIVORS in os.environ:  # survivors passed their launchers long ago
             _become_rank(command, rank, size, number)
-        why = _agree(command, number, workers)
-        if why == _AGREED:
+        reason = _agree(command, number, workers)
+        if reason == _AGREED:
             if rank == "0":
                 _say(f"the {workers} workers share the launcher's ranks, and each runs one")
             _become_rank(command, rank, size, number)
     _say(
-        f"the launcher on this worker starts {per_node} ranks of its own, since {why}. To make each rank a worker, submit the "
+        f"the launcher on this worker starts {per_node} ranks of its own, since {reason}. To make each rank a worker, submit the "
         "launcher's line itself"
     )
 
@@ -86,7 +86,7 @@ def watch_trl(utils: Any) -> None:
 
 
 def note_rank() -> None:
-    """Record that this process is a rank. A launcher that it calls, as for an evaluation, is its own matter."""
+    """Record that this process is a rank, so that launchers it calls, as for an evaluation, are left alone."""
     with contextlib.suppress(OSError, KeyError), open(_own_file("rank-pid"), "w") as file:
         file.write(str(os.getpid()))
 
@@ -165,9 +165,11 @@ def digest_of_changes() -> str:
         while mark in (inherited := _variables_of(pid)):  # up to the worker's command
             with open(f"/proc/{pid}/stat", "rb") as file:
                 first, pid = inherited, file.read().rpartition(b")")[2].split()[1].decode()
-    changed = sorted(one for one in own - first if not one.startswith(_UNCOMPARED))
+    changed = sorted(variable for variable in own - first if not variable.startswith(_UNCOMPARED))
     # The working directory may have another path on each node.
-    folder = next((one[4:] for one in first if one.startswith(b"PWD=")), os.getcwdb())
+    folder = next(
+        (variable[4:] for variable in first if variable.startswith(b"PWD=")), os.getcwdb()
+    )
     return hashlib.sha256(b"\0".join(changed).replace(folder, b".")).hexdigest()
 
 

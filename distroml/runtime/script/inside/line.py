@@ -1,6 +1,7 @@
-"""How a script reports to its worker: lines of JSON in a named pipe. Also the names that both sides must know.
+"""The pipe through which a script reports to its worker, and the names that both sides share.
 
-A pipe with a name reaches through shells and forks, and short writes of several processes never mix.
+Messages are lines of JSON. A named pipe is reachable through shells and forks, and short writes of several processes
+never interleave.
 """
 
 from __future__ import annotations
@@ -9,62 +10,71 @@ import json
 import os
 
 DIRECTORY = "DISTROML_PROGRAM"
-"""Variable: the directory with the files below. It also marks all processes that descend from one start of a script."""
+"""The variable with the program directory, to which the paths below are relative.
+
+It also marks all processes that descend from one start of a script.
+"""
 GATE = "DISTROML_GATE"
-"""Variable of a standby process: the descriptor on which it is released."""
+"""The variable with the descriptor on which a standby process is released."""
 IN_PLACE = "DISTROML_IN_PLACE"
-"""Variable: 1 if the job asks for recovery in place."""
+"""The variable that is 1 if the job requests recovery in place."""
 JOINS = "DISTROML_JOINS"
-"""Variable of a newcomer among survivors of such a job: when it was started, in nanoseconds of Unix time."""
+"""The variable with the start time (Unix nanoseconds) of a newcomer that recovers in place."""
 AMONG_SURVIVORS = "DISTROML_AMONG_SURVIVORS"
-"""Variable of a script that starts while other ranks have stayed, in place or with ``distroml.elastic``."""
+"""The variable that is set if a script starts among survivors, in place or with ``distroml.elastic``."""
 DRILL = "DISTROML_DRILL"
-"""Variable of a job of ``distroml drill``: its orders, as JSON."""
+"""The variable with the settings of ``distroml drill``, as JSON."""
 LAUNCHER = "DISTROML_LAUNCHER"
-"""Variable of every process below ``distroml-run``: that launcher's private directory."""
+"""The variable with the private directory of ``distroml-run``, set in all of its descendants."""
 ENDPOINT_PORT = "DISTROML_ENDPOINT_PORT"
-"""The port at which several copies of ``distroml-run`` meet, if torchrun would have its store there."""
+"""The variable with the rendezvous port of ``distroml-run``, if torchrun would have its store there."""
 RUN_ID = "DISTROML_RUN_ID"
-"""Variable: the ``TORCHELASTIC_RUN_ID`` that the script was given, unless that is the job's id."""
+"""The variable with the script's original ``TORCHELASTIC_RUN_ID``, unless that is the job's id."""
 STREAMS, HELD_ERRORS = "streams.json", "errors"
-"""Under ``distroml-run``: where the standard streams lead, and the stderr of a standby process."""
+"""The files with the standard streams' targets and a standby process's stderr, under ``distroml-run``."""
 PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
 CAUGHT_UP = "caught-up"
-"""Exists there once such a newcomer has come to the survivors' step."""
+"""The marker file that exists once a newcomer has reached the survivors' step."""
 FILES, BOUNDARIES = "../../files", "../../keeping/boundaries"
-"""From that directory: the working directory, and where each process that trains has a file named by its pid."""
+"""The working directory, and the folder with a boundary file for each training process, named by pid."""
 ORIGINALS = "../../keeping/originals"
-"""See ``in_place.originals``."""
+"""The folder for backups of files that a newcomer changes (``in_place.originals``)."""
 EXTERNAL, JOURNALS = "../../keeping/external", "../../keeping/journals"
-"""See ``workdir.external``."""
+"""The settings and the write journals of an external working directory (``workdir.external``)."""
 NODES, TRANSFERS = "../../keeping/nodes.json", "../../keeping/transfers"
-"""See ``workdir.other_nodes``."""
+"""The list of the job's nodes, and the folder for partial transfers (``workdir.other_nodes``)."""
 MEMORY = "../../keeping/memory"
-"""Has a socket of each worker, which keeps the snapshots of ``distroml.steps``."""
+"""The folder with one socket per worker, through which scripts hand over their memory snapshots."""
 LOG_CLAIMS = "../../keeping/logs"
-"""Says which ranks of this node write which logs."""
+"""The folder that records which ranks of this node write which logs."""
 SAVED, KEPT = f"{BOUNDARIES}/saved", "../../keeping/kept"
-"""The first is touched at the end of a step that saved. The second has a time: what was saved until then is committed."""
+"""The file touched after a step that saved, and the file with the time up to which saves are committed."""
 AGREED = "../../keeping/agreed"
-"""Has a time: what was saved until then is also found by a restart of all ranks."""
+"""The file with the time up to which saves would also be found by a restart of all ranks."""
 COUNT, PASSED_NS, WAITS_AT, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(8)
-"""The 64-bit numbers that such a file begins with; ``detection.boundaries`` explains them. The worker writes the last three."""
+"""The indices of the 64-bit fields at the start of a boundary file.
+
+``detection.boundaries`` explains them. The worker writes the last three.
+"""
 FIELDS_BYTES, BOUNDARIES_BYTES = 64, 4096
-"""After the numbers come the paths that threads are saving, each ended by NUL, and one more NUL."""
+"""The size of the fields, and of the whole boundary file.
+
+The fields are followed by the NUL-terminated paths that threads are saving, and one more NUL.
+"""
 LOCK = "../../keeping/lock"
-"""Held while a worker scans the working directory."""
+"""The lock file that a worker holds while it scans the working directory."""
 FILE_CLOCK = 5
 """CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
 
 
 def is_under_torchrun() -> bool:
-    """Whether a torchrun that the script has started stands between the worker and this process."""
-    given = os.environ.get(RUN_ID, os.environ.get("DISTROML_JOB_ID"))
-    return os.environ.get("TORCHELASTIC_RUN_ID") != given
+    """Return whether this process was started by a torchrun that the script itself has launched."""
+    original_id = os.environ.get(RUN_ID, os.environ.get("DISTROML_JOB_ID"))
+    return os.environ.get("TORCHELASTIC_RUN_ID") != original_id
 
 
 class Line:
-    """The writing end. Without a reader, messages are dropped; the script never fails for that."""
+    """The script's end of the pipe to its worker. Without a reader, messages are silently dropped."""
 
     def __init__(self, directory: str) -> None:
         self._pipe: int | None = None

@@ -1,4 +1,4 @@
-"""What a script's process reports automatically: its steps, and that it meets the other ranks."""
+"""The hooks by which a script's process automatically reports its steps, saves and rendezvous."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
     from .workdir.checkpoint_calls import CheckpointCalls
 
 MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
-"""Escaped, both must fit into one line of the pipe."""
+"""The length limits that let an escaped reason and its advice fit into one line of the pipe."""
 MAX_UNTOLD_STEPS = 16
 current: Rank | None = None
 """This process's rank, if a worker started it."""
 
 
 def install() -> None:
-    """Called once, as the interpreter starts."""
+    """Install all hooks if a worker started this process. Called once at interpreter startup."""
     global current
     directory = os.environ.get(DIRECTORY)
     if not directory:
@@ -93,31 +93,31 @@ def _gate(directory: str, line: Line, imports: Imports) -> Gate:
         Fence(gate, imports).install()
     except BaseException:
         sys.excepthook(*sys.exc_info())
-        os._exit(1)  # Python would go on to run the script, beside the rank that it is to follow
+        os._exit(1)  # or Python would run the script unfenced, next to the active rank
     return gate
 
 
 class Rank:
-    """One process of a script."""
+    """The hooks in one script process, and its reports to the worker. ``script.log`` documents the calls."""
 
     def __init__(self, line: Line, gate: Gate | None, boundaries: Boundaries) -> None:
         self._line, self._gate, self._boundaries = line, gate, boundaries
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None
-        """The process and the thread that made it."""
+        """The pid and thread id that made the latest optimizer step."""
         self._guard: Guard | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
         self._untold: list[tuple[float, int | None, int]] = []
-        """The first steps that were left to a loop to report. It never will if it falls back before it has begun."""
+        """The first steps, withheld for the script's loop to report. They are sent if it falls back too early."""
         self._risks: dict[str, tuple[str, str]] = {}
         """The reason and the advice of each source, the oldest first."""
         self.own_count: Callable[[], int] | None = None
-        """Completed steps, where the script's loop knows them (``distroml.elastic``)."""
+        """A callback that returns the number of completed steps, if the script's loop counts them itself."""
 
     def watch(self, imports: Imports, directory: str) -> None:
-        imports.after("torch", lambda _: None)  # what has a hook is imported without collections
+        imports.after("torch", lambda _: None)  # a hooked module is imported with GC disabled
         imports.after("torch.distributed", lambda _: self._watch_checkpoints(imports, directory))
         imports.after("torch.optim.optimizer", self._watch_optimizers)
         imports.after("torch.serialization", self._watch_files)
@@ -141,19 +141,19 @@ class Rank:
             lambda module: wrap(module, "launch_agent", launchers.launch_agent),
         )
         imports.after("trl.scripts.utils", launchers.watch_trl)
-        for framework in ("jax", "tensorflow"):  # they meet in their own ways
+        for framework in ("jax", "tensorflow"):  # they have their own rendezvous
             imports.after(framework, lambda _: self._line.tell("Met"))
         loading.watch(imports, self._boundaries, self.falls_back)
         imports.after("distroml.runtime.script.elastic.run", lambda _: self._line.tell("Elastic"))
 
     def guard_files(self, directory: str) -> None:
-        """Follow this process's writes. Those of a newcomer among survivors, and of what it starts, are undone when it catches up."""
+        """Start tracking this process's writes. In a newcomer and its children, back up files for later undo."""
         self._boundaries.begin_journal()
         if began_ns := os.environ.get(JOINS):
             from .in_place.originals import Guard, Originals
 
             folder, notes = (
-                os.path.realpath(os.path.join(directory, one)) for one in (FILES, ORIGINALS)
+                os.path.realpath(os.path.join(directory, path)) for path in (FILES, ORIGINALS)
             )
             originals = Originals(folder, notes)
             if external := self._boundaries.external:
@@ -198,7 +198,7 @@ class Rank:
             self._line.tell("Stepped", *self._untold.pop(0))
 
     def at_risk(self, source: str, reason: str, advice: str) -> None:
-        """Record or withdraw a source's risk. The worker hears only of the oldest one that stands."""
+        """Record or withdraw a source's risk. Only the oldest active risk is reported to the worker."""
         before = self._oldest_risk()
         if reason:
             self._risks[source] = _shortened(reason), advice[:MAX_ADVICE_CHARACTERS]
@@ -291,9 +291,9 @@ class Rank:
                 if self._is_in_checkpoint_call():
                     return result
                 with contextlib.suppress(OSError, TypeError, ValueError):  # it may be in memory
-                    found = os.stat(file.fileno() if hasattr(file, "fileno") else file)
+                    status = os.stat(file.fileno() if hasattr(file, "fileno") else file)
                     step = [self._own_step()] if kind == "Saved" else []
-                    self._line.tell(kind, found.st_mtime_ns, *step)
+                    self._line.tell(kind, status.st_mtime_ns, *step)
                 return result
 
             return around
@@ -322,7 +322,10 @@ class Rank:
             module.register_optimizer_step_post_hook(self._after_step)
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
-        """Several optimizers make one step together; the next one begins when one of them comes again."""
+        """Count a training step after an optimizer step.
+
+        Several optimizers may share one training step. A new one starts when any of them steps again.
+        """
         if _is_compiling() or self._is_in_checkpoint_call():
             return
         is_first = not self._stepped
@@ -354,7 +357,7 @@ def _own_thread() -> tuple[int, int]:
 
 
 def _needs_resume_argument() -> bool:
-    """Whether Hugging Face's Trainer makes this step, for a script that does not use its way to find the last checkpoint."""
+    """Return whether Hugging Face's Trainer runs this step in a script without ``get_last_checkpoint``."""
     in_trainer = False
     frame: FrameType | None = sys._getframe()
     while frame is not None:
@@ -375,7 +378,7 @@ def _is_started_by_script() -> bool:
 def _create_store(
     create: Callable[..., Any], host: str, port: int, *more: Any, **named: Any
 ) -> Any:
-    """A script that chooses a port of its own makes its own store there, and must not wait for the worker's."""
+    """Connect to the worker's c10d store, or let a script that chose another port host its own there."""
     store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
     is_endpoint = str(port) == os.environ.get(ENDPOINT_PORT) and not is_under_torchrun()
     if str(port) == store_port or (is_endpoint and store_port):
@@ -394,7 +397,7 @@ def _initialize_jax(
     *more: Any,
     **named: Any,
 ) -> Any:
-    """JAX reads its coordinator's address from a variable, but the ranks only from those of Slurm and the like."""
+    """Pass the rank and world size to JAX, which by itself reads them only from schedulers like Slurm."""
     if LAUNCHER in os.environ:  # torchrun sets no variables for JAX
         return initialize(state, coordinator_address, num_processes, process_id, *more, **named)
     count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
@@ -403,7 +406,7 @@ def _initialize_jax(
 
 
 def _steps_of(optimizer: Any) -> int | None:
-    """Steps that an optimizer has made, also before it was saved. Adam counts them; SGD does not."""
+    """Return an optimizer's own step count, including restored steps, or None if it has none, like SGD."""
     try:
         return max(int(state["step"]) for state in optimizer.state.values() if "step" in state)
     except Exception:  # its state may be anything

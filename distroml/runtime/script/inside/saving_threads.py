@@ -30,22 +30,22 @@ _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
 class _Save:
-    """What one thread has written since it was last seen idle."""
+    """The writes of one thread since it was last seen idle."""
 
     def __init__(self, function: FrameType) -> None:
         self.function, self.line = function, 0
         self.paths: list[str] = []
-        """The last ones, from the top of the working directory."""
+        """The most recently written paths, relative to the working directory."""
         self.kinds: set[str] = set()
         self.repeats = False
-        """It writes the same again and again, as for a heartbeat: then it only saves while it is at that line."""
+        """Whether the thread keeps rewriting a file, like a heartbeat. It then counts as saving only at ``line``."""
 
 
 class SavingThreads:
-    """Made by the thread that trains.
+    """A tracker of the saves in progress in all threads. The training thread must create it.
 
     Args:
-        tell: is given the paths of all saves that are under way, before they are written.
+        tell: receives the paths of all saves in progress, before they are written.
     """
 
     def __init__(self, folder: str, tell: Callable[[list[str]], None]) -> None:
@@ -54,16 +54,16 @@ class SavingThreads:
         self._saves: dict[int, _Save] = {}
         self._following = threading.Lock()
         self.trainers_save: list[str] | None = None
-        """The files of state that the thread that trains has written since ``end_trainers_save``; None: that is not watched."""
+        """The checkpoint files that the training thread wrote since ``end_trainers_save``; None if not tracked."""
 
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
             if event in _EVENTS and (event != "open" or _rewrites(arguments[2])):
                 self.note(arguments[_EVENTS[event]])
 
-        sys.addaudithook(on_event)  # it stays for good, and a method would cost twice as much
+        sys.addaudithook(on_event)  # permanent, and a bound method would cost twice as much
 
     def note(self, path: Any) -> None:
-        """The calling thread is about to write this."""
+        """Record that the calling thread is about to write ``path``."""
         thread = threading.get_ident()
         if thread == self._trainer and self.trainers_save is None:
             return
@@ -78,18 +78,22 @@ class SavingThreads:
                     self._tell_all()
 
     def end_trainers_save(self, *, watches_on: bool) -> None:
-        """A loop that recovers in place says when its saves are over: it may repeat the optimizer's step that would show that."""
+        """Mark the training thread's save as complete, and track its next save if ``watches_on``.
+
+        A loop that recovers in place calls this explicitly, because it may replay the optimizer step that normally ends
+        a save.
+        """
         self.trainers_save = [] if watches_on else None
         self._tell_all()
 
     def forget_idle(self) -> None:
-        """Called at each step by the thread that trains."""
+        """Drop the saves of threads that have become idle. The training thread calls this at each step."""
         self._trainer = threading.get_ident()
         if self._saves:
             self._look()
 
     def _follow(self) -> None:
-        """A save may end while no step is made, as when the script waits for it and then evaluates."""
+        """Poll until all saves have finished, which may happen while no step runs, as during an evaluation."""
         with self._following:
             while any(save.paths for save in list(self._saves.values())):
                 time.sleep(POLL_S)
@@ -111,7 +115,7 @@ class SavingThreads:
 
     def _note(self, thread: int, path: str) -> None:
         stack = _outwards(sys._getframe())
-        *_, function = (one for one in stack if one.f_globals.get("__name__") not in _RUNNERS)
+        *_, function = (frame for frame in stack if frame.f_globals.get("__name__") not in _RUNNERS)
         save = self._saves.get(thread)
         if save is None or save.function is not function:
             save = self._saves[thread] = _Save(function)
@@ -151,5 +155,5 @@ def _waits_for_work(frame: FrameType) -> bool:
 
 
 def _is_in_torch_save() -> bool:
-    names = (one.f_globals.get("__name__") for one in _outwards(sys._getframe()))
+    names = (frame.f_globals.get("__name__") for frame in _outwards(sys._getframe()))
     return "torch.serialization" in names

@@ -1,8 +1,9 @@
-"""Lets the node ask this process for the stacks of its threads; ``inspection.probing`` is the side that asks.
+"""Stack dumps of this process on the node's request. ``inspection.probing`` is the requesting side.
 
-A thread waits for a signal that is sent to it alone, so no handler is needed, and no system call of the program is interrupted.
-It needs the GIL to reply. If another thread keeps that, a second signal has ``faulthandler`` reply. That is not the first choice
-because it reads frames without a lock, and can crash a process whose threads are running.
+A dedicated thread waits for a signal that is sent to it alone, so no handler is needed and no system call of the
+program is interrupted. It needs the GIL to respond. If another thread holds the GIL, a second signal triggers
+``faulthandler``. That is only the fallback, because it reads frames without a lock and can crash a process whose
+threads are running.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ if TYPE_CHECKING:
     from types import FrameType
 
 ASK, FORCE = 58, 59
-"""Real-time signals. Libraries that need one count up from 34, or take one of the last three."""
+"""The real-time signals that request a dump. Libraries count up from 34, or take one of the last three."""
 THREAD_NAME = "dml-stacks"
-"""Followed by the descriptor of the replies, so the node finds both in ``/proc``."""
+"""The prefix of the thread's name. The response descriptor follows, so the node finds both in ``/proc``."""
 FILE_NAME = "distroml-stacks"
 END = "End of stacks\n"
 MAX_FRAMES = 100
-"""As in ``faulthandler``."""
+"""The frame limit per thread, the same as in ``faulthandler``."""
 START_S = 5.0
 
 # The script may replace these, as gevent does.
@@ -38,10 +39,10 @@ _answers: tuple[int, os.stat_result] | None = None
 
 
 def install(directory: str) -> None:
-    """Called once, as the interpreter starts.
+    """Serve stack dumps in this process and its forks. Called once at interpreter startup.
 
     Args:
-        directory: holds the replies where this Python cannot keep them in memory.
+        directory: holds the response file if this Python has no ``os.memfd_create``.
     """
 
     def after_fork() -> None:
@@ -54,7 +55,7 @@ def install(directory: str) -> None:
 
 
 def _listen(directory: str) -> None:
-    """Without a descriptor or a thread to spare, the program runs all the same."""
+    """Start the responding thread. If no descriptor or thread is available, the program runs without it."""
     with contextlib.suppress(OSError, RuntimeError, ValueError):
         descriptor = _open_answers(directory)
         faulthandler.unregister(FORCE)
@@ -77,15 +78,15 @@ def _open_answers(directory: str) -> int:
         if _answers is not None and os.path.samestat(os.fstat(_answers[0]), _answers[1]):
             os.close(_answers[0])  # the parent's
     if hasattr(os, "memfd_create"):
-        made = os.memfd_create(FILE_NAME)
+        initial_descriptor = os.memfd_create(FILE_NAME)
     else:
         path = os.path.join(directory, f"{FILE_NAME}-{os.getpid()}")
-        made = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        initial_descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         os.unlink(path)
-    try:  # appending, since the node empties it before each question
-        descriptor = os.open(f"/proc/self/fd/{made}", os.O_WRONLY | os.O_APPEND)
+    try:  # append, because the node truncates the file before each request
+        descriptor = os.open(f"/proc/self/fd/{initial_descriptor}", os.O_WRONLY | os.O_APPEND)
     finally:
-        os.close(made)
+        os.close(initial_descriptor)
     _answers = descriptor, os.fstat(descriptor)
     return descriptor
 
@@ -105,7 +106,7 @@ def _answer_the_node(descriptor: int, main: int, named: _thread.LockType) -> Non
 
 
 def _dump(main: int) -> str:
-    """As ``faulthandler`` writes it, with the names of the threads."""
+    """Return the stacks of all other threads in ``faulthandler``'s format, with thread names added."""
     # Not ``threading.enumerate``: it takes a lock, which a thread that hangs may have.
     known = dict(getattr(sys.modules.get("threading"), "_active", {}))
     lines = []

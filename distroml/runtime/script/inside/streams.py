@@ -34,7 +34,7 @@ def take_over(directory: str, *, shows_held: bool) -> None:
 
 
 def copy_to_log(directory: str) -> None:
-    """From now on, append to the job's log what this process writes to its rank's stdout and stderr."""
+    """Start copying this process's writes to its rank's stdout and stderr into the job's log."""
     with contextlib.suppress(OSError, ValueError):
         orders = _orders(directory)
         log = os.open(orders["log"], os.O_WRONLY | os.O_APPEND)
@@ -53,9 +53,9 @@ def of_launcher() -> list[list[int]]:
 
 
 def identity(file: int | str) -> list[int]:
-    """Return what tells a file, pipe or terminal from all others."""
-    found = os.stat(file)
-    return [found.st_dev, found.st_ino]
+    """Return the device and inode numbers that identify a file, pipe or terminal."""
+    status = os.stat(file)
+    return [status.st_dev, status.st_ino]
 
 
 def _copy_writes(raw: Any, log: int) -> None:

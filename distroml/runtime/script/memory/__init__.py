@@ -1,6 +1,6 @@
-"""Recovery from memory: all ranks restart after a failure, and find their state in memory that has outlived them.
+"""Recovery from memory: all ranks restart after a failure, and load memory snapshots that outlived them.
 
-``loop`` serves ``distroml.steps``, and ``frameworks`` the sharded models of ``--in-place``. Both drive a ``training``, which has
-``state`` turn the script's objects into blobs, and ``snapshots`` keep those in an ``arena``, as ``plans`` decides. ``keeper`` is the
-worker's side, and needs no torch. See docs/architecture/memory.md.
+``loop`` implements ``distroml.steps``, and ``frameworks`` handles sharded models under ``--in-place``. Both drive a
+``training``, in which ``state`` serializes the script's objects into blobs, and ``snapshots`` stores them in an
+``arena`` as decided by ``plans``. ``keeper`` is the worker's side, and needs no torch. See docs/architecture/memory.md.
 """

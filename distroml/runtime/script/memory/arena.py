@@ -19,10 +19,10 @@ from distroml.common.host.memory import memory_files
 from distroml.runtime.script.memory.plans import Blobs, Digest, Label
 
 INDEX_BYTES: Final = 256 * 2**20
-"""The file begins with two areas of this size for its index. Only pages that are written take memory."""
+"""The size of each of the two index areas at the start of the file. Only written pages use memory."""
 ALIGNMENT: Final = 64
 _HEADER: Final = struct.Struct("qqI")
-"""Before each index: its serial number, its size and its checksum."""
+"""The header of an index: its serial number, size and checksum."""
 
 
 @dataclass
@@ -31,12 +31,15 @@ class _Index:
     extents: dict[Digest, tuple[int, int]] = field(default_factory=dict)
     """The offset and the size of each blob."""
     free: dict[int, list[int]] = field(default_factory=dict)
-    """Offsets by their capacity. A model's tensors have the same sizes in each step, so these are reused exactly."""
+    """The offsets of free extents, by capacity. Tensor sizes repeat in each step, so they are reused exactly."""
     end: int = 2 * INDEX_BYTES
 
 
 class Arena:
-    """One process writes it, and those on its node may read it. It takes over ``descriptor``."""
+    """A crash-consistent store of one rank's memory snapshots, in an in-memory file.
+
+    One process writes it, and others on its node may read it. It takes ownership of ``descriptor``.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
@@ -48,14 +51,14 @@ class Arena:
 
     @classmethod
     def create(cls) -> Arena:
-        """Make an empty one, whose address range has room for all of the host's memory."""
+        """Create an empty arena whose address range can hold all of the host's memory."""
         descriptor = memory_files.create("distroml-snapshots")
         os.ftruncate(descriptor, 2 * INDEX_BYTES + 2 * meminfo()["MemTotal"])
         return cls(descriptor)
 
     @property
     def snapshots(self) -> dict[Label, Blobs]:
-        """Its part of each snapshot. Those blobs are completely written."""
+        """The completely written blobs that this arena holds for each memory snapshot."""
         return self._index.snapshots
 
     @property
@@ -67,7 +70,7 @@ class Arena:
         return sum(capacity * len(offsets) for capacity, offsets in self._index.free.items())
 
     def reload(self) -> None:
-        """Read the newer one of the two indexes, unless its writer died meanwhile."""
+        """Load the newer of the two indexes, ignoring one that was only partly written."""
         for area in (0, INDEX_BYTES):
             serial, size, checksum = _HEADER.unpack_from(self._memory, area)
             begin = area + _HEADER.size
@@ -82,7 +85,7 @@ class Arena:
         return torch.frombuffer(self._memory, dtype=torch.uint8, count=size, offset=offset)
 
     def allocate(self, digest: Digest, size: int) -> Tensor:
-        """Return the place for a new blob, which counts once ``record`` has listed it."""
+        """Return the buffer for a new blob, which becomes valid once ``record`` has listed it."""
         index, capacity = self._index, _capacity_for(size)
         if digest not in index.extents:
             if not index.free.get(capacity):
@@ -92,35 +95,35 @@ class Arena:
         return self.view(digest)
 
     def record(self, label: Label, blobs: Blobs) -> None:
-        """List these blobs as its part of a snapshot."""
+        """Commit ``blobs`` as this arena's part of the snapshot ``label``."""
         self.snapshots[label] = blobs
         self._commit()
 
     def retain(self, label: Label | None) -> None:
-        """Forget all other snapshots, and reuse the space of their blobs."""
+        """Drop all snapshots except ``label``, and make their space reusable."""
         index = self._index
-        index.snapshots = {one: blobs for one, blobs in index.snapshots.items() if one == label}
+        index.snapshots = {key: blobs for key, blobs in index.snapshots.items() if key == label}
         for digest in index.extents.keys() - self.held:
             offset, size = index.extents.pop(digest)
             index.free.setdefault(_capacity_for(size), []).append(offset)
         self._commit()
 
     def absorb(self, other: Arena) -> None:
-        """Copy all of another arena, which no rank has taken over."""
+        """Copy all snapshots from another arena, which no rank has taken over."""
         for label, blobs in other.snapshots.items():
             for digest in blobs.keys() - self.held:
                 self.allocate(digest, blobs[digest][0]).copy_(other.view(digest))
             self.record(label, self.snapshots.get(label, {}) | blobs)
 
     def clear(self) -> None:
-        """Forget everything, and return its memory to the system."""
+        """Drop all snapshots, and return their memory to the system."""
         self._index = _Index()
         self._commit()
         self._memory.madvise(mmap.MADV_REMOVE, 2 * INDEX_BYTES)
 
     def close(self) -> None:
         os.close(self.descriptor)
-        with contextlib.suppress(BufferError):  # a view is left, and unmaps it in its turn
+        with contextlib.suppress(BufferError):  # a remaining view unmaps it when it is freed
             self._memory.close()
 
     def _commit(self) -> None:
@@ -137,6 +140,6 @@ class Arena:
 
 
 def _capacity_for(size: int) -> int:
-    """Round up by at most an eighth, so that a blob whose size varies finds a place again."""
+    """Round ``size`` up by at most an eighth, so that a blob of varying size can reuse a free extent."""
     unit = max(ALIGNMENT, 1 << max(0, size.bit_length() - 4))
     return -(-size // unit) * unit

@@ -1,4 +1,4 @@
-"""Restarts a framework's sharded training from memory, behind the calls that its support makes for survivors."""
+"""Recovery from memory for a framework's sharded training, behind the API of ``in_place.steps``."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ T = TypeVar("T")
 
 
 def install() -> None:
-    """Offer this way of recovering to the frameworks."""
+    """Register recovery from memory with the framework integrations."""
     steps.offer(FromMemory)
 
 
 class FromMemory:
-    """Implements ``steps.Recovery``. The ranks meet in the first call that needs all of them."""
+    """The ``steps.Recovery`` implementation that restarts all ranks from a memory snapshot.
+
+    The ranks connect in the first call that needs all of them.
+    """
 
     _peers: Peers
-    """Those of the snapshots may be busy in another thread."""
+    """A separate group for decisions, because the snapshots' group may be busy in another thread."""
 
     def __init__(self) -> None:
         self.is_between_steps, self._is_active, self._pid = True, True, os.getpid()
@@ -39,7 +42,7 @@ class FromMemory:
         self._goal: steps.ResumePoint | None = None
         self._state: steps.State | None = None
         self._top = self._decided = 0
-        """The tops of steps that all starts together have passed, and the decisions since the last."""
+        """The number of step boundaries passed across all restarts, and of decisions since the last one."""
         self._snapshot_top = 0
         self._is_steered = self._has_saved = self._has_ended = False
         wrap(torch.autograd, "backward", self._backward)
@@ -83,13 +86,13 @@ class FromMemory:
         count, is_due, self._has_saved = training.snapshot_count, self._has_saved, False
         training.after(step, (self._top, position), is_due=is_due)
         if training.snapshot_count > count:
-            # The snapshot before stays until this one has its copies.
+            # The previous snapshot stays until this one has been replicated.
             decisions, oldest, self._snapshot_top = (
                 training.notes.decisions,
                 self._snapshot_top,
                 self._top,
             )
-            for top in [one for one in decisions if 0 < one < oldest]:
+            for top in [boundary for boundary in decisions if 0 < boundary < oldest]:
                 del decisions[top]
 
     def end_of_training(self) -> None:
@@ -110,14 +113,14 @@ class FromMemory:
     def decide(self, value: T) -> T:
         if (training := self._meet()) is None:
             return value
-        made = [] if self._is_steered else training.notes.decisions.setdefault(self._top, [])
-        at, self._decided = min(self._decided, len(made)), self._decided + 1
-        if at == len(made):
-            made.append(self._peers.gather(pickle.dumps(value))[0])
+        decisions = [] if self._is_steered else training.notes.decisions.setdefault(self._top, [])
+        index, self._decided = min(self._decided, len(decisions)), self._decided + 1
+        if index == len(decisions):
+            decisions.append(self._peers.gather(pickle.dumps(value))[0])
             training.write_notes()
             self._peers.barrier()  # no rank acts on it before all nodes have it
-        decided: T = pickle.loads(made[at])
-        return decided
+        decision: T = pickle.loads(decisions[index])
+        return decision
 
     def _meet(self) -> Training | None:
         if self._training is None and self.is_active:
@@ -140,8 +143,11 @@ class FromMemory:
         models = [*state.wrappers, *state.models]
         try:
             training.protect(
-                {f"model {at}": one for at, one in enumerate(dict.fromkeys(models))},
-                {f"optimizer {at}": one for at, one in enumerate(state.optimizers)},
+                {f"model {index}": model for index, model in enumerate(dict.fromkeys(models))},
+                {
+                    f"optimizer {index}": optimizer
+                    for index, optimizer in enumerate(state.optimizers)
+                },
                 _Parts(state, Logs.of_this_process(training.seat.rank)),
             )
         except Exception as error:  # the script's objects may raise anything
@@ -168,16 +174,16 @@ class FromMemory:
 
 
 class _Parts:
-    """What a framework has beside models and optimizers, and the ends of the script's logs."""
+    """A framework's state other than models and optimizers, plus the positions of the script's logs."""
 
     def __init__(self, state: steps.State, logs: Logs | None) -> None:
         self._parts, self._logs = [*state.shared.values(), *state.own.values()], logs
 
     def state_dict(self) -> tuple[list[Any], bytes | None]:
-        for one in self._parts:
-            if isinstance(one, Scanning):
-                one.scan(is_thorough=True)
-        states = [one.state_dict() for one in self._parts]
+        for part in self._parts:
+            if isinstance(part, Scanning):
+                part.scan(is_thorough=True)
+        states = [part.state_dict() for part in self._parts]
         if self._logs is None:
             return states, None
         self._logs.pass_top()
@@ -185,8 +191,8 @@ class _Parts:
 
     def load_state_dict(self, saved: tuple[list[Any], bytes | None]) -> None:
         states, ends = saved
-        for one, state in zip(self._parts, states, strict=True):
-            one.load_state_dict(state)
+        for part, state in zip(self._parts, states, strict=True):
+            part.load_state_dict(state)
         if self._logs is not None and ends is not None:
             self._logs.load_state_dict(ends)
             self._logs.rewind_and_warn()

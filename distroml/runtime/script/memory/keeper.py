@@ -1,7 +1,7 @@
-"""Keeps the files in memory that hold a node's snapshots open, for as long as any of the job's workers runs there.
+"""The workers' service that holds a node's memory snapshots open while its scripts restart.
 
-The files have no names, so the kernel frees them with the last worker, however that ends. A script hands their descriptors
-to all workers of its node, and the next script asks for them.
+The files are anonymous, so the kernel frees them when the job's last worker on the node exits, however that happens. A
+script passes their descriptors to all workers of its node, and the next script requests them.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.script.memory.plans import Seat
 
 MAX_FILES: Final = 250
-"""Linux passes 253 descriptors in one message."""
+"""The limit on descriptors per message. Linux allows 253."""
 MAX_MESSAGE_BYTES: Final = 192 * 1024
 TIMEOUT_S: Final = 60.0
 
 
 class Keeper:
-    """Serves one worker's socket in ``directory``, from a thread. Where no socket can be made, scripts run without snapshots."""
+    """A worker's background server that holds the descriptors of memory snapshots.
+
+    It listens on a socket in ``directory``. If that cannot be created, scripts run without snapshots.
+    """
 
     def __init__(self, directory: Path, worker: int) -> None:
         self.seat: Callable[[], Seat | None] = lambda: None
-        """Set in each generation. Most scripts never ask, so their restart does not wait for it to be computed."""
+        """A callback that computes the rank's ``Seat`` in this generation. It is lazy, as few scripts need it."""
         self._files: list[int] = []
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with contextlib.suppress(OSError):
@@ -62,17 +65,15 @@ def ask(directory: Path, rank: int) -> tuple[Seat | None, list[int]]:
         with contextlib.suppress(OSError, *UNDECODABLE):
             keeper.send(b"ask")
             reply, descriptors = _receive(keeper)
-            _close(
-                [one for one in descriptors if files.setdefault(os.fstat(one).st_ino, one) != one]
-            )
+            _close([fd for fd in descriptors if files.setdefault(os.fstat(fd).st_ino, fd) != fd])
             if (seat := msgspec.msgpack.decode(reply, type=Seat | None)) and seat.rank == rank:
                 seats.append(seat)
-    newest = max(seats, key=lambda one: one.generation, default=None)
+    newest = max(seats, key=lambda seat: seat.generation, default=None)
     return newest, [files[inode] for inode in sorted(files)]
 
 
 def hand_over(directory: Path, files: Sequence[int]) -> None:
-    """Have all workers of the node keep these files, and no others."""
+    """Make all workers of the node hold these files open, and close any others."""
     for keeper in _keepers(directory):
         with contextlib.suppress(OSError):  # it has ended meanwhile
             socket.send_fds(keeper, [b"keep"], files)
@@ -101,11 +102,11 @@ def _short_path(directory: Path) -> Iterator[str]:
 
 def _receive(connection: socket.socket) -> tuple[bytes, list[int]]:
     message, files, _, _ = socket.recv_fds(connection, MAX_MESSAGE_BYTES, MAX_FILES)
-    for one in files:
-        os.set_inheritable(one, False)
+    for descriptor in files:
+        os.set_inheritable(descriptor, False)
     return message, files
 
 
 def _close(files: Sequence[int]) -> None:
-    for one in files:
-        os.close(one)
+    for descriptor in files:
+        os.close(descriptor)

@@ -1,4 +1,4 @@
-"""``distroml.steps``: a ``range`` that resumes where the job was, with the state that it had there."""
+"""``distroml.steps``, a ``range`` that resumes at the job's last memory snapshot after a failure."""
 
 from __future__ import annotations
 
@@ -31,16 +31,17 @@ def steps(
 def steps(
     *bounds: SupportsIndex, every: int | None = None, batches: Any = None, **objects: Any
 ) -> Iterator[Any]:
-    """Yield the numbers of the steps that remain, and keep the state between them in memory that survives a failure.
+    """Yield the remaining step numbers, and take memory snapshots from which training resumes after a failure.
 
-    Write ``for step in distroml.steps(1000, model=model, optimizer=optimizer)`` in place of ``range(1000)``. Outside of a job
-    it is that range.
+    Write ``for step in distroml.steps(1000, model=model, optimizer=optimizer)`` instead of ``range(1000)``. Outside a
+    job, it yields the same numbers as that range.
 
     Args:
-        bounds: the end, or the first step and the end, as for ``range``.
-        every: the steps between two snapshots. By default they take at most 3% of the time.
-        batches: a loader. Each step then comes as ``(step, batch)``, epoch after epoch.
-        objects: models, optimizers, and whatever else has ``state_dict`` and ``load_state_dict``.
+        bounds: ``stop``, or ``start`` and ``stop``, as for ``range``.
+        every: the number of steps between snapshots. By default it is chosen so that snapshots take at most 3% of the
+            time.
+        batches: a data loader. Each item is then ``(step, batch)``, and the loader is iterated again after each epoch.
+        objects: models, optimizers, and any other objects with ``state_dict`` and ``load_state_dict``.
 
     Raises:
         DistroMLError: an argument is invalid.
@@ -81,16 +82,17 @@ def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
             return numbers
     except (TypeError, ValueError):
         pass
-    given = ", ".join(
-        type(one).__name__ if not isinstance(one, int | float) else repr(one) for one in bounds
+    arguments = ", ".join(
+        type(bound).__name__ if not isinstance(bound, int | float) else repr(bound)
+        for bound in bounds
     )
     raise DistroMLError(
-        f"distroml.steps({given}) needs whole numbers, as range does: steps(1000, model=model), or steps(first, 1000, model=model)."
+        f"distroml.steps({arguments}) needs whole numbers, as range does: steps(1000, model=model), or steps(first, 1000, model=model)."
     )
 
 
 def _begin(every: int | None, epochs: Epochs | None, objects: dict[str, Any]) -> Training | None:
-    """Return the protected training, or None after saying why there is none. All ranks come to the same conclusion."""
+    """Set up memory snapshots, or report why that is impossible and return None. All ranks decide the same."""
     if not log.begins_loop():
         return None
     if line.IN_PLACE in os.environ:
@@ -99,8 +101,8 @@ def _begin(every: int | None, epochs: Epochs | None, objects: dict[str, Any]) ->
     if training is not None:
         if epochs is not None:
             epochs.track()
-        found = ScriptObjects(objects, epochs)
-        training.protect(found.modules, found.optimizers, found)
+        script_objects = ScriptObjects(objects, epochs)
+        training.protect(script_objects.modules, script_objects.optimizers, script_objects)
     return training
 
 

@@ -1,4 +1,4 @@
-"""Keeps what a restart must know beside a snapshot: how often it was loaded in vain, and what the ranks have decided since."""
+"""Metadata stored with a memory snapshot: failed attempts to load it, and the ranks' later decisions."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ from distroml.errors import UNDECODABLE
 
 
 class Notes(msgspec.Struct):
-    """All ranks write the same notes, so they outlast every loss that the snapshot outlasts."""
+    """The metadata of a memory snapshot. Every rank writes it, so it survives whatever the snapshot does."""
 
     generation: int
     attempts: int = 0
-    """The starts that have loaded the snapshot and completed no step."""
+    """The number of starts that loaded the snapshot but completed no step."""
     decisions: dict[int, list[bytes]] = {}
-    """In their order, by the number of the top of a step that they follow. 0 stands for the time before the first."""
+    """The results of ``steps.decide`` in order, by preceding step boundary (0 before the first)."""
 
 
 def merged(found: Sequence[Notes], generation: int) -> Notes:
-    """Return the notes that belong to a snapshot of this generation. A kill may have kept some ranks from writing the last."""
-    newest = max((one.generation for one in found), default=generation)
+    """Merge the ranks' notes for a snapshot of ``generation``. A kill may have left some of them stale."""
+    newest = max((rank_notes.generation for rank_notes in found), default=generation)
     notes = Notes(generation)
-    for one in found:
-        if one.generation == newest >= generation:
-            notes.attempts = max(notes.attempts, one.attempts)
-            for top, made in one.decisions.items():
-                notes.decisions[top] = max(made, notes.decisions.get(top, []), key=len)
+    for rank_notes in found:
+        if rank_notes.generation == newest >= generation:
+            notes.attempts = max(notes.attempts, rank_notes.attempts)
+            for top, decisions in rank_notes.decisions.items():
+                notes.decisions[top] = max(decisions, notes.decisions.get(top, []), key=len)
     return notes
 
 
 def read(directory: Path) -> list[Notes]:
     """Return the notes of all ranks that have run on this node."""
-    found = []
+    notes = []
     for path in directory.glob("*.notes"):
         with contextlib.suppress(OSError, *UNDECODABLE):
-            found.append(msgspec.msgpack.decode(path.read_bytes(), type=Notes))
-    return found
+            notes.append(msgspec.msgpack.decode(path.read_bytes(), type=Notes))
+    return notes
 
 
 def write(directory: Path, rank: int, notes: Notes) -> None:
-    """Replace a rank's notes. A full disk must not fail the training, so the older ones stay then."""
+    """Replace a rank's notes atomically. On a full disk the old notes stay, and training continues."""
     path = directory / f"{rank}.notes"
     with contextlib.suppress(OSError), replacing(path, path.with_suffix(".draft")) as draft:
         draft.write_bytes(msgspec.msgpack.encode(notes))

@@ -1,4 +1,4 @@
-"""Connects the ranks for their snapshots, with a Gloo group that the script's own groups know nothing of."""
+"""Communication for memory snapshots, over a Gloo group that is separate from the script's groups."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOU
 from distroml.runtime.training.communication.rendezvous import RendezvousStore
 
 PATIENCE: Final = timedelta(seconds=SLOWEST_TIMEOUT_S)
-"""One rank may evaluate or save for hours. A lost or hanging one is for the agents to find."""
+"""A very long timeout: a rank may evaluate or save for hours, and agents detect lost or hung ranks."""
 MAX_MESSAGES: Final = 256
-"""That are under way at once."""
+"""The maximum number of messages in flight."""
 
 T = TypeVar("T")
 
 
 class _Store(RendezvousStore):
-    """Passes the ranks' addresses through torch's store, which the worker of rank 0 hosts."""
+    """A rendezvous store that exchanges addresses through the ``TCPStore`` hosted by rank 0's worker."""
 
     def __init__(self, seat: Seat, name: str) -> None:
         host, _, port = seat.store.rpartition(":")
@@ -40,7 +40,11 @@ class _Store(RendezvousStore):
 
 
 class Peers:
-    """All ranks make the same calls in the same order, from one thread at a time. These raise ``CollectiveBroken``."""
+    """A private group of all ranks for exchanging Python values and snapshot blobs.
+
+    All ranks make the same calls in the same order, from one thread at a time. The calls raise ``CollectiveBroken``
+    when a rank is lost.
+    """
 
     def __init__(self, seat: Seat, name: str) -> None:
         self._rank = seat.rank
@@ -54,17 +58,17 @@ class Peers:
         sizes = self._group.all_gather(torch.tensor([len(data)], device="cpu")).view(-1).tolist()
         parts = [data.new_empty(size) for size in sizes]
         self._group.all_gather_parts(parts, data)
-        return [pickle.loads(one.numpy().data) for one in parts]
+        return [pickle.loads(part.numpy().data) for part in parts]
 
     def move(self, moves: Sequence[Move], view: Callable[[Digest], Tensor]) -> None:
         """Send and receive this rank's part of ``moves``. ``view`` gives the memory of a blob."""
-        # In the order of all moves, so that no rank waits for a message that another has yet to come to.
-        own = [one for one in moves if self._rank in (one.source, one.target)]
+        # Keep the global order, so that no rank waits for a message that its peer has not reached yet.
+        own = [move for move in moves if self._rank in (move.source, move.target)]
         for begin in range(0, len(own), MAX_MESSAGES):
             batch = own[begin : begin + MAX_MESSAGES]
             self._group.transfer(
-                [(view(one.digest), one.target) for one in batch if one.source == self._rank],
-                [(view(one.digest), one.source) for one in batch if one.target == self._rank],
+                [(view(move.digest), move.target) for move in batch if move.source == self._rank],
+                [(view(move.digest), move.source) for move in batch if move.target == self._rank],
             )
 
     def barrier(self) -> None:
@@ -72,4 +76,4 @@ class Peers:
 
 
 def _unused(key: str, value: bytes) -> None:
-    """Stands for the publisher of the store that ``Peers`` replaces."""
+    """Do nothing. This is the publisher of the default store, which ``Peers`` replaces."""

@@ -1,6 +1,6 @@
-"""Decides which rank keeps which blob of a snapshot, which snapshot to resume from, and how often to take one. Pure.
+"""Pure planning for memory snapshots: where blobs are stored, which to resume from, and the interval.
 
-A blob is named by a digest of its contents. So what ranks have alike, and what has not changed, needs no rule of its own.
+Blobs are content-addressed, so data that is identical across ranks or unchanged is deduplicated without special rules.
 """
 
 from __future__ import annotations
@@ -13,16 +13,18 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 COST_SHARE: Final = 0.03
-"""Of the run's time, which snapshots may take unless the script sets their interval."""
-_ROUND_INTERVALS: Final = tuple(one * 10**power for power in range(7) for one in (1, 2, 3, 5, 7))
+"""The share of the run time that snapshots may take, unless the script sets their interval."""
+_ROUND_INTERVALS: Final = tuple(
+    digit * 10**power for power in range(7) for digit in (1, 2, 3, 5, 7)
+)
 
 Digest = bytes
 Blobs = dict[Digest, tuple[int, int]]
-"""The size of each, and the ranks whose state it is part of, as bits."""
+"""The size of each blob and a bitmask of the ranks whose state includes it, by digest."""
 
 
 class Seat(Struct, frozen=True, kw_only=True):
-    """A rank's place in its generation, as far as snapshots need it."""
+    """A rank's identity and its generation's topology, as needed to place memory snapshots."""
 
     generation: int
     rank: int
@@ -30,38 +32,38 @@ class Seat(Struct, frozen=True, kw_only=True):
     store: str
     """``host:port`` of torch's store; empty if no worker hosts it."""
     nodes: tuple[int, ...]
-    """This and the following are by rank. Nodes and domains are numbered."""
+    """The node number of each rank."""
     domains: tuple[int, ...]
-    """Ranks of one domain may be lost together. It is their node, unless the job spans racks or zones."""
+    """The failure domain number of each rank. A domain is a node, unless the job spans racks or zones."""
     buddies: tuple[int, ...]
-    """The rank that keeps a copy of what only one domain has."""
+    """The buddy of each rank, which stores a copy of the blobs that only one domain has."""
     failed_at_start: bool = False
     """Whether a script of the generation before failed by itself, and before its first step."""
 
 
 class Label(NamedTuple):
-    """Names a snapshot. Later ones sort higher."""
+    """The identifier of a memory snapshot. Later snapshots sort higher."""
 
     generation: int
     step: int
     outlines: tuple[Digest, ...]
-    """For each rank, the blob that describes its state."""
+    """The digest of each rank's outline, the blob that describes its state."""
     blob_count: int
 
 
 class Offer(NamedTuple):
-    """What a rank contributes to a new snapshot."""
+    """A rank's blobs and free memory, from which a new memory snapshot is planned."""
 
     sizes: dict[Digest, int]
-    """The blobs of its state, beginning with the outline."""
+    """The size of each blob of the rank's state, starting with the outline."""
     held: Collection[Digest]
-    """Those that its arena has already."""
+    """The blobs that the rank's arena already holds."""
     room_bytes: int
-    """The memory that its node has free."""
+    """The free memory on the rank's node."""
     reusable_bytes: int = 0
-    """The free space within its arena."""
+    """The free space within the rank's arena."""
     frozen: Collection[Digest] = ()
-    """Those that are not expected to change."""
+    """The blobs that are not expected to change."""
 
 
 class Move(NamedTuple):
@@ -73,7 +75,10 @@ class Move(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What each rank keeps of a snapshot. It copies from its own state what it neither holds already nor is sent."""
+    """The blobs that each rank stores for a memory snapshot, and the transfers between ranks.
+
+    A rank copies from its own state the blobs that it neither holds already nor receives.
+    """
 
     kept: list[Blobs]
     moves: list[Move]
@@ -81,7 +86,7 @@ class Plan(NamedTuple):
 
 
 def plan_snapshot(offers: Sequence[Offer], seat: Seat) -> Plan:
-    """Keep each blob once on every node that has a use for it, and in a second domain if there is one."""
+    """Plan to store each blob once on every node that uses it, and in a second failure domain if possible."""
     users: dict[Digest, list[int]] = defaultdict(list)
     holders: dict[tuple[Digest, int], int] = {}
     for rank, offer in enumerate(offers):
@@ -107,15 +112,17 @@ def plan_snapshot(offers: Sequence[Offer], seat: Seat) -> Plan:
 
 
 def shortage(offers: Sequence[Offer], plan: Plan, seat: Seat) -> tuple[int, int] | None:
-    """Return the bytes that some node needs and those that it has free, if that is too little.
+    """Return (needed, free) bytes for a node with too little memory for the plan, or None.
 
-    A snapshot is written beside the one before, so what changes needs room twice.
+    A snapshot is written next to the previous one, so changing data needs room twice.
     """
     frozen = {digest for offer in offers for digest in offer.frozen}
     needed: Counter[int] = Counter()
-    for rank, (offer, kept) in enumerate(zip(offers, plan.kept, strict=True)):
-        new = {digest: size for digest, (size, _) in kept.items() if digest not in offer.held}
-        second = 0 if offer.held else sum(size for one, size in new.items() if one not in frozen)
+    for rank, (offer, assigned) in enumerate(zip(offers, plan.kept, strict=True)):
+        new = {digest: size for digest, (size, _) in assigned.items() if digest not in offer.held}
+        second = (
+            0 if offer.held else sum(size for digest, size in new.items() if digest not in frozen)
+        )
         needed[seat.nodes[rank]] += max(0, sum(new.values()) + second - offer.reusable_bytes)
     rooms = (
         (needed[node], offer.room_bytes) for node, offer in zip(seat.nodes, offers, strict=True)
@@ -124,26 +131,26 @@ def shortage(offers: Sequence[Offer], plan: Plan, seat: Seat) -> tuple[int, int]
 
 
 def newest_whole(holdings: Sequence[Mapping[Label, Blobs]]) -> Label | None:
-    """Return the newest snapshot of which the ranks together hold all blobs, if it was taken with as many ranks."""
-    for label in sorted({label for one in holdings for label in one}, reverse=True):
-        found = {digest for one in holdings for digest in one.get(label, ())}
-        if len(found) == label.blob_count and len(label.outlines) == len(holdings):
+    """Return the newest snapshot that is complete across the ranks and has their world size, or None."""
+    for label in sorted({label for snapshots in holdings for label in snapshots}, reverse=True):
+        digests = {digest for snapshots in holdings for digest in snapshots.get(label, ())}
+        if len(digests) == label.blob_count and len(label.outlines) == len(holdings):
             return label
     return None
 
 
 def plan_recovery(held: Sequence[Blobs], seat: Seat) -> Plan:
-    """Bring each blob of a whole snapshot to the nodes whose ranks need it. They may have had other ranks before."""
+    """Plan the transfers that bring each blob of a snapshot to the nodes that now run the ranks needing it."""
     holders: dict[Digest, list[int]] = defaultdict(list)
     for rank, blobs in enumerate(held):
         for digest in blobs:
             holders[digest].append(rank)
-    plan, load = Plan([dict(one) for one in held], [], len(holders)), Counter[int]()
+    plan, load = Plan([dict(rank_blobs) for rank_blobs in held], [], len(holders)), Counter[int]()
     for digest, sources in holders.items():
         size, bits = blob = held[sources[0]][digest]
         teams = _by_node([rank for rank in range(len(held)) if bits >> rank & 1], seat)
         for node in sorted(teams.keys() - {seat.nodes[rank] for rank in sources}):
-            source, target = (min(one, key=load.__getitem__) for one in (sources, teams[node]))
+            source, target = (min(ranks, key=load.__getitem__) for ranks in (sources, teams[node]))
             plan.moves.append(Move(digest, source, target))
             plan.kept[target][digest] = blob
             load.update({source: size, target: size})
@@ -156,7 +163,7 @@ def interval(cost_s: float, step_s: float, present: int) -> int:
     It falls only by half or more, so that noise does not change the job's protection all the time.
     """
     least = math.ceil(cost_s / (COST_SHARE * max(step_s, 1e-6)))
-    wanted = next((one for one in _ROUND_INTERVALS if one >= least), _ROUND_INTERVALS[-1])
+    wanted = next((steps for steps in _ROUND_INTERVALS if steps >= least), _ROUND_INTERVALS[-1])
     return present if present / 2 < wanted <= present else wanted
 
 

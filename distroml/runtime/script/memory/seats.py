@@ -1,4 +1,4 @@
-"""Works out on which other node each rank's snapshot gets a copy. Pure."""
+"""Pure selection of the other node that stores a copy of each rank's memory snapshot."""
 
 from __future__ import annotations
 
@@ -12,12 +12,21 @@ from distroml.spec import JobSpec
 
 
 def seat_of(join: Join, spec: JobSpec, store: str, *, failed_at_start: bool = False) -> Seat:
-    """Pair the ranks as those of a sharded adapter are: across the outermost tier at which that is balanced."""
+    """Return a rank's ``Seat``, with buddies paired across the outermost tier at which that is balanced.
+
+    The pairing is the same as for the ranks of a sharded adapter.
+    """
     nodes, locations = join.nodes or ("",) * join.world_size, join.rank_locations
     holders = layout_of_shards(spec, join.world_size, nodes, locations).holders
     buddies = tuple(ranks[min(1, len(ranks) - 1)] for ranks in holders)
-    tiers = ([one.domain(tier) for one in locations] for tier in dividing_tiers(locations))
-    apart = (one for one in tiers if all(one[rank] != one[at] for rank, at in enumerate(buddies)))
+    tiers = (
+        [location.domain(tier) for location in locations] for tier in dividing_tiers(locations)
+    )
+    apart = (
+        domains
+        for domains in tiers
+        if all(domains[rank] != domains[buddy] for rank, buddy in enumerate(buddies))
+    )
     return Seat(
         generation=join.generation,
         rank=join.rank,

@@ -1,6 +1,6 @@
-"""Takes the snapshots of all ranks together, copies them to other nodes, and finds the newest one after a restart.
+"""Taking, replicating and recovering the memory snapshots of all ranks.
 
-The one rule: a snapshot is dropped only once a newer one is whole on all nodes that are to have it.
+Invariant: a snapshot is dropped only once a newer one is complete on all nodes that should have it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from distroml.runtime.script.snapshots.digests import digests_of
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 RESERVE_SHARE: Final = 0.05
-"""Of a node's memory, which snapshots leave free."""
+"""The share of a node's memory that snapshots leave free."""
 
 
 class TooLittleMemory(DistroMLError):
@@ -38,10 +38,12 @@ class TooLittleMemory(DistroMLError):
 
 
 class Snapshots:
-    """One rank's part. All ranks make the same calls, which raise ``CollectiveBroken`` once one of them is lost.
+    """One rank's access to the job's distributed store of memory snapshots.
+
+    All ranks make the same calls, which raise ``CollectiveBroken`` once a rank is lost.
 
     Args:
-        directory: of the sockets of the node's workers.
+        directory: contains the sockets of the node's workers.
     """
 
     def __init__(self, directory: Path, seat: Seat) -> None:
@@ -56,7 +58,10 @@ class Snapshots:
         self._arena, self._beside = self._open_arenas()
 
     def recover(self) -> tuple[Label | None, bool]:
-        """Find the newest whole snapshot, and fetch what this node lacks of it. Also return whether there were any."""
+        """Find the newest complete snapshot, and fetch the blobs that are missing on this node.
+
+        Return its label (or None), and whether there were any snapshots, even incomplete ones.
+        """
         arena, verified = self._arena, set[Label]()
         while True:
             holdings = self.peers.gather(arena.snapshots)
@@ -67,15 +72,17 @@ class Snapshots:
             verified.add(label)
         arena.retain(label)
         if label is not None:
-            plan = plans.plan_recovery([one.get(label, {}) for one in holdings], self._seat)
+            plan = plans.plan_recovery(
+                [snapshots.get(label, {}) for snapshots in holdings], self._seat
+            )
             self._exchange(label, plan)
         return label, any(holdings)
 
     def blobs(self) -> Callable[[Digest], Tensor]:
-        """Return the function that gives this node's blobs after ``recover``, until the next ``take``."""
-        for one in self._beside:
-            one.reload()
-        homes = {digest: one for one in (*self._beside, self._arena) for digest in one.held}
+        """Return a lookup function for this node's blobs, valid from ``recover`` until the next ``take``."""
+        for arena in self._beside:
+            arena.reload()
+        homes = {digest: arena for arena in (*self._beside, self._arena) for digest in arena.held}
         return lambda digest: homes[digest].view(digest)
 
     def take(
@@ -90,15 +97,15 @@ class Snapshots:
         """
         self.wait()
         arena, held = self._arena, self._arena.held
-        sizes = {digest: one.nbytes for digest, one in (blobs or {}).items()}
+        sizes = {digest: tensor.nbytes for digest, tensor in (blobs or {}).items()}
         own = Offer(sizes, held, _room_bytes(), arena.reusable_bytes, () if held else frozen)
         offers = self.peers.gather(own)
-        if blobs is None or not all(one.sizes for one in offers):
+        if blobs is None or not all(offer.sizes for offer in offers):
             return False
         plan = plans.plan_snapshot(offers, self._seat)
         if short := plans.shortage(offers, plan, self._seat):
             raise TooLittleMemory(*short)
-        outlines = tuple(next(iter(one.sizes)) for one in offers)
+        outlines = tuple(next(iter(offer.sizes)) for offer in offers)
         label = Label(self._seat.generation, step, outlines, plan.blob_count)
         here = {
             digest: blob
@@ -117,7 +124,7 @@ class Snapshots:
         self._mirroring = self._thread.submit(self._mirror, *self._next)
 
     def wait(self) -> None:
-        """Return when the last snapshot is whole on all nodes."""
+        """Wait until the last snapshot has been replicated to all nodes that should have it."""
         if (mirroring := self._mirroring) is not None:
             self._mirroring = None
             mirroring.result()
@@ -134,33 +141,35 @@ class Snapshots:
         self.mirror_s = time.monotonic() - began_s
 
     def _exchange(self, label: Label, plan: Plan) -> None:
-        """Return when all ranks have what the plan gives them."""
-        arena, kept = self._arena, plan.kept[self._seat.rank]
-        self.peers.move(plan.moves, lambda digest: arena.allocate(digest, kept[digest][0]))
-        arena.record(label, kept)
+        """Run the plan's transfers, and wait until all ranks have committed their blobs."""
+        arena, assigned = self._arena, plan.kept[self._seat.rank]
+        self.peers.move(plan.moves, lambda digest: arena.allocate(digest, assigned[digest][0]))
+        arena.record(label, assigned)
         self.peers.barrier()
 
     def _drop_damaged(self, label: Label) -> None:
         arena, blobs = self._arena, self._arena.snapshots.get(label, {})
-        found = digests_of([arena.view(digest) for digest in blobs])
-        if damaged := {digest for digest, now in zip(blobs, found, strict=True) if digest != now}:
-            for one, listed in list(arena.snapshots.items()):
-                arena.record(one, {key: blob for key, blob in listed.items() if key not in damaged})
+        digests = digests_of([arena.view(digest) for digest in blobs])
+        if damaged := {digest for digest, now in zip(blobs, digests, strict=True) if digest != now}:
+            for stored_label, listed in list(arena.snapshots.items()):
+                arena.record(
+                    stored_label, {key: blob for key, blob in listed.items() if key not in damaged}
+                )
 
     def _open_arenas(self) -> tuple[Arena, list[Arena]]:
         """Take over one of the node's arenas, or make one. Return it, and those of the node's other ranks."""
-        place, count = self._team.index(self._seat.rank), len(self._team)
-        if place == 0:
+        index, count = self._team.index(self._seat.rank), len(self._team)
+        if index == 0:
             _, files = keeper.ask(self._directory, self._seat.rank)
             arenas = [*map(Arena, files), *(Arena.create() for _ in range(count - len(files)))]
             for number, extra in enumerate(arenas[count:]):
                 arenas[number % count].absorb(extra)
-            keeper.hand_over(self._directory, [one.descriptor for one in arenas[:count]])
-            for one in arenas:
-                one.close()
+            keeper.hand_over(self._directory, [arena.descriptor for arena in arenas[:count]])
+            for arena in arenas:
+                arena.close()
         self.peers.barrier()
         arenas = [*map(Arena, keeper.ask(self._directory, self._seat.rank)[1])]
-        return arenas.pop(place), arenas
+        return arenas.pop(index), arenas
 
 
 def _room_bytes() -> int:

@@ -22,36 +22,37 @@ from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
 
 EVERY_VARIABLE: Final = "DISTROML_SNAPSHOT_EVERY"
 MAX_ATTEMPTS: Final = 2
-"""Starts that may load a snapshot and be killed before their first step. The default ``max_restarts`` allows one more, without it.
+"""The number of starts that may load a memory snapshot and be killed before their first step.
 
-After an error of the script's own, one is enough: the same error again would end the job.
+The default ``max_restarts`` allows one more start, without the snapshot. After an error in the script itself the limit
+is one, because the same error twice would end the job.
 """
 COLD_SNAPSHOTS: Final = 2
-"""The first snapshots take several times as long as later ones, since the kernel has to provide their pages."""
+"""The number of initial snapshots that are not timed, since page faults make them several times slower."""
 _SOURCE: Final = "snapshots"
 _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
 
 
 def begin(every: int | None, obstacle: str = "") -> Training | None:
-    """Meet the other ranks, or return None after reporting why the training cannot be protected.
+    """Connect to the other ranks and return a ``Training``, or report why not and return None.
 
     Args:
-        obstacle: such a reason that the caller knows, as for ``report``.
+        obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
 
     Raises:
         DistroMLError: ``EVERY_VARIABLE`` is invalid.
     """
     directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
     seat, files = keeper.ask(directory, int(os.environ["RANK"]))
-    for one in files:
-        os.close(one)
+    for descriptor in files:
+        os.close(descriptor)
     earlier = list(_begun)
     _begun.append(None)
-    if why := _why_not_protected(seat, is_first=not earlier) or obstacle:
+    if reason := _why_not_protected(seat, is_first=not earlier) or obstacle:
         for training in filter(None, earlier):
-            training.give_up(why)
-        report(why)
+            training.give_up(reason)
+        report(reason)
         return None
     assert seat is not None
     training = _begun[-1] = Training(directory, seat, every or _interval_in_environment())
@@ -59,7 +60,7 @@ def begin(every: int | None, obstacle: str = "") -> Training | None:
 
 
 def report(why: str) -> None:
-    """Tell the worker why no snapshot is taken. A clause after a semicolon says what to change."""
+    """Report to the worker why no snapshot is taken, as "reason; advice". An empty string withdraws that."""
     reason, _, advice = why.partition("; ")
     log.at_risk(_SOURCE, reason, advice)
 
@@ -77,17 +78,20 @@ def _why_not_protected(seat: Seat | None, *, is_first: bool) -> str:
 
 
 def _interval_in_environment() -> int | None:
-    if not (given := os.environ.get(EVERY_VARIABLE, "").strip()):
+    if not (value := os.environ.get(EVERY_VARIABLE, "").strip()):
         return None
-    if not given.isdecimal() or int(given) < 1:
+    if not value.isdecimal() or int(value) < 1:
         raise DistroMLError(
-            f"{EVERY_VARIABLE} is {given!r}; set it to a number of steps from 1 on, or leave it out."
+            f"{EVERY_VARIABLE} is {value!r}; set it to a number of steps from 1 on, or leave it out."
         )
-    return int(given)
+    return int(value)
 
 
 class Training:
-    """All ranks call ``recover`` and ``protect`` in either order, then ``resume``, and ``after`` for each step."""
+    """One rank's controller for taking memory snapshots and resuming from them.
+
+    All ranks call ``recover`` and ``protect`` in either order, then ``resume``, and then ``after`` for each step.
+    """
 
     _state: State
 
@@ -110,25 +114,30 @@ class Training:
         optimizers: Mapping[str, Any],
         others: Stateful | Accessors,
     ) -> None:
-        """Name what the snapshots hold, as for ``State``."""
+        """Set the objects that snapshots contain. The arguments are those of ``State``."""
         self._state = State(modules, optimizers, others)
 
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
-        """Find the newest snapshot, and keep it if it is of one of these steps."""
+        """Select the newest snapshot for ``resume`` if its step is between ``first`` and ``last``.
+
+        It is dropped if it is outside that range, or if earlier starts made no progress from it.
+        """
         label, had_any = self._snapshots.recover()
-        found = self._snapshots.peers.gather(notes.read(self._directory))
-        why = "no snapshot in memory is whole for these ranks"
+        gathered = self._snapshots.peers.gather(notes.read(self._directory))
+        reason = "no snapshot in memory is whole for these ranks"
         if label is not None:
-            known = notes.merged([one for each in found for one in each], label.generation)
+            known = notes.merged(
+                [item for node_notes in gathered for item in node_notes], label.generation
+            )
             if not first <= label.step <= last:
-                why = f"the snapshot of step {label.step} is not among the steps of this loop"
+                reason = f"the snapshot of step {label.step} is not among the steps of this loop"
             elif known.attempts >= (1 if self.seat.failed_at_start else MAX_ATTEMPTS):
-                why = f"an earlier start made no step from the snapshot of step {label.step}"
+                reason = f"an earlier start made no step from the snapshot of step {label.step}"
             else:
                 self.label, self.notes.decisions = label, known.decisions
                 self.notes.attempts = known.attempts + 1
         if self.label is None and had_any:
-            self._say(f"{why}, so the script goes on from its own state")
+            self._say(f"{reason}, so the script goes on from its own state")
             self._snapshots.clear()
         self.write_notes()
 
@@ -138,7 +147,7 @@ class Training:
         return position_in(self.label.outlines[self.seat.rank], self._snapshots.blobs())
 
     def resume(self, step: int, position: object = None) -> int:
-        """Load the snapshot, if there is one. Return its step, or else this one."""
+        """Load the selected snapshot and return its step, or return ``step`` if there is none."""
         label, self.label = self.label, None
         self._step = self._last_step = step if label is None else label.step
         if label is not None:
@@ -149,7 +158,9 @@ class Training:
         if label is not None:
             self._snapshot(position)  # the loss of a node has left parts without a copy
         wait = torch.compiler.disable(self._before_update)
-        self._hooks = [one.register_step_pre_hook(wait) for one in self._state.optimizers]
+        self._hooks = [
+            optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
+        ]
         self._due_step, self._last_s = self._step + 1, time.monotonic()
         return self._step
 
@@ -172,7 +183,7 @@ class Training:
         self._snapshots.wait()
 
     def give_up(self, why: str) -> None:
-        """Free the snapshots. From now on a failure leads back to the script's own save."""
+        """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
         self._has_given_up = True
         self.notes.attempts = MAX_ATTEMPTS  # other ranks may still hold a whole snapshot
         self.write_notes()
@@ -183,7 +194,7 @@ class Training:
         notes.write(self._directory, self.seat.rank, self.notes)
 
     def _before_update(self, *_: object) -> None:
-        """Complete no further step while the last one has no copy, which bounds the loss to one step."""
+        """Wait for replication before an update if every step is snapshotted, which bounds the loss to one step."""
         if self._every == 1:
             self._snapshots.wait()
 
@@ -196,7 +207,7 @@ class Training:
             report("")
         except Exception as error:  # the script's own state_dict may raise anything
             report(f"its state cannot be copied ({type(error).__name__}: {error})")
-        # A snapshot that lacks something would change the result. The one before is still right.
+        # An incomplete snapshot would change the result. The previous one is still valid.
         blobs, frozen = captured if captured and not log.is_at_risk() else (None, ())
         try:
             is_taken = snapshots.take(self._step, blobs, frozen)
@@ -225,7 +236,9 @@ class Training:
         problems = self._snapshots.peers.gather(problem)
         if any(problems):
             self._snapshots.clear()
-            rank, problem = next((at, one) for at, one in enumerate(problems) if one)
+            rank, problem = next(
+                (index, message) for index, message in enumerate(problems) if message
+            )
             raise DistroMLError(
                 f"DistroML cannot load its snapshot on rank {rank} ({problem}). The next start uses the script's own save."
             )

@@ -1,7 +1,8 @@
 """The rendezvous addresses that a rank offers in a generation.
 
-Rank 0's worker keeps torch's store, not its script: whichever rank ends first, the others can still use it. Every rank also has a
-port to itself, for frameworks that make their own server: the worker holds it, and lets its script listen there as well.
+Rank 0's worker, not its script, hosts torch's store, so it stays available whichever rank exits first. Every rank also
+has a port of its own, for frameworks that run their own server: the worker reserves it, and lets its script listen
+there.
 """
 
 from __future__ import annotations
@@ -25,38 +26,38 @@ NCCL_FILES = ("/etc/nccl.conf", "~/.nccl.conf")
 
 
 class LastStart(Struct, frozen=True, array_like=True):
-    """What a worker knows of how its script ended in the generation before."""
+    """A worker's record of how its script ended in the previous generation."""
 
     error: str = ""
-    """The type of the last one that it failed with by itself, in any generation."""
+    """The type of the last error that the script itself caused, in any generation."""
     failed_at_start: bool = False
-    """It failed before its first step, and with another type of error than that before."""
+    """Whether the script failed before its first step, with a different error type than last time."""
     lacked_save: bool = False
-    """It was told to resume, and failed for a missing file although no save of it is known."""
+    """Whether the script was told to resume, had no known checkpoint, and failed on a missing file."""
     given_up: str = ""
-    """Why a recovery in place has failed, so that no script may stay."""
+    """The reason why a recovery in place failed, which forces all scripts to restart."""
 
 
 class Offer(Struct, frozen=True, array_like=True):
-    """What each rank publishes as a generation begins."""
+    """The addresses and script status that each rank publishes at the start of a generation."""
 
     address: str
-    """``host:port`` that it has to itself."""
+    """The ``host:port`` reserved for this rank."""
     store: str
     """The address of torch's store; empty if this worker does not host it."""
     saves: Saves
-    """The saves that it knows of."""
+    """The script checkpoints that this rank knows of."""
     survivor: bool
-    """Whether its script has stayed, with its state."""
+    """Whether the rank's script is still running from an earlier generation."""
     last_start: LastStart
     local_rank: int = 0
-    """As that script knows it."""
+    """The local rank that the script was started with."""
     holds_state: bool = False
-    """As in ``Marks``."""
+    """Whether the rank's script holds the training state, as in ``Marks``."""
     files: str = ""
-    """``KEY@HOST:PORT`` at which it serves its node's working directory; empty if it does not."""
+    """The ``KEY@HOST:PORT`` of this worker's file server, or an empty string if it runs none."""
     has_fallen_back: bool = False
-    """Whether its last script was known to leave no survivors."""
+    """Whether the rank's last script had disabled recovery in place."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)
@@ -67,12 +68,12 @@ class Offer(Struct, frozen=True, array_like=True):
 
 
 class Place:
-    """What this rank offers.
+    """A rank's endpoints in one generation: a reserved port, and optionally torch's store and a file server.
 
     Args:
-        host: how other nodes reach this one.
-        store_at: the host and port that the user has chosen for the store. If they cannot be had here, others are taken.
-        serves: the run whose working directory other nodes are to reach.
+        host: the address at which other nodes reach this one.
+        store_at: the host and port that the user chose for the store. If they are unavailable, others are used.
+        serves: the run whose working directory is served to other nodes.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class Place:
         return Offer(address, self._store_address, saves, survivor, last_start, files=files)
 
     def close(self) -> None:
-        """Offer nothing any more."""
+        """Release the reserved port and stop the servers."""
         self._reserved.close()
         for server in (self._store, self._files):
             if server is not None:
@@ -112,15 +113,12 @@ class Place:
 
 
 def interface_of(host: str) -> str | None:
-    """The network interface whose first IPv4 address this is; None where there is none."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    """Return the network interface whose first IPv4 address is that of ``host``, or None."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         wanted = socket.inet_aton(socket.gethostbyname(host))
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):
-                if (
-                    fcntl.ioctl(asking, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24]
-                    == wanted
-                ):
+                if fcntl.ioctl(probe, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24] == wanted:
                     return name
     return None
 
@@ -128,7 +126,8 @@ def interface_of(host: str) -> str | None:
 def nccl_defaults(interface: str | None) -> dict[str, str]:
     """Return the variable that points NCCL to the interface at which other nodes reach this one.
 
-    NCCL would take InfiniBand's or else the first, where they may not. One of its own files that names an interface counts more.
+    By default NCCL picks InfiniBand or the first interface, which may be unreachable. An interface named in NCCL's own
+    configuration files takes precedence.
     """
     if interface in (None, "lo"):
         return {}
@@ -138,7 +137,7 @@ def nccl_defaults(interface: str | None) -> dict[str, str]:
                 return {}
     return {
         NCCL_INTERFACE: f"={interface}"
-    }  # without the sign it is a prefix, as of eth1 and eth10
+    }  # without "=" it is a prefix, and eth1 would match eth10
 
 
 def _listen(host: str, preferred: tuple[str, int] | None) -> tuple[str, socket.socket]:
@@ -154,7 +153,7 @@ def _bracketed(host: str) -> str:
 
 
 def _reserve(host: str) -> socket.socket:
-    """A port that nobody else gets, and at which a server of the same user can listen all the same."""
+    """Reserve a port, in a way that still lets a server of the same user listen on it."""
     reserved = socket.socket(_family(host), socket.SOCK_STREAM)
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -12,7 +12,7 @@ READ_BYTES = 4096
 
 
 class Alarm:
-    """To be made in the main thread."""
+    """A wakeup pipe for the worker's main thread, also triggered by SIGCHLD. Create it on that thread."""
 
     def __init__(self) -> None:
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -25,7 +25,7 @@ class Alarm:
             os.write(self._write, b"\0")
 
     def wait(self, timeout_s: float, also: Iterable[int] = ()) -> None:
-        """Return when there may be news, also on descriptors in ``also``, or the time is over."""
+        """Block until ``ring`` is called, a signal arrives, one of ``also`` is readable, or the timeout expires."""
         awaited = select.poll()
         for descriptor in (self._read, *also):
             awaited.register(descriptor, select.POLLIN)

@@ -21,7 +21,7 @@ from distroml.common.host.process_tree import descendants_of, read_proc, stat_of
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 END_TIMEOUT_S = 30.0
-"""How long a killed process may take to be gone: one may hang in a network file system."""
+"""The timeout for killed processes to disappear. One may be stuck in a network file system."""
 POLL_S = 0.002
 
 _prctl = ctypes.CDLL(None).prctl
@@ -30,28 +30,28 @@ _apart_lock = threading.Lock()
 
 
 class KillFailed(Exception):
-    """Processes do not end although they were killed."""
+    """Processes are still running after they were killed."""
 
 
 def adopt_orphans() -> None:
-    """Have the kernel hand processes to this one whose parents below it have ended."""
+    """Make this process a subreaper, so that its orphaned descendants become its children."""
     _prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def die_with_parent() -> None:
-    """In a new process: be killed when the thread that made it ends."""
+    """Make the kernel kill the calling process when the thread that spawned it exits."""
     _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def descendants(but_for: Iterable[int] = ()) -> list[int]:
-    """All processes below this one, without those in ``but_for`` and what is below them."""
+    """Return the pids of all descendants, except those in ``but_for`` and their descendants."""
     with _apart_lock:
         return descendants_of(os.getpid(), {*but_for, *_apart})
 
 
 @contextlib.contextmanager
 def apart(spawn: Callable[[], subprocess.Popen[bytes]]) -> Iterator[None]:
-    """Start a child that is none of the script's, and wait for it on leaving. ``descendants`` leaves it out."""
+    """Spawn a child that ``descendants`` does not list, and wait for it at the end of the block."""
     with _apart_lock:
         process = spawn()
         _apart.add(process.pid)
@@ -64,24 +64,24 @@ def apart(spawn: Callable[[], subprocess.Popen[bytes]]) -> Iterator[None]:
 
 
 def send(pids: Iterable[int], number: int) -> None:
-    """Signal those of these processes that are still there."""
+    """Send signal ``number`` to each of ``pids`` that still exists."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
 
 
 def reap(pids: Iterable[int]) -> None:
-    """Reap those that have ended and are children of this process."""
+    """Reap each of ``pids`` that is an exited child of this process."""
     for pid in pids:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
 
 
 def end_all(but_for: Iterable[int] = ()) -> None:
-    """Kill all descendants of this process but these and theirs; returns when they are gone.
+    """Kill all descendants except ``but_for`` and theirs, and wait until they are gone.
 
     Raises:
-        KillFailed: after ``END_TIMEOUT_S``; names them.
+        KillFailed: some are still running after ``END_TIMEOUT_S``.
     """
     spared = tuple(but_for)
     deadline_s = time.monotonic() + END_TIMEOUT_S
@@ -98,13 +98,13 @@ def end_all(but_for: Iterable[int] = ()) -> None:
 
 
 def cpu_time_s(pids: Iterable[int]) -> float:
-    """CPU time that these processes have used, with their children that have ended."""
+    """Return the total CPU time of these processes, including their exited children."""
     ticks = sum(stat.cpu_ticks for pid in pids if (stat := stat_of(pid)))
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def moved_bytes(pids: Iterable[int]) -> int:
-    """What these processes have read and written, of files and encrypted connections."""
+    """Return the total bytes that these processes have read and written on files and encrypted connections."""
     return sum(
         int(count) for pid in pids for count in read_proc(Path(f"/proc/{pid}/io")).split()[1:4:2]
     )
@@ -115,13 +115,13 @@ def waits_for_disk(pid: int) -> bool:
 
 
 def set_expendable(pid: int, expendable: bool) -> None:
-    """Have the kernel kill this process first when memory runs out, or no sooner than this one."""
+    """Make ``pid`` the OOM killer's first choice, or give it the same OOM score as the calling process."""
     score = b"1000" if expendable else read_proc(Path("/proc/self/oom_score_adj"))
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_bytes(score)
 
 
 def own_memory_bytes(pid: int) -> int:
-    """What a process holds beside files, such as libraries, that others have mapped too."""
+    """Return a process's resident memory, excluding shared and file-backed pages such as libraries."""
     pages = read_proc(Path(f"/proc/{pid}/statm")).split()
     return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0

@@ -25,7 +25,7 @@ from distroml.runtime.script.inside.workdir.other_nodes import CHUNK_BYTES, SILE
 from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
 
 MAX_CONNECTIONS: Final = 512
-"""Further clients wait in the listener's backlog."""
+"""The limit on concurrent clients. Additional ones wait in the listener's backlog."""
 MAX_REQUEST_BYTES: Final = 64 * 1024
 MAX_LISTED: Final = 50_000
 MAX_REMEMBERED: Final = 50_000
@@ -43,7 +43,7 @@ class _Request(Struct, frozen=True):
 
 
 class FileServer:
-    """Serves at ``listener``, which it takes over, until ``close``."""
+    """A threaded server for a run's working directory. It takes ownership of ``listener``."""
 
     def __init__(self, listener: socket.socket, run: RunDirectory) -> None:
         self.port: int = listener.getsockname()[1]
@@ -63,9 +63,9 @@ class FileServer:
         """Disconnect all clients. No upload changes the working directory after this."""
         with self._lock:
             self._is_closed = True
-            for one in (self._listener, *self._clients):
+            for sock in (self._listener, *self._clients):
                 with contextlib.suppress(OSError):
-                    one.shutdown(socket.SHUT_RDWR)
+                    sock.shutdown(socket.SHUT_RDWR)
 
     def _accept(self) -> None:
         with self._listener:
@@ -125,24 +125,26 @@ class FileServer:
             return {}
         path, top = self._resolved(request.path), self._run.files.resolve()
         if request.type == "list":
-            files = [one for one in path.rglob("*") if one.is_file() and not one.is_symlink()]
-            return {"files": [str(one.relative_to(top)) for one in files[:MAX_LISTED]]}
+            files = [
+                entry for entry in path.rglob("*") if entry.is_file() and not entry.is_symlink()
+            ]
+            return {"files": [str(entry.relative_to(top)) for entry in files[:MAX_LISTED]]}
         if request.type == "find":
-            missing = [one for one in (path, *path.parents) if not one.exists()]
+            missing = [ancestor for ancestor in (path, *path.parents) if not ancestor.exists()]
             return {"missing": str(missing[-1].relative_to(top)) if missing else ""}
         raise OSError(errno.EINVAL, f"there is no request {request.type!r}")
 
     def _receive(self, request: _Request, contents: BinaryIO) -> None:
-        """Store an upload. All of it is read even if the disk refuses it, so that the client hears why."""
-        partial, left = self._run.transfers / secrets.token_hex(8), request.size
+        """Store an upload. All data is read even after a disk error, so that the client receives that error."""
+        partial, remaining = self._run.transfers / secrets.token_hex(8), request.size
         try:
             with partial.open("wb") as file:
-                while left and (chunk := contents.read(min(left, CHUNK_BYTES))):
-                    left -= len(chunk)
+                while remaining and (chunk := contents.read(min(remaining, CHUNK_BYTES))):
+                    remaining -= len(chunk)
                     file.write(chunk)
             os.utime(partial, ns=(request.modified_ns, request.modified_ns))
             with self._lock:
-                if left or self._is_closed:
+                if remaining or self._is_closed:
                     raise ConnectionAbortedError(errno.ECONNABORTED, "the upload was cut short")
                 target = self._resolved(request.path)
                 target.parent.mkdir(parents=True, exist_ok=True)
@@ -150,8 +152,8 @@ class FileServer:
                 partial.replace(target)
         finally:
             partial.unlink(missing_ok=True)
-            while left and (chunk := contents.read(min(left, CHUNK_BYTES))):
-                left -= len(chunk)
+            while remaining and (chunk := contents.read(min(remaining, CHUNK_BYTES))):
+                remaining -= len(chunk)
 
     def _described(self, file: BinaryIO) -> dict[str, object]:
         status = os.fstat(file.fileno())
@@ -159,7 +161,7 @@ class FileServer:
             uploaded = set(self._uploaded)
         with os.scandir(os.path.dirname(file.name)) as entries:
             is_joint = any(
-                _identity(one.stat(follow_symlinks=False)) in uploaded for one in entries
+                _identity(entry.stat(follow_symlinks=False)) in uploaded for entry in entries
             )
         return {"size": status.st_size, "modified_ns": status.st_mtime_ns, "is_joint": is_joint}
 
@@ -172,14 +174,14 @@ class FileServer:
 
 
 def list_nodes(run: RunDirectory, servers: list[str], node_rank: int) -> None:
-    """Tell this node's scripts of the servers of all nodes. With fewer than two, they use none."""
+    """Write the list of all nodes' file servers for this node's scripts, or remove it if there is only one."""
     if len(servers) < 2:
         run.nodes.unlink(missing_ok=True)
         return
-    following = run.nodes.with_suffix(".next")
-    with replacing(run.nodes, following):
-        following.touch(0o600)
-        following.write_bytes(msgspec.json.encode({"servers": servers, "own": node_rank}))
+    temporary = run.nodes.with_suffix(".next")
+    with replacing(run.nodes, temporary):
+        temporary.touch(0o600)
+        temporary.write_bytes(msgspec.json.encode({"servers": servers, "own": node_rank}))
 
 
 def _identity(status: os.stat_result) -> tuple[int, int]:

@@ -1,9 +1,8 @@
-"""Ensures that processes of two generations never run at once in one folder, whoever has died or
-been overlooked.
+"""Locks that keep processes of two generations from running in one folder at once, even after a crash.
 
-Each start of a script has a directory, and its worker holds a lock on that. A worker removes it when all processes of that start are
-gone. So a directory without a lock is what a dead worker left: its processes are found by their mark, and killed. One with a lock
-and an earlier generation belongs to a worker that has yet to end them, and is waited for.
+Each start of a script has a directory, which its worker locks, and removes when all processes of that start are gone.
+An unlocked directory was therefore left by a dead worker: its processes are found by their environment, and killed. A
+locked directory of an earlier generation belongs to a worker that is still stopping its processes, and is waited for.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ _AT_WORK = "generation-"
 
 
 class GenerationLock:
-    """The directory of one start of a script, made in ``root``. At first its processes count as waiting."""
+    """The locked directory, created in ``root``, of one start of a script. Its processes start out idle."""
 
     def __init__(self, root: Path) -> None:
         self.directory = root / uuid.uuid4().hex
-        # It gets its name once it is locked, or another worker could take it for a dead one's.
+        # Rename it only once it is locked, or another worker could mistake it for a dead worker's.
         unnamed = root / f".{self.directory.name}"
         unnamed.mkdir(mode=0o700, parents=True)
         self._lock = os.open(unnamed, os.O_RDONLY)
@@ -38,22 +37,22 @@ class GenerationLock:
         unnamed.rename(self.directory)
 
     def begin(self, generation: int) -> None:
-        """Its processes may work from now on."""
+        """Mark the script's processes as active in ``generation``."""
         (self.directory / f"{_AT_WORK}{generation}").touch()
 
     def rest(self) -> None:
-        """They wait for the next generation, and do nothing meanwhile."""
-        for sign in self.directory.glob(f"{_AT_WORK}*"):
-            sign.unlink()
+        """Mark the script's processes as idle, waiting for the next generation."""
+        for marker in self.directory.glob(f"{_AT_WORK}*"):
+            marker.unlink()
 
     def end(self) -> None:
-        """They are gone."""
+        """Remove the directory and release the lock, once the script's processes are gone."""
         shutil.rmtree(self.directory, ignore_errors=True)
         os.close(self._lock)
 
 
 def await_earlier_processes(root: Path, generation: int, check: Callable[[], None]) -> None:
-    """Return when no process of an earlier generation is running; what ``check`` raises ends the wait.
+    """Wait until no process of an earlier generation is active. ``check`` may raise to abort the wait.
 
     Raises:
         KillFailed: some have not ended within ``END_TIMEOUT_S``.
@@ -73,8 +72,8 @@ def await_earlier_processes(root: Path, generation: int, check: Callable[[], Non
 def _is_occupied(directory: Path, generation: int) -> bool:
     with contextlib.suppress(FileNotFoundError):
         if _is_locked(directory):
-            signs = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
-            return any(int(name.removeprefix(_AT_WORK)) < generation for name in signs)
+            markers = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
+            return any(int(name.removeprefix(_AT_WORK)) < generation for name in markers)
         if kill_marked(directory):
             return True
         shutil.rmtree(directory, ignore_errors=True)

@@ -25,20 +25,20 @@ _T = TypeVar("_T")
 
 
 class LocalRank(Struct, frozen=True):
-    """What differs between the ranks of one host."""
+    """The command and environment variables of one rank on the launcher's host."""
 
     command: list[str]
     variables: dict[str, str]
-    """They override those that the worker sets."""
+    """Environment variables that override those set by the worker."""
 
 
 class Greeting(Struct, frozen=True):
-    """What a launcher tells each worker that connects, after it has passed its standard streams."""
+    """The launcher's first message to a worker, sent after the descriptors of its standard streams."""
 
     environment: dict[str, str]
     ranks: list[LocalRank]
     store: tuple[str, int] | None
-    """Where torch's store is to listen, if rank 0 is on this host."""
+    """The address at which torch's store should listen, if rank 0 is on this host."""
 
 
 class LogFiles(Struct, frozen=True):
@@ -50,7 +50,7 @@ class LogFiles(Struct, frozen=True):
 
 
 class Starting(Struct, frozen=True, tag=True):
-    """A script is about to start. The answer is its ``LogFiles``; a launcher that shuts down gives none."""
+    """A request for the ``LogFiles`` of a script about to start. A stopping launcher does not respond."""
 
     rank: int
     local_rank: int
@@ -58,14 +58,16 @@ class Starting(Struct, frozen=True, tag=True):
 
 
 class Started(Struct, frozen=True, tag=True):
-    """A script runs, as the leader of its own session."""
+    """A notification that a script is running, as the leader of its own session."""
 
     pid: int
 
 
 class Ending(Struct, frozen=True, tag=True):
-    """A script has ended or is to be killed. The answer says whether the launcher has signalled it, and then comes only
-    once it has ended."""
+    """A notification that a script has exited or is about to be killed.
+
+    The response is whether the launcher has signaled the script. If so, it is sent only after the script has exited.
+    """
 
     pid: int
 
@@ -83,7 +85,7 @@ def decode(data: bytes, kind: Any) -> Any:
 
 
 class LauncherLink:
-    """The worker's end of the connection; for the main thread."""
+    """A worker's connection to ``distroml-run``. Use it only on the main thread."""
 
     def __init__(self, directory: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
@@ -111,11 +113,14 @@ class LauncherLink:
 
     def _ask(self, request: Request, kind: type[_T]) -> _T:
         self._socket.sendall(encode(request))
-        answer: _T = decode(self._answers.readline(), kind)
-        return answer
+        response: _T = decode(self._answers.readline(), kind)
+        return response
 
     def _end_with_launcher(self) -> None:
-        """Leave no script behind, even if the launcher was killed together with the process that cleans up after it."""
+        """Wait for the launcher to disconnect, then kill all descendants and exit.
+
+        This leaves no script behind even if the launcher was killed together with its cleanup process.
+        """
         closed = select.poll()
         closed.register(self._socket, select.POLLHUP)
         closed.poll()

@@ -1,4 +1,4 @@
-"""A worker's processes from one generation to the next: its script, the standby process, and what both are started with."""
+"""Management of a worker's script and standby process across generations."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _ACCELERATORS = (
 
 
 class ProcessManager:
-    """Starts and ends them; for the main thread."""
+    """The owner of a worker's script process, standby process and working directory. Main thread only."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
         self._plan, self._link = plan, link
@@ -57,12 +57,12 @@ class ProcessManager:
         self._gpu_note = ""
         self.launcher = LauncherLink.connect()
         self.launch: Launch | None = None
-        """How the script was last started."""
+        """The command and environment of the script's latest start."""
         self.was_told_to_resume = False
-        """Whether the arguments of ``on_restart`` were added then."""
+        """Whether the ``on_restart`` arguments were added at the latest start."""
         self.last_start = LastStart()
         self.local_rank = 0
-        """As the script was told when it was started."""
+        """The local rank that the script was started with."""
         self.has_fallen_back = False
         """Whether its last script could not recover in place, although the job asks for that."""
         self.folder = ExternalFolder(plan, link) if plan.script_dir else Folder(plan, link)
@@ -76,23 +76,25 @@ class ProcessManager:
         """The script. One that uses ``distroml.elastic`` stays between generations."""
 
     def install(self, check: Callable[[], None]) -> None:
-        """Get the job's secrets and packages, once; what ``check`` raises ends that.
+        """Fetch the job's secrets and install its packages, once. ``check`` may raise to abort.
 
         Raises:
-            DistroMLError: they cannot be had.
+            DistroMLError: they are unavailable.
         """
         if self._python or self.launcher is not None:
             return
         plan = self._plan
-        own = variables_of(plan.spec.env) | secrets_of(plan)
+        job_variables = variables_of(plan.spec.env) | secrets_of(plan)
         stack = stack_for(plan, self._link, check)
         self._python = stack.python
-        self._variables = stack.environment(torchrun_env.inherited(os.environ, stack.python), own)
+        self._variables = stack.environment(
+            torchrun_env.inherited(os.environ, stack.python), job_variables
+        )
         if stack.container is not None:
             self._same_path.use_container(stack.container, self._variables)
 
     def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
-        """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
+        """Wait for earlier generations' processes to exit, lock the GPU, and synchronize the working directory."""
         await_earlier_processes(self._root, join.generation, check)
         if self._plan.gpu and not self._gpu_lock:
             self._gpu_lock = (claim(lock_directory(), [self._plan.gpu], check=check).descriptor,)
@@ -105,11 +107,13 @@ class ProcessManager:
     def start(
         self, join: Join, late: Mapping[str, str], *, lacked_save: bool, joins: bool
     ) -> Program:
-        """Have the script be this rank: the one that has survived, else the standby process, else a new one.
+        """Run the script as this rank, using the surviving process, else the standby process, else a new one.
 
         Args:
-            lacked_save: the last start was given the arguments of ``on_restart``, and did not find what they refer to.
-            joins: survivors of a job that recovers in place wait with its state, so it is not to load a save.
+            late: the environment variables of this generation.
+            lacked_save: the last start got the ``on_restart`` arguments, but did not find the checkpoint that they
+                name.
+            joins: the script gets its state from survivors that recover in place, so it must not load a checkpoint.
 
         Raises:
             InvalidSpec: there is no such command or file.
@@ -137,8 +141,8 @@ class ProcessManager:
             how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
             say(f"distroml: {how}")
         if may_resume and spec.on_restart:
-            told = shlex.join(added) or "nothing, since the job's folder has no save for it"
-            say(f"distroml: on_restart adds {told}")
+            description = shlex.join(added) or "nothing, since the job's folder has no save for it"
+            say(f"distroml: on_restart adds {description}")
         self.program = prepared or Program(launch, self._root)
         joining = {line.JOINS: str(time.time_ns())} if joins else {}
         if self.launcher is not None:
@@ -155,7 +159,10 @@ class ProcessManager:
             self.standby.maintain(self.program, self.launch, self.folder.code, activity)
 
     def terminate(self) -> None:
-        """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""
+        """Send SIGTERM to a Python script alone, or to all processes of any other command.
+
+        A shell would not forward the signal, while Python needs its data loader processes in order to save.
+        """
         if self.program is not None and self.program.exit_code() is None:
             if self.program.can_be_fenced:
                 send([self.program.pid], signal.SIGTERM)
@@ -163,7 +170,7 @@ class ProcessManager:
                 self._terminate_all()
 
     def has_terminated(self) -> bool:
-        """Whether the script has ended. If it did not catch the signal, its children get their turn first."""
+        """Return whether the script has exited. If SIGTERM killed it, its children are signaled and must exit too."""
         exit_code = self.program.exit_code() if self.program is not None else 0
         if exit_code is None:
             return False
@@ -178,7 +185,7 @@ class ProcessManager:
         return launcher is not None and program is not None and launcher.await_shutdown(program.pid)
 
     def kill(self) -> None:
-        """End the script and all that it has started; the standby process stays.
+        """Kill the script and all its descendants, but not the standby process.
 
         Raises:
             KillFailed: something does not end.
@@ -197,11 +204,11 @@ class ProcessManager:
 
     def _launch_of(self, launcher: LauncherLink, join: Join) -> Launch:
         own = launcher.greeting.ranks[join.local_rank]
-        place = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
-        usual = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
+        rank_variables = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
+        defaults = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
         return Launch(
             own.command,
-            usual | launcher.greeting.environment | place | own.variables,
+            defaults | launcher.greeting.environment | rank_variables | own.variables,
             self.folder.path,
             bool(self._plan.spec.on_restart),
             self.view,
@@ -218,9 +225,9 @@ class ProcessManager:
         if join.visible_gpus is not None:
             has_accelerator = bool(join.visible_gpus)
         interface = interface_of(join.host)
-        usual = torchrun_env.defaults(join, interface, has_accelerator=has_accelerator)
-        usual |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
-        environment = usual | self._variables | torchrun_env.of_rank(self._plan, join)
+        defaults = torchrun_env.defaults(join, interface, has_accelerator=has_accelerator)
+        defaults |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
+        environment = defaults | self._variables | torchrun_env.of_rank(self._plan, join)
         return Launch(
             torchrun_env.command(words, self._python),
             environment,

@@ -1,5 +1,4 @@
-"""The arguments added when a script restarts, with its newest save filled in if it needs
-one named."""
+"""The ``on_restart`` arguments of a script, with patterns expanded to its newest checkpoint."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from distroml.runtime.workspace.workdir.detection.names import may_be_save
 from distroml.spec.scripts import command_of
 
 MAX_DATED_FILES = 1000
-"""How many files of a save are looked at to find when it was written."""
+"""The number of files of a checkpoint that are examined to find when it was written."""
 
 _UNFINISHED = frozenset({"tmp", "temp", "partial", "incomplete"})
 _BY_PRODUCTS = frozenset({"best", "ema", "bak", "backup", "old"})
@@ -26,7 +25,7 @@ _NUMBER = re.compile(r"[0-9]+")
 _FRACTION = re.compile(r"(?<![0-9])(?<![0-9]\.)[0-9]+\.[0-9]+(?!\.?[0-9])")
 """Matches 0.31, but no part of 2025.01.31."""
 _MARKED_BEST = re.compile(r"(?<=[0-9])[-_.]?best")
-"""A script may mark a regular save in this way, as in ``epoch_3_best``."""
+"""A pattern for the suffix that marks a regular checkpoint as the best, as in ``epoch_3_best``."""
 _EXTENSIONS = re.compile(r"(\.([a-z]+|h5|hdf5|md5|sha[0-9]+))+$")
 
 
@@ -36,11 +35,14 @@ def restart_words(
     is_foreign: Callable[[str], bool] = lambda path: False,
     seen_as: Path | None = None,
 ) -> list[str]:
-    """An argument with ``*``, also after ``name=``, becomes its newest match. Without a match there are no arguments.
+    """Split ``on_restart`` into arguments, and replace each ``*`` pattern with its newest match.
+
+    A pattern may follow ``name=``. If any pattern has no match, the result is empty.
 
     Args:
-        is_foreign: whether a path came with the code or from another job, and was not written since. That is no save of this job.
-        seen_as: the path that the script knows the folder by, if that is another.
+        is_foreign: returns whether a path came with the code or from another job and is unmodified, so that it is not a
+            checkpoint of this job.
+        seen_as: the folder's path as the script sees it, if that differs.
     """
     words = []
     for word in command_of(on_restart, "on_restart"):
@@ -49,8 +51,8 @@ def restart_words(
                 re.split(r"(?<==)", word, maxsplit=1) if _is_option(word) else ("", word)
             )
             top = f"{seen_as}/" if pattern.startswith(f"{seen_as}/") else ""
-            found = glob.glob(pattern.removeprefix(top), root_dir=folder, recursive=True)
-            matches = [one for one in found if not is_foreign(os.path.normpath(one))]
+            paths = glob.glob(pattern.removeprefix(top), root_dir=folder, recursive=True)
+            matches = [path for path in paths if not is_foreign(os.path.normpath(path))]
             if not matches:
                 return []
             word = name + top + _newest(matches, pattern.removeprefix(top), folder)
@@ -59,9 +61,9 @@ def restart_words(
 
 
 def lacked_save(error: str, folder: Path) -> bool:
-    """Whether an error says that a file in the working directory is missing."""
-    found = re.match(r"FileNotFoundError.*?No such file or directory: '?([^']+)", error)
-    return found is not None and Path(os.path.normpath(folder / found[1])).is_relative_to(folder)
+    """Return whether an error message reports a missing file in the working directory."""
+    match = re.match(r"FileNotFoundError.*?No such file or directory: '?([^']+)", error)
+    return match is not None and Path(os.path.normpath(folder / match[1])).is_relative_to(folder)
 
 
 def _is_option(word: str) -> bool:
@@ -75,15 +77,19 @@ def _newest(matches: list[str], pattern: str, folder: Path) -> str:
     compared, so there the time of writing decides.
     """
     parts = Path(pattern).parts
-    last = max(at for at, part in enumerate(parts) if "*" in part)
+    last = max(index for index, part in enumerate(parts) if "*" in part)
     before, *_, after = parts[last].split("*")
-    found: dict[tuple[bool, ...], dict[tuple[str, str], list[str]]] = {}
+    by_suitability: dict[tuple[bool, ...], dict[tuple[str, str], list[str]]] = {}
     for path in matches:
         *parents, name = Path(path).parts[: last + 1 - len(parts) or None] or ("",)
         name = _EXTENSIONS.sub("", name.removeprefix(before).removesuffix(after))
         series = (_NUMBER.sub("0", "/".join(parents)), _NUMBER.split(name)[0])
-        found.setdefault(_suitability(path, name, folder), {}).setdefault(series, []).append(path)
-    heads = [_last_of_series(paths, folder) for paths in found[max(found)].values()]
+        by_suitability.setdefault(_suitability(path, name, folder), {}).setdefault(
+            series, []
+        ).append(path)
+    heads = [
+        _last_of_series(paths, folder) for paths in by_suitability[max(by_suitability)].values()
+    ]
     return max(heads, key=lambda path: (_written_ns(folder / path), path))
 
 
@@ -108,7 +114,7 @@ def _last_of_series(paths: list[str], folder: Path) -> str:
         stem = _EXTENSIONS.sub("", path)
         numbers = _NUMBER.findall(_FRACTION.sub("", stem) if has_losses else stem)
         written_ns = _written_ns(folder / path) if has_losses else 0
-        # What accompanies a save has its number too, as in ckpt-5.json and ckpt-5.pt.sha256.
+        # Sidecar files have the checkpoint's number too, as in ckpt-5.json and ckpt-5.pt.sha256.
         is_note = path.endswith((".json", ".yaml", ".txt", ".md5", ".sha256"))
         return list(map(int, numbers)), written_ns, not is_note, -len(stem), -path.count("."), path
 

@@ -1,4 +1,4 @@
-"""The agent's latest orders to a worker that runs a script: left by the control link's thread, found by the main thread."""
+"""The agent's latest orders to a script worker, passed from the control link's thread to the main thread."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from distroml.runtime.control.protocol import generation_in_key
 from distroml.runtime.script.deadline import grace_within
 
 MAX_KEYS = 4096
-"""Keys of the newest generation and of those to come."""
+"""The limit on stored rendezvous keys, for the newest generation and later ones."""
 
 
 class Orders:
-    """Orders are fenced by their generation: a newer one replaces an older one, and a late one changes nothing.
+    """A thread-safe mailbox for the agent's orders, in which newer generations supersede older ones.
 
     Args:
         ring: wakes the main thread.
@@ -24,7 +24,7 @@ class Orders:
     def __init__(self, ring: Callable[[], None]) -> None:
         self._ring = ring
         self.ended: Callable[[int, str], None] = lambda generation, reason: None
-        """Called with a generation and a reason when its ranks are to wait for each other no longer."""
+        """A callback that receives a generation and a reason when that generation is over."""
         self._changed = threading.Condition()
         self._newest: Join | None = None
         self._over = 0
@@ -32,10 +32,10 @@ class Orders:
         self._deadlines_s: dict[int, float] = {}
         self._keys: dict[str, bytes] = {}
         self.stops = False
-        """Whether the run is to end."""
+        """Whether the agent has ordered the run to stop."""
 
     def take(self, message: ToWorker) -> None:
-        """A message of the agent."""
+        """Apply a message from the agent, and wake the main thread."""
         with self._changed:
             match message:
                 case Join(generation=generation):
@@ -59,7 +59,7 @@ class Orders:
         self._ring()
 
     def wait_for_join(self, after: int) -> Join:
-        """The newest generation later than ``after`` that is not over, once there is one."""
+        """Wait for a generation later than ``after`` that is not over, and return the newest ``Join``."""
 
         def found() -> bool:
             newest = self._newest
@@ -76,26 +76,26 @@ class Orders:
             return self._newest
 
     def published(self, wanted: list[str]) -> list[bytes] | None:
-        """What the ranks published under these keys; None while one is missing."""
+        """Return the values of the rendezvous keys ``wanted``, or None if any is still missing."""
         with self._changed:
-            found = [self._keys[key] for key in wanted if key in self._keys]
-        return found if len(found) == len(wanted) else None
+            values = [self._keys[key] for key in wanted if key in self._keys]
+        return values if len(values) == len(wanted) else None
 
     def feed(self, key: str, value: bytes) -> None:
-        """A key that this rank itself publishes."""
+        """Store a rendezvous key that this rank publishes itself."""
         with self._changed:
             self._keys[key] = value
 
     def is_over(self, generation: int) -> bool:
-        """Whether the ranks of a generation are to stop at once."""
+        """Return whether ``generation`` was aborted or superseded, so that its ranks must stop immediately."""
         return generation <= self._over
 
     def is_to_end(self, generation: int) -> bool:
-        """Whether they are to shut down gracefully, because the run does or because it resumes elsewhere."""
+        """Return whether ``generation`` must shut down gracefully, because the run stops or resumes elsewhere."""
         return self.stops or self._vacated == generation
 
     def deadline_s(self, generation: int) -> float | None:
-        """When (monotonic) its script must have ended, if one of its nodes has a notice."""
+        """Return the monotonic time by which the script must exit after a termination notice, or None."""
         return self._deadlines_s.get(generation)
 
     def _end(self, generation: int, reason: str) -> None:

@@ -45,7 +45,7 @@ _PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
 
 
 class Launch(Struct, frozen=True):
-    """All that a process is started with, except what is new in each generation."""
+    """The command, environment and directory of a script, without the settings of a specific generation."""
 
     command: list[str]
     environment: dict[str, str]
@@ -53,11 +53,11 @@ class Launch(Struct, frozen=True):
     has_late_words: bool = False
     """Whether arguments may be added to the command when it starts (``on_restart``)."""
     mounted: View | None = None
-    """Where the process sees ``folder``; None: at its real path."""
+    """The process's view of ``folder``, or None if it sees the real path."""
     locks: tuple[int, ...] = ()
-    """Descriptors that it inherits: its GPU stays locked until it is gone, also if its worker goes first."""
+    """Inherited lock descriptors, which keep the GPU locked until the process exits, even without its worker."""
     streams: tuple[int, ...] = ()
-    """Under ``distroml-run``: descriptors of the launcher's stdin, stdout and stderr."""
+    """The descriptors of the launcher's stdin, stdout and stderr, under ``distroml-run``."""
 
     @property
     def view(self) -> View:
@@ -65,7 +65,7 @@ class Launch(Struct, frozen=True):
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
-    """What ``inside.gate`` and ``inside.fence`` need to know."""
+    """The settings of a standby process, read by ``inside.gate`` and ``inside.fence``."""
 
     command: list[str]
     code: list[str]
@@ -73,16 +73,18 @@ class StandbyOrders(Struct, frozen=True, kw_only=True):
     has_late_words: bool
     late: tuple[str, ...] = LATE
     log: int
-    """Descriptor to which its output goes once it is released."""
+    """The descriptor to which the process's output goes once it is released."""
     imports: int
-    """Descriptor of what the running script has imported."""
+    """The descriptor of the file that lists the running script's imports."""
 
 
 class Program:
-    """A script's process, from ``start`` or ``stand_by`` on. Call those in the main thread, with which it dies.
+    """One script process, and the status that it has reported.
+
+    Call ``start`` and ``stand_by`` on the main thread, because the process dies with the thread that spawned it.
 
     Args:
-        root: where the run's programs have their directories.
+        root: the parent of the run's program directories.
     """
 
     def __init__(self, launch: Launch, root: Path) -> None:
@@ -91,23 +93,23 @@ class Program:
         self.pipe = ProgressPipe(self.file(line.PIPE))
         self.error_file = self.file("error.json")
         self.held_errors = self.file(line.HELD_ERRORS if launch.streams else line.HELD_OUTPUT)
-        """Gets its stderr while it is on standby."""
+        """The file that receives the process's stderr while it is on standby."""
         self._targets: list[int | str] = []
         self.pid = 0
         self.is_cold = True
-        """Whether it had yet to get ready when it became a rank."""
+        """Whether the process became a rank without already waiting at its standby gate."""
         self.can_be_fenced = False
-        """Whether it is Python from its first moment on, and has loaded ``inside``."""
+        """Whether the command runs Python directly and has loaded ``inside``, as a standby process requires."""
         self.waits_before = ""
-        """What it was about to do when it came to its gate."""
+        """The action before which the standby process waits at its gate, or an empty string."""
         self.has_met = self.has_caught_up = self.is_elastic = False
         self.first_top: int | None = None
-        """The steps that were complete when it caught up."""
+        """The number of completed steps when the process reached its first step boundary."""
         self.risk: Risk | None = None
         self.needs_resume_argument = False
         self.elastic_loop: ElasticLoop | None = None
         self.snapshot_interval: int | None = None
-        """As in ``InMemory``; None unless it restarts from memory."""
+        """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
         self._unheard: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -116,7 +118,7 @@ class Program:
         return self.tenancy.directory / name
 
     def redirect(self, files: LogFiles, log: str) -> None:
-        """Before ``start`` under ``distroml-run``: choose its streams, and the log that gets a copy of its output."""
+        """Set the process's streams, and the log that gets a copy. Call before ``start`` under ``distroml-run``."""
         stdin, stdout, stderr = self.launch.streams
         self._targets = [stdin, files.stdout or stdout, files.stderr or stderr]
         self.error_file = Path(files.error_file or self.error_file)
@@ -125,7 +127,7 @@ class Program:
         self.file(line.STREAMS).write_text(json.dumps(orders))
 
     def start(self, generation: int, late: Mapping[str, str], words: Sequence[str] = ()) -> None:
-        """Make it a rank of a generation: release it if it is on standby, or else start it.
+        """Run the script as a rank of ``generation``, by releasing it from standby or by spawning it.
 
         Raises:
             InvalidSpec: there is no such command or file.
@@ -136,8 +138,8 @@ class Program:
         if gate is None:
             with contextlib.ExitStack() as opened:
                 streams = [
-                    one if isinstance(one, int) else opened.enter_context(open(one, "ab"))
-                    for one in self._targets
+                    target if isinstance(target, int) else opened.enter_context(open(target, "ab"))
+                    for target in self._targets
                 ]
                 self._spawn(late, words, streams=streams or (subprocess.DEVNULL, None, None))
             return
@@ -150,7 +152,7 @@ class Program:
             pipe.write(json.dumps([{**late, _ERROR_FILE: str(self.error_file)}, words]).encode())
 
     def stand_by(self, running: Program, code: Collection[str]) -> None:
-        """Run it as far as its fence lets it, to follow ``running``.
+        """Spawn the script as the standby process for ``running``. It runs until its fence stops it.
 
         Raises:
             InvalidSpec, OSError: as for ``start``.
@@ -180,36 +182,36 @@ class Program:
         set_expendable(self.pid, True)
 
     def news(self) -> list[News]:
-        """What it has reported since the last call."""
+        """Return the messages that the script has sent since the last call."""
         self.listen()
-        told, self._unheard = self._unheard, []
-        return told
+        messages, self._unheard = self._unheard, []
+        return messages
 
     def listen(self) -> None:
-        """Record what it reports about its process, and keep all of it for ``news``."""
-        for one in self.pipe.read():
-            self._unheard.append(one)
-            if isinstance(one, Started):
-                self.can_be_fenced |= one.pid == self.pid and _is_python(self.launch)
-            elif isinstance(one, Met):
+        """Read the script's pending messages, update the status from them, and queue them for ``news``."""
+        for message in self.pipe.read():
+            self._unheard.append(message)
+            if isinstance(message, Started):
+                self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
+            elif isinstance(message, Met):
                 self.has_met = True
-            elif isinstance(one, CaughtUp):
-                self.has_caught_up, self.first_top = True, one.step
-            elif isinstance(one, AtRisk):
-                self.risk = Risk(one.reason, one.advice) if one.reason else None
-            elif isinstance(one, Trains):
-                self.needs_resume_argument = one.needs_resume_argument
-            elif isinstance(one, ElasticLoop):
-                self.elastic_loop = one
-            elif isinstance(one, InMemory):
-                self.snapshot_interval = one.every_n_steps
-            elif isinstance(one, Elastic):
+            elif isinstance(message, CaughtUp):
+                self.has_caught_up, self.first_top = True, message.step
+            elif isinstance(message, AtRisk):
+                self.risk = Risk(message.reason, message.advice) if message.reason else None
+            elif isinstance(message, Trains):
+                self.needs_resume_argument = message.needs_resume_argument
+            elif isinstance(message, ElasticLoop):
+                self.elastic_loop = message
+            elif isinstance(message, InMemory):
+                self.snapshot_interval = message.every_n_steps
+            elif isinstance(message, Elastic):
                 self.is_elastic = True
-            elif isinstance(one, Waits):
-                self.waits_before = one.before
+            elif isinstance(message, Waits):
+                self.waits_before = message.before
 
     def exit_code(self) -> int | None:
-        """As in ``subprocess``; None while it runs."""
+        """Return the exit code (negative for a signal), or None while the process is running."""
         if self._exit_code is None:
             with contextlib.suppress(ChildProcessError):
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -218,7 +220,7 @@ class Program:
         return self._exit_code
 
     def close(self) -> None:
-        """Remove its files, once its processes are gone."""
+        """Close the pipes and remove the program directory, once its processes are gone."""
         if self._gate is not None:
             os.close(self._gate)
         self.pipe.close()
@@ -255,7 +257,7 @@ class Program:
             if error.filename != launch.command[0]:
                 raise
             raise InvalidSpec(_cannot_run(launch, error), field="script") from None
-        process.returncode = 0  # its end is awaited here, not by the library
+        process.returncode = 0  # this class reaps it, not subprocess
         self.pid = process.pid
 
 
@@ -272,17 +274,19 @@ def _prepare(launch: Launch, *, is_standby: bool) -> None:
 
 
 def _first_line(launch: Launch) -> bytes | None:
-    """The first line of the file that is run; None if there is no such file."""
+    """Return the first line of the command's executable, or None if it cannot be read."""
     name = launch.command[0]
-    found = name if os.sep in name else launch.view.which(name, launch.environment.get("PATH"))
-    with contextlib.suppress(OSError), launch.view.real_path(found or "").open("rb") as file:
+    path = name if os.sep in name else launch.view.which(name, launch.environment.get("PATH"))
+    with contextlib.suppress(OSError), launch.view.real_path(path or "").open("rb") as file:
         return file.readline(256)
     return None
 
 
 def _is_python(launch: Launch) -> bool:
-    """Whether the command is Python from the start. A shell that ends with ``exec python`` is not:
-    nothing would hold back what it does before."""
+    """Return whether the command runs Python directly.
+
+    A shell script that ends with ``exec python`` does not count, because its earlier effects cannot be fenced.
+    """
     first = _first_line(launch) or b""
     named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
     return any(_PYTHON.match(os.path.basename(word)) for word in (launch.command[0], *named))
@@ -307,7 +311,7 @@ def _cannot_run(launch: Launch, error: OSError) -> str:
 
 
 def _check_file(launch: Launch) -> None:
-    """Python's own message does not say where it looked."""
+    """Raise ``InvalidSpec`` if the Python file to run is missing, with a clearer message than Python's."""
     python, *words = launch.command
     first = next((word for word in words if word not in ("-u", "-O", "-B")), "")
     is_file = _PYTHON.match(os.path.basename(python)) and first.endswith(".py")

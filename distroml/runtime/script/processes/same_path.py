@@ -36,16 +36,16 @@ class View(Struct, frozen=True):
     """The working directory as scripts see it."""
 
     real: Path
-    """Where the worker has it."""
+    """The directory's path for the worker."""
     path: Path
-    """Where scripts have it."""
+    """The directory's path for scripts."""
     namespace: Namespace | None = None
-    """None: they are in the worker's."""
+    """The namespace that scripts run in, or None for the worker's own."""
     container: ContainerFiles | None = None
-    """Set if that namespace has the files of an image."""
+    """The container's files, if the namespace is that of an image."""
 
     def real_path(self, named: str) -> Path:
-        """Where the worker finds what a script calls so."""
+        """Translate a path as a script sees it to the path at which the worker finds the file."""
         if self.container is not None:
             return self.container.on_node(self.path / named)
         path = self.real / named
@@ -60,12 +60,12 @@ class View(Struct, frozen=True):
         paths = (
             os.path.join(folder, name) for folder in (search_path or os.defpath).split(os.pathsep)
         )
-        return next((one for one in paths if shutil.which(self.real_path(one))), None)
+        return next((path for path in paths if shutil.which(self.real_path(path))), None)
 
     def popen(
         self, command: Sequence[str], *, env: Mapping[str, str], **options: Any
     ) -> subprocess.Popen[bytes]:
-        """Start a process there, with the options of ``subprocess.Popen``.
+        """Start a process in this view's namespace and directory, with the options of ``subprocess.Popen``.
 
         Raises:
             OSError: it cannot be started.
@@ -77,13 +77,13 @@ class View(Struct, frozen=True):
         namespace = self.namespace
         if namespace is None:
             return subprocess.Popen(command, cwd=self.path, env={**env, **own}, **options)
-        then = options.pop("preexec_fn", None)
+        preexec = options.pop("preexec_fn", None)
 
         def enter() -> None:
             namespace.enter()
             os.chdir(self.path)
-            if then is not None:
-                then()
+            if preexec is not None:
+                preexec()
 
         try:
             return subprocess.Popen(command, env={**env, **own}, preexec_fn=enter, **options)
@@ -92,7 +92,7 @@ class View(Struct, frozen=True):
 
 
 class _Holder(Struct, frozen=True):
-    """What a worker publishes about its namespace, in a file that it keeps locked."""
+    """A worker's published handle to its namespace, stored in a file that it keeps locked."""
 
     pid: int
     descriptors: tuple[int, ...]
@@ -100,7 +100,10 @@ class _Holder(Struct, frozen=True):
 
 
 class SamePath:
-    """Lives as long as the worker. Scripts see a ``script_dir`` at its own path."""
+    """The owner of the namespace that gives the working directory the same path on every node.
+
+    It lives as long as the worker. An external ``script_dir`` keeps its own path.
+    """
 
     def __init__(self, run_dir: Path, node: str, script_dir: str = "") -> None:
         self._run, self._node = run_dir.resolve(), node
@@ -112,13 +115,13 @@ class SamePath:
         self._why_not = ""
 
     def view(self, variables: Mapping[str, str], check: Check) -> View:
-        """Where the next script starts. Only the first call takes time, unless the mount point has been removed since.
+        """Return the view in which the next script starts, setting up the mount if it does not exist.
 
         Args:
-            variables: the script's.
+            variables: the script's environment.
 
         Raises:
-            InvalidSpec: the switch among them has no known value.
+            InvalidSpec: ``DISTROML_SAME_PATH`` has an invalid value.
         """
         if self._view is None or (self._mount_point and not self._mount_point.is_there()):
             self._view = self._arrange(check) if is_wanted(variables) else self._plain()
@@ -131,7 +134,7 @@ class SamePath:
         self._view = replace(view, namespace=Namespace(container.namespaces), container=container)
 
     def warn(self) -> None:
-        """If scripts have the real path although the same path was wanted, log a warning: once for each node of a run."""
+        """Warn, once per node and run, if the fixed path could not be set up and scripts see the real one."""
         if not self._why_not:
             return
         with contextlib.suppress(OSError):
@@ -144,7 +147,7 @@ class SamePath:
             )
 
     def close(self) -> None:
-        """Let go of the namespace; processes that are in it keep it."""
+        """Release the namespace. Processes that are in it keep it alive."""
         self._held.close()
         self._mount_point = self._view = None
 
@@ -191,7 +194,7 @@ class SamePath:
 
 
 def is_wanted(variables: Mapping[str, str]) -> bool:
-    """Raises ``InvalidSpec`` for a value of the switch that means neither yes nor no."""
+    """Return whether ``DISTROML_SAME_PATH`` enables the fixed path. Raise ``InvalidSpec`` if it is invalid."""
     value = variables.get(SWITCH, "")
     if value.lower() not in (*_ON, *_OFF):
         raise InvalidSpec(

@@ -19,31 +19,30 @@ from distroml.runtime.script.processes.program import Launch, Program
 from distroml.runtime.script.progress.failure import end_of_file, last_traceback
 
 AFTER_STEP_S = 0.5
-"""It starts this long after the script's first step, so as not to slow down that of another
-rank."""
+"""The delay from the script's first step to the standby start, so that slower ranks are not disturbed."""
 AFTER_IMPORTS_S = 3.0
-"""Or, if no steps are seen, after the script has imported nothing for this long."""
+"""The time without imports after which the standby process starts, if no steps are observed."""
 WHILE_STARTING_S = 15.0
-"""The same for a script that is probably still on the way to its first step, and needs the CPU for that."""
+"""The longer time without imports for a script that probably still needs the CPU for its startup."""
 MAX_STARTS = 3
-"""Limit on its starts per generation if it keeps being killed, for example for lack of memory."""
+"""The limit on starts per generation of a standby process that keeps being killed, as by the OOM killer."""
 _NOT_READY = "its standby process was not ready yet"
 
 
 class Activity(NamedTuple):
-    """What is seen of a running script, in monotonic seconds."""
+    """The monotonic timestamps of a running script's observed activity."""
 
     stepped_s: float | None
-    """When it made its first step."""
+    """The time of the script's first step, or None before it."""
     busy_s: float
-    """When it last computed or read."""
+    """The last time at which the script computed or read."""
 
 
 class StandbySlot:
-    """At most one standby process.
+    """The manager of a worker's standby process, of which there is at most one.
 
     Args:
-        root: where the run's programs have their directories.
+        root: the parent of the run's program directories.
     """
 
     def __init__(self, root: Path, *, wanted: bool) -> None:
@@ -60,7 +59,7 @@ class StandbySlot:
     def maintain(
         self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
-        """Start one when it is due, and see how it gets on."""
+        """Start the standby process when it is due, or poll the existing one."""
         if self._program is not None and self._program.launch != launch:
             self.dismiss(_NOT_READY)  # a survivor has another rank now
             self._starts = 0
@@ -78,22 +77,21 @@ class StandbySlot:
             self._why_none = _NOT_READY
 
     def take(self, launch: Launch) -> tuple[Program | None, str]:
-        """The standby process, if it matches the next launch, and the reason if the start
-        is cold."""
+        """Hand over the standby process if it matches ``launch``, with the reason if the start will be cold."""
         if self._program is not None:
             self._look(self._program)
-        if self._program is not None and (why := _difference(self._program.launch, launch)):
-            self.dismiss(why)
-        program, why = self._program, self._why_none
+        if self._program is not None and (reason := _difference(self._program.launch, launch)):
+            self.dismiss(reason)
+        program, reason = self._program, self._why_none
         self._program, self.fact, self._starts = None, None, 0
         if self._wanted:
             self._why_none = _NOT_READY
         if program is None:
-            return None, why
+            return None, reason
         return program, "" if program.waits_before else _NOT_READY
 
     def dismiss(self, why: str) -> None:
-        """End the process, if there is one."""
+        """Kill the standby process, if any, and record ``why`` as the reason for a cold start."""
         program, self._program, self.fact = self._program, None, None
         if program is None:
             return
@@ -132,20 +130,20 @@ class StandbySlot:
                     f"{program.waits_before}"
                 )
 
-    def _give_up(self, why: str) -> None:
-        self.dismiss(why)
-        self._starts, self._why_none = MAX_STARTS, why
-        _log_line(f"this rank would start cold after a failure: {why}")
+    def _give_up(self, reason: str) -> None:
+        self.dismiss(reason)
+        self._starts, self._why_none = MAX_STARTS, reason
+        _log_line(f"this rank would start cold after a failure: {reason}")
 
 
 def _log_line(text: str) -> None:
-    """Log a line of its own, also while the script's progress bar has the present one."""
+    """Log ``text`` on a new line, even if the script's progress bar occupies the current one."""
     last = end_of_file(Path("/proc/self/fd/1"))[-1:]
     say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")
 
 
 def is_due(running: Program, activity: Activity) -> bool:
-    """Whether a standby process can start without delaying the first step of ``running``."""
+    """Return whether a standby process can start without delaying the first step of ``running``."""
     now_s = time.monotonic()
     if activity.stepped_s is not None:
         return now_s - activity.stepped_s >= AFTER_STEP_S

@@ -1,6 +1,6 @@
-"""What a script finds in its environment: all that ``torchrun`` sets, and what JAX, Keras and TensorFlow read. Pure.
+"""The environment of a script: all variables of ``torchrun``, and those of JAX, Keras and TensorFlow.
 
-Frameworks take one variable or another as the sign that somebody has launched them, so a part of them is not enough.
+Each framework detects a launcher by different variables, so a subset is not enough. The functions here are pure.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LATE: Final = (
     "DISTROML_RELAY",
     "DISTROML_STORE",
 )
-"""What is only known once the ranks have met: a standby process that asks for one of them waits."""
+"""The variables that are known only after the rendezvous. A standby process that reads one waits."""
 _OTHER_FRAMEWORKS: Final = ("JAX_", "KERAS_", "TF_")
 
 
@@ -42,7 +42,7 @@ def as_under_torchrun(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def command(words: Sequence[str], python: str) -> list[str]:
-    """The command with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the job's own."""
+    """Return the command with the job's interpreter in place of a bare ``python``, or before a ``.py`` file."""
     if words[0] in ("python", "python3"):
         return [python, *words[1:]]
     if words[0].endswith(".py"):
@@ -51,17 +51,16 @@ def command(words: Sequence[str], python: str) -> list[str]:
 
 
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
-    """The node's own environment, with its interpreter's commands, such as ``accelerate``, on the
-    path."""
-    ours = {FILLED_IN, IN_PLACE, JOINS, *LATE, *environ.get(FILLED_IN, "").split(",")}
-    kept = {name: value for name, value in environ.items() if name not in ours}
+    """Return the node's environment without DistroML's own variables, with ``python``'s folder on ``PATH``."""
+    internal = {FILLED_IN, IN_PLACE, JOINS, *LATE, *environ.get(FILLED_IN, "").split(",")}
+    variables = {name: value for name, value in environ.items() if name not in internal}
     folder = os.path.dirname(python)
-    kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])
-    return kept
+    variables["PATH"] = os.pathsep.join([folder, variables.get("PATH", os.defpath)])
+    return variables
 
 
 def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
-    """What stays the same for as long as a rank has its place."""
+    """Return the environment variables that stay the same while a rank's placement does."""
     rank, size = str(join.rank), str(join.world_size)
     gpus = {} if join.visible_gpus is None else {VISIBLE_GPUS: ",".join(join.visible_gpus)}
     in_place = {IN_PLACE: "1"} if plan.spec.in_place else {}
@@ -96,15 +95,15 @@ def for_recovery(*, in_place: bool) -> dict[str, str]:
 
 
 def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, str]:
-    """What is new each time the ranks meet.
+    """Return the environment variables that change with each generation.
 
     Args:
-        store: ``host:port`` of torch's store; empty if the script of rank 0 is to host it.
-        places: ``host:port`` that each rank has to itself, by rank.
+        store: ``host:port`` of torch's store; empty if the script of rank 0 must host it.
+        places: the ``host:port`` reserved for each rank.
     """
     host, _, port = (store or places[0]).rpartition(":")
     task = {"type": "worker", "index": join.rank}
-    told = {
+    variables = {
         "MASTER_ADDR": host.strip("[]"),
         "MASTER_PORT": port,
         "DISTROML_STORE": store,
@@ -113,23 +112,23 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
         "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),
     }
     if not store:
-        told["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+        variables["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     if len(places) > 1:
-        told["TF_CONFIG"] = json.dumps({"cluster": {"worker": list(places)}, "task": task})
-    return told
+        variables["TF_CONFIG"] = json.dumps({"cluster": {"worker": list(places)}, "task": task})
+    return variables
 
 
 def defaults(join: Join, interface: str | None, *, has_accelerator: bool) -> dict[str, str]:
-    """What a script gets unless the node or the job says otherwise.
+    """Return a script's default environment variables, which the node and the job may override.
 
     Args:
-        interface: at which other nodes reach this one. Gloo would take the address of the host's name.
+        interface: the interface at which other nodes reach this one. Without it, Gloo resolves the host name.
     """
-    usual = {"PYTHONUNBUFFERED": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+    variables = {"PYTHONUNBUFFERED": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if join.world_size > 1:  # also with one rank on each node, or a move would change the bits
-        usual["OMP_NUM_THREADS"] = "1"
+        variables["OMP_NUM_THREADS"] = "1"
     if join.world_size > 1 and not has_accelerator:  # or Accelerate has each rank train alone
-        usual["ACCELERATE_USE_CPU"] = "true"
+        variables["ACCELERATE_USE_CPU"] = "true"
     if interface is not None:
-        usual["GLOO_SOCKET_IFNAME"] = interface
-    return usual
+        variables["GLOO_SOCKET_IFNAME"] = interface
+    return variables

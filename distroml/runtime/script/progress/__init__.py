@@ -1,1 +1,1 @@
-"""What a worker observes of its script: steps, metrics, resumption and the cause of a failure."""
+"""A worker's observation of its script: steps, metrics, resumption and the cause of a failure."""

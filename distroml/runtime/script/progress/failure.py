@@ -1,4 +1,4 @@
-"""Why a script ended: from its exit code, torchrun's error file and the last traceback that it printed."""
+"""Diagnosis of a script's failure from its exit code, torchrun's error file and its last traceback."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from distroml.runtime.control.worker_side.error_text import (
 )
 
 READ_BYTES = 64 * 1024
-"""How much is read from the end of its output."""
+"""The number of bytes read from the end of a script's output."""
 _PREFIX: Final = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
-"""What torch puts before each line of a traceback once the ranks have met."""
+"""The prefix that torch adds to each traceback line once the process group exists."""
 _BEGINNING: Final = "Traceback (most recent call last):\n"
 _NOT_COMPILED: Final = re.compile(
     r'^  File ".*", line \d+\n(?: .*\n)*((?:Syntax|Indentation|Tab)Error: .*)\s*\Z', re.MULTILINE
 )
-"""What Python prints in place of a traceback where it cannot read the script itself."""
+"""The output that Python prints instead of a traceback when it cannot compile the script itself."""
 MAX_LINE_BYTES = 300
 MAX_ADVISED_BYTES = 200
-"""Length of an error that advice follows; a job's reason has room for both."""
+"""The length limit for an error that is followed by advice, so that a job's failure reason fits both."""
 _ADVICE: Final = {
     r"ModuleNotFoundError": (
         "Install the package on all nodes, or name it in a requirements file (--environment, which serves the command "
@@ -41,12 +41,12 @@ _ADVICE: Final = {
     r"FileNotFoundError.*: '[^/]": "If the submit left it out, a line '!PATH' in .distromlignore includes it",
     r".*(EADDRINUSE|[Aa]ddress already in use)": "A script that starts its own ranks needs --workers 1",
 }
-"""By the beginning of an error."""
+"""Advice for common errors, by a pattern for the start of the message."""
 _IN_USER_NAMESPACE: Final = re.compile(
     r"^(sudo: .* must be owned by uid 0|fusermount3?: mount failed|Bad owner or permissions on /etc/)",
     re.MULTILINE,
 )
-"""What programs print that miss root in the user namespace of ``same_path``."""
+"""The messages of programs that need real root, which the user namespace of ``same_path`` hides."""
 _NAMESPACE_ADVICE: Final = (
     "If sudo, fusermount or ssh works outside of jobs, set DISTROML_SAME_PATH=0 in the job's env"
 )
@@ -64,11 +64,11 @@ def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramE
         error, traceback = last_traceback(output)
     if advice := next((text for start, text in _ADVICE.items() if re.match(start, error)), None):
         error = f"{clip(error, MAX_ADVISED_BYTES)}. {advice}"
-    said = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
+    last_line = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
     if exit_code > 0 and not advice and _IN_USER_NAMESPACE.search(output):
-        error = f"{clip(error or said, MAX_ADVISED_BYTES)}. {_NAMESPACE_ADVICE}"
+        error = f"{clip(error or last_line, MAX_ADVISED_BYTES)}. {_NAMESPACE_ADVICE}"
     return ProgramEnd(
-        last_line="" if said.startswith("distroml: ") else clip(said, MAX_LINE_BYTES),
+        last_line="" if last_line.startswith("distroml: ") else clip(last_line, MAX_LINE_BYTES),
         exit_code=exit_code,
         at=at,
         error=clip(error, MAX_ERROR_BYTES),
@@ -77,22 +77,22 @@ def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramE
 
 
 def last_traceback(output: str) -> tuple[str, str]:
-    """The error and the whole text of the last traceback in what a program printed; empty where there is none."""
+    """Return the error line and the full text of the last traceback in ``output``, or two empty strings."""
     text = _PREFIX.sub("", output.replace("\r\n", "\n"))
     _, beginning, rest = text.rpartition(_BEGINNING)
     if not beginning:
-        found = _NOT_COMPILED.search(text)
-        return (found[1], found[0]) if found else ("", "")
-    taken: list[str] = []
+        match = _NOT_COMPILED.search(text)
+        return (match[1], match[0]) if match else ("", "")
+    lines: list[str] = []
     for line in rest.splitlines():
-        taken.append(line)
+        lines.append(line)
         if line and not line[0].isspace():
-            return line, beginning + "\n".join(taken)
+            return line, beginning + "\n".join(lines)
     return "", ""
 
 
 def end_of_file(path: Path, since: int = 0) -> str:
-    """The last part of a file that was written after ``since``."""
+    """Return up to ``READ_BYTES`` from the end of a file, starting no earlier than offset ``since``."""
     with contextlib.suppress(OSError), path.open("rb") as file:
         size = file.seek(0, 2)
         file.seek(max(since if since <= size else 0, size - READ_BYTES))
@@ -101,7 +101,7 @@ def end_of_file(path: Path, since: int = 0) -> str:
 
 
 def _recorded(path: Path) -> tuple[str, str]:
-    """Error and traceback in torchrun's error file, whose form has changed over time."""
+    """Return the error and traceback in torchrun's error file, in either of its formats."""
     message: Any = None
     with contextlib.suppress(OSError, ValueError):
         document = json.loads(path.read_bytes())
@@ -110,6 +110,6 @@ def _recorded(path: Path) -> tuple[str, str]:
         return message.strip().rpartition("\n")[2], message
     if not isinstance(message, dict):
         return "", ""
-    more = message.get("extraInfo")
-    told = more.get("py_callstack") if isinstance(more, dict) else ""
-    return str(message.get("message", "")), str(told or "")
+    extra_info = message.get("extraInfo")
+    callstack = extra_info.get("py_callstack") if isinstance(extra_info, dict) else ""
+    return str(message.get("message", "")), str(callstack or "")

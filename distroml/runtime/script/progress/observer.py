@@ -24,20 +24,20 @@ from distroml.runtime.script.progress.tracker import ScriptProgress, Source
 from distroml.runtime.workspace.workdir.interface import WorkingDirectory
 
 SURVEY_S = 1.0
-"""How often its processes are polled."""
+"""The interval at which the script's processes are polled."""
 BUSY_SHARE = 0.03
-"""Of a core. Threads that wait for other ranks use less."""
+"""The share of a core from which a script counts as busy. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
-"""Read or written between two polls."""
+"""The amount of I/O between two polls from which a script counts as busy."""
 LAST_BEGINNING_S = 600.0
-"""This long after its last step or output, work that begins no longer counts as an evaluation."""
+"""The time after the last step or output beyond which new activity no longer counts as an evaluation."""
 
 
 class Observer:
-    """Observes one rank in one generation, from before the script is released.
+    """A monitor of one rank's script in one generation. Create it before the script starts.
 
     Args:
-        reads: whether metrics are taken from its lines and files; rank 0 reports for all.
+        reads: whether to parse metrics from the script's output and files; rank 0 reports for all.
     """
 
     def __init__(
@@ -53,39 +53,39 @@ class Observer:
             self._readers[Source.TENSORBOARD] = EventReader(folder.path, folder.event_files)
             self._readers[Source.LINES] = LineReader(log, self._log_begins)
         self._surveyed_s = self._advanced_s = self.busy_s = time.monotonic()
-        """When it was last seen to use the CPU."""
+        """The last monotonic time at which the script was seen to compute or do I/O."""
         self._used_s, self._moved_bytes, self._step = 0.0, 0, 0
         self.signs_of_life = 0
         self.evaluating = False
-        """Whether it computes between two steps."""
+        """Whether the script is busy without making steps, as in an evaluation."""
 
     def continues(self, before: Observer) -> None:
-        """The script has stayed, and may have written metrics between the two generations."""
+        """Take over the previous generation's readers, since a survivor may have logged metrics in between."""
         self._readers = before._readers
 
     def begin(self, program: Program) -> None:
         self._program, self.pid = program, program.pid
 
     def end(self) -> None:
-        """The program is about to be closed."""
+        """Stop reading from the program, which is about to be closed."""
         with self._lock:
             self._program = None
 
     def records(self) -> list[MetricRecord]:
-        """The metrics since the last call."""
+        """Return the metric records collected since the last call."""
         with self._lock:
             return self.progress.records(time.time())
 
     def look(self, standby: Iterable[int], *, final: bool = False) -> None:
-        """Bring the progress up to date; with ``final``, however long that takes."""
+        """Poll the script's messages, metrics and activity. With ``final``, read everything that remains."""
         now_s = time.monotonic()
-        # A script that has failed gets no later look. After a kill, the recovery is more urgent.
+        # A failed script is not polled again. After a kill, the recovery is more urgent than metrics.
         final |= self._program is not None and (self._program.exit_code() or 0) > 0
         # Read these first, so that the steps that preceded them have already been reported.
-        found = {source: reader.read(final=final) for source, reader in self._readers.items()}
+        by_source = {source: reader.read(final=final) for source, reader in self._readers.items()}
         with self._lock:
             self._hear()
-            for source, readings in found.items():
+            for source, readings in by_source.items():
                 self.progress.read(source, readings, now_s)
         if now_s - self._surveyed_s >= SURVEY_S:
             self._survey(descendants(standby), now_s)
@@ -108,10 +108,10 @@ class Observer:
         if (progress.step, log_bytes) != (self._step, self._log_bytes):
             self._advanced_s = now_s
         # A thread that works now and then must not begin a new evaluation each time, for ever.
-        may = self.evaluating or now_s - self._advanced_s < LAST_BEGINNING_S
+        may_evaluate = self.evaluating or now_s - self._advanced_s < LAST_BEGINNING_S
         # If steps are counted, CPU use without steps gets an evaluation's time limit, because NCCL
         # waits by spinning.
-        self.evaluating = may and busy and progress.counted and progress.step == self._step
+        self.evaluating = may_evaluate and busy and progress.counted and progress.step == self._step
         self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)
         self.busy_s = now_s if busy else self.busy_s
         self._surveyed_s, self._used_s = now_s, used_s

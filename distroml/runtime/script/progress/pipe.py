@@ -1,4 +1,4 @@
-"""What a script reports to its worker (``inside.line``), and the reading end of that pipe."""
+"""The messages that a script sends to its worker (``inside.line``), and the reading end of their pipe."""
 
 from __future__ import annotations
 
@@ -30,51 +30,51 @@ class Started(_News, frozen=True):
 
 
 class Waits(_News, frozen=True):
-    """A standby process has come to its gate."""
+    """A standby process is waiting at its gate, before the action described by ``before``."""
 
     before: str
 
 
 class Meets(_News, frozen=True):
-    """It waits for the other ranks in ``init_process_group``."""
+    """The script is waiting for the other ranks in ``init_process_group``."""
 
 
 class Met(_News, frozen=True):
-    """It has returned from ``init_process_group``."""
+    """The script has returned from ``init_process_group``, or has imported JAX or TensorFlow."""
 
 
 class Stepped(_News, frozen=True):
-    """Its optimizers made a step."""
+    """The script's optimizers have made a step."""
 
     monotonic_s: float
     step: _Step | None = None
-    """For the first step, its number, if the optimizer knows it."""
+    """The optimizer's own step count, if it has one. It is sent only with the first step."""
     pid: int = 0
 
 
 class Trains(_News, frozen=True):
-    """It makes its first step, at this time of the clock of files."""
+    """The script has made its first step, at ``at_ns`` on the file system's clock."""
 
     at_ns: int
     needs_resume_argument: bool
 
 
 class SaveBegins(_News, frozen=True):
-    """The thread that trains serializes state, for the first time since its last step."""
+    """The training thread has started to serialize state, for the first time since its last step."""
 
     at_ns: int
     step: _Step | None
-    """None unless its loop counts for itself."""
+    """The current step if the script's loop counts steps itself, or None."""
 
 
 class SaveEnds(_News, frozen=True):
-    """It makes its first step since then."""
+    """The script has made its first step since ``SaveBegins``."""
 
     at_ns: int
 
 
 class Declared(_News, frozen=True):
-    """It calls ``distroml.saved``."""
+    """The script has called ``distroml.saved``."""
 
     at_ns: int
     step: _Step | None
@@ -86,11 +86,11 @@ class Saved(_News, frozen=True):
     modified_ns: int
     step: _Step | None = None
     steps_ago: _Step = 0
-    """The steps that were made while it was written in the background."""
+    """The number of steps made while the checkpoint was written in the background."""
 
 
 class Loaded(_News, frozen=True):
-    """Torch has read such a file."""
+    """Torch has loaded a checkpoint file with this modification time."""
 
     modified_ns: int
 
@@ -104,28 +104,28 @@ class Logged(_News, frozen=True):
 
 
 class FallsBack(_News, frozen=True):
-    """It cannot recover in place, although the job asks for that."""
+    """The script has disabled recovery in place, although the job requests it."""
 
     reason: str
     step: _Step | None = None
-    """The steps that its loop had counted, if it had begun."""
+    """The number of steps that the script's loop had counted, or None if it had not started."""
 
 
 class AtRisk(_News, frozen=True):
-    """As things stand, a failure would restart it. An empty reason withdraws that."""
+    """A failure would currently restart the script. An empty reason withdraws the report."""
 
     reason: str
     advice: str
 
 
 class CaughtUp(_News, frozen=True):
-    """It has the state of a job that recovers in place, and could hand it to a newcomer."""
+    """The script has the state of a job that recovers in place, and could send it to a newcomer."""
 
     step: _Step | None = None
 
 
 class Elastic(_News, frozen=True):
-    """It uses ``distroml.elastic``, which recovers in its own way."""
+    """The script uses ``distroml.elastic``, which has its own recovery."""
 
 
 class ElasticLoop(_News, frozen=True):
@@ -136,13 +136,13 @@ class ElasticLoop(_News, frozen=True):
 
 
 class InMemory(_News, frozen=True):
-    """It uses ``distroml.steps``, whose snapshots are so many steps apart; 0: it has none yet."""
+    """The script takes a memory snapshot every ``every_n_steps`` steps; 0 means that it has none yet."""
 
     every_n_steps: _Step
 
 
 class Counted(_News, frozen=True):
-    """That loop has completed so many steps: as it begins, or with the one that it has just made."""
+    """The step count of a loop that restarts from memory, sent when it starts and after each step."""
 
     monotonic_s: float
     step: _Step
@@ -174,29 +174,29 @@ _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 
 
 class ProgressPipe:
-    """A named pipe, made here."""
+    """The worker's end of the named pipe for a script's messages. The constructor creates the pipe."""
 
     def __init__(self, path: Path) -> None:
         os.mkfifo(path, 0o600)
-        # Also open for writing, or it would be at its end whenever no process has it.
+        # Open it for writing too, or reads would see end-of-file whenever there is no writer.
         self.descriptor = os.open(path, os.O_RDWR | os.O_NONBLOCK)
         with contextlib.suppress(OSError):
             fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         self._rest = b""
 
     def read(self) -> list[News]:
-        """What has come since the last call, without what cannot be understood."""
+        """Return the messages received since the last call, skipping malformed ones."""
         try:
             data = os.read(self.descriptor, PIPE_BYTES)
         except BlockingIOError:
             return []
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[:MAX_LINE_BYTES]
-        found = []
+        messages = []
         for line in lines:
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
-                found.append(_decoder.decode(line))
-        return found
+                messages.append(_decoder.decode(line))
+        return messages
 
     def close(self) -> None:
         os.close(self.descriptor)

@@ -20,10 +20,12 @@ def resumption_shown(progress: ScriptProgress, *, had_save: bool, had_files: boo
 
 
 def restart_outcome(progress: ScriptProgress, *, has_files: bool) -> str:
-    """For a script that has made its first step, or has ended without one.
+    """Return a log message on whether a restarted script resumed or started over.
+
+    Call it once the script has made its first step, or has exited without one.
 
     Args:
-        has_files: earlier starts have left something in its working directory.
+        has_files: earlier starts have left files in the working directory.
     """
     step = progress.resume_step
     if step:

@@ -1,4 +1,4 @@
-"""What a worker reports to its agent about its script in one generation: phase, step, metrics and the marks of a recovery."""
+"""A worker's status reports to its agent: the script's phase, step, metrics and recovery timestamps."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from distroml.runtime.script.progress.observer import Observer
 
 
 class Status:
-    """Reports changes of phase and marks at once, and all else as the link finds time.
+    """The reporter of a script's status to the agent during one generation.
+
+    Changes of phase and marks are sent immediately, and everything else when the link has time.
 
     Args:
-        left_at: when this worker had left the generation before.
-        holds_state: as in ``Marks``.
+        left_at: the time at which this worker left its previous generation.
+        holds_state: whether the script holds the training state, as in ``Marks``.
     """
 
     def __init__(
@@ -32,7 +34,7 @@ class Status:
         self._resume_step: int | None = None
         self.position = Position(generation, WorkerPhase.CONNECTING, step=0, epoch=0)
         self.waiting_s = 0.0
-        """For how long the script has been waiting for other ranks, as far as that is seen."""
+        """The time for which the script is known to have been waiting for other ranks."""
         link.phase(self.position, self._marks)
 
     def mark(self, **marks: object) -> None:
@@ -89,7 +91,7 @@ class Status:
         self._tell(position, marks, observer.records())
 
     def finishes(self) -> None:
-        """The script has ended, and its files are being kept."""
+        """Report that the script has exited, and that its files are being committed."""
         self.waiting_s = 0.0
         ended = self.position._replace(
             phase=WorkerPhase.FINISHING, program_pid=None, standby=None, evaluating=False

@@ -1,4 +1,4 @@
-"""Who stays and who restarts in a job that recovers in place, from what its ranks offer. Pure."""
+"""Pure decisions for recovery in place: the local ranks of newcomers, and reasons to restart instead."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from distroml.runtime.script.progress.tracker import ScriptProgress
 
 
 def as_script_sees(join: Join, kept: Sequence[int | None]) -> Join:
-    """Survivors have read their local ranks for good, so newcomers take the numbers that are left.
+    """Return ``join`` with the local rank and GPU order that the script should see.
+
+    Survivors cannot change their local ranks, so newcomers take the remaining numbers.
 
     Args:
         kept: by rank, the local rank of a survivor; None for a newcomer.
@@ -32,7 +34,7 @@ def as_script_sees(join: Join, kept: Sequence[int | None]) -> Join:
 
 
 def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended: bool) -> str:
-    """Empty while the script may yet recover in place.
+    """Return why the script cannot recover in place, or an empty string while it still may.
 
     Args:
         has_attached: a script has connected to its worker in order to stay.
@@ -47,10 +49,10 @@ def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended:
 
 
 def why_not_joining(progress: ScriptProgress, error: str) -> str:
-    """Why survivors would wait in vain for this newcomer, and for the next; empty if nothing says so.
+    """Return why this newcomer, and any successor, cannot join the survivors, or an empty string.
 
     Args:
-        error: with which it has ended by itself.
+        error: the error with which the newcomer exited, if any.
     """
     if progress.stepped_s is not None:
         return ""

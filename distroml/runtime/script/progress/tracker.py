@@ -1,7 +1,8 @@
-"""How far a script has got, from what it reports, prints and writes. Pure.
+"""Pure tracking of a script's step and metrics from what it reports, prints and writes.
 
-An optimizer says that a step was made, but not always which one: a script that resumes continues from a step that only it knows. The
-best source counts: the optimizer's own number, then the step at which the file that it loads was saved, then the first step that it names.
+An optimizer hook shows that a step was made, but not always which one, because a resumed script continues from a step
+that only it knows. The sources, best first, are the optimizer's own count, the step at which the loaded file was saved,
+and the first step that the script logs.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ MAX_NAMES = 1024
 MAX_SAVES = 32
 
 Saves = dict[int, int]
-"""Steps by the time at which a file was modified, which stays when it is renamed or copied to another node."""
+"""The step of each checkpoint file by its modification time, which survives renames and replication."""
 
 
 class Source(IntEnum):
-    """Where a metric comes from. A name belongs to the best source that has given it: printed values are rounded."""
+    """The origin of a metric. Each name uses its highest-ranked source, since printed values are rounded."""
 
     LINES = 1
     TENSORBOARD = 2
@@ -69,22 +70,22 @@ class ScriptProgress:
         self.saves = dict(saves or {})
         self.save_times = SaveTimes()
         self.resume_step: int | None = None
-        """The step that it resumed from; None if unknown."""
+        """The step from which the script resumed, or None if that is unknown."""
         self.has_loaded = False
-        """Whether it loaded a file with torch before its first step."""
+        """Whether the script loaded a file with torch before its first step."""
         self.stepped_s: float | None = None
-        """When (monotonic) it made its first step."""
+        """The monotonic time of the script's first step."""
         self.last_step_s: float | None = None
         self.meets_since_s: float | None = None
         self.has_process_group = False
         self.fallback = ""
-        """The first reason that it gave for not recovering in place."""
+        """The first reason that the script reported for not recovering in place."""
         self.reported: dict[str, int] = {}
         """The highest step of each metric."""
         self._repeated: Mapping[str, int] = {}
         self._has_caught_up = False
         self.counted = False
-        """Whether each of its steps is seen."""
+        """Whether every step is reported, rather than inferred from the script's metrics."""
         self.timing: StepTiming | None = None
         self.latest: dict[str, float] = {}
         self._restarted = restarted
@@ -96,25 +97,25 @@ class ScriptProgress:
         self._pending = PendingValues()
         self._reports_waits = reports_waits
         self._waited_s: float | None = None
-        """For registered datasets, and not yet counted to a step. None: it reads none."""
+        """The wait for registered datasets not yet attributed to a step, or None if the script reads none."""
         self._followed_s: float | None = None
 
     @property
     def is_python(self) -> bool:
-        """Whether an interpreter of it has loaded the reporting hooks."""
+        """Whether any interpreter of the script has loaded the reporting hooks."""
         return self._is_python
 
     @property
     def alone(self) -> bool:
-        """Whether it is known not to have met the other ranks."""
+        """Whether the script is known not to have connected to the other ranks."""
         return self._is_python and not self._met
 
     def learn(self, saves: Saves) -> None:
-        """Record saves; the newest are kept."""
+        """Merge ``saves`` into the known checkpoint steps, retaining the newest ``MAX_SAVES``."""
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
 
     def continues(self, before: ScriptProgress, *, survived: bool) -> None:
-        """Go on where this worker's script was in the last generation: as the same process, or as one that repeats its step."""
+        """Carry over the previous generation's progress, for a survivor or a newcomer that replays its step."""
         self.latest, self.reported = dict(before.latest), dict(before.reported)
         self._sources = dict(before._sources)
         if survived:
@@ -123,20 +124,23 @@ class ScriptProgress:
             self._repeated = before.reported
 
     def forget_metrics(self) -> None:
-        """Those since the last ``records`` are of a newcomer's way to its step. In the history they would hide all steps between."""
+        """Discard the pending metrics, which a newcomer logged before reaching its resume point.
+
+        In the history they would hide all steps in between.
+        """
         self._pending = PendingValues()
 
     def waited(self, lap_s: float | None) -> None:
-        """Take what its processes have waited for registered datasets since the last call."""
+        """Add the time that the script has waited for registered datasets since the last call."""
         if lap_s is not None:
             self._waited_s = (self._waited_s or 0.0) + lap_s
 
-    def hear(self, told: Iterable[News], now_s: float) -> None:
-        """Take what the script's processes have reported."""
-        for one in told:
-            match one:
+    def hear(self, messages: Iterable[News], now_s: float) -> None:
+        """Update the progress from the messages of the script's processes."""
+        for message in messages:
+            match message:
                 case Stepped():
-                    self._on_step(one)
+                    self._on_step(message)
                 case Counted(step=step, has_stepped=False):
                     self.step = self.resume_step = step
                 case Counted(monotonic_s=at_s, step=step):
@@ -167,33 +171,33 @@ class ScriptProgress:
                 case Declared(at_ns=at_ns, step=step):
                     self.save_times.declare(at_ns, step or self.step or None)
                 case Saved(modified_ns=modified_ns, step=step) if step or self.counted:
-                    self.learn({modified_ns: step or self.step - one.steps_ago})
+                    self.learn({modified_ns: step or self.step - message.steps_ago})
                 case Loaded(modified_ns=modified_ns) if not self.counted:
                     self.has_loaded = True
                     self.resume_step = self.saves.get(modified_ns, self.resume_step)
         self.timing = self._clock.timing()
 
     def read(self, source: Source, readings: Iterable[Reading], now_s: float) -> None:
-        """Take what it has printed or written."""
-        for one in readings:
-            if one.step is None or 0 <= one.step <= LAST_STEP:
-                self._add(source, one.step, one.values, now_s)
+        """Add metrics that were parsed from the script's output or TensorBoard files."""
+        for reading in readings:
+            if reading.step is None or 0 <= reading.step <= LAST_STEP:
+                self._add(source, reading.step, reading.values, now_s)
 
     def follow(self, step: int, stepped_s: float | None) -> None:
-        """Take the step from a loop that counts for itself (``distroml.elastic``).
+        """Adopt the step of a loop that counts steps itself, such as ``distroml.elastic``.
 
         Args:
-            stepped_s: the present time, once it has made a step in this generation.
+            stepped_s: the current time, or None if the loop has made no step in this generation.
         """
-        made = step - self.step
+        new_steps = step - self.step
         self.step, self.counted, self._met, self._restarted = step, True, True, False
         self.stepped_s = self.stepped_s or stepped_s
-        if stepped_s is not None and (made > 0 or self._followed_s is None):
-            self._book(self._followed_s, stepped_s, made)
+        if stepped_s is not None and (new_steps > 0 or self._followed_s is None):
+            self._book(self._followed_s, stepped_s, new_steps)
             self._followed_s = stepped_s
 
     def with_waits(self, timing: StepTiming | None) -> StepTiming | None:
-        """The timing of such a loop, with its waits for datasets, of which it knows nothing itself."""
+        """Return a loop's own step timing with the dataset waits added, which the loop does not measure."""
         own = self._clock.timing()
         if timing is None or own is None or own.data_wait_s is None:
             return timing
@@ -206,29 +210,29 @@ class ScriptProgress:
         )
 
     def records(self, at: float) -> list[MetricRecord]:
-        """The metrics since the last call."""
+        """Return the metric records collected since the last call."""
         pending, self._pending = self._pending, PendingValues()
         return pending.records(at)
 
-    def _on_step(self, told: Stepped) -> None:
+    def _on_step(self, message: Stepped) -> None:
         # Processes that a script has started itself make each step together.
-        together = bool(self._stepping) and told.pid not in self._stepping
-        self._stepping = {told.pid, *self._stepping} if together else {told.pid}
+        together = bool(self._stepping) and message.pid not in self._stepping
+        self._stepping = {message.pid, *self._stepping} if together else {message.pid}
         if together:
             return
         if not self.counted:
-            self.counted, self.stepped_s = True, told.monotonic_s
-            if told.step and (
-                told.step > 1 or self.resume_step is None
+            self.counted, self.stepped_s = True, message.monotonic_s
+            if message.step and (
+                message.step > 1 or self.resume_step is None
             ):  # it may be a fresh optimizer
-                self.resume_step = told.step - 1
+                self.resume_step = message.step - 1
             self.step = self.resume_step or 0
         self.step += 1
-        self._book(self.last_step_s, told.monotonic_s)
-        self.last_step_s = told.monotonic_s
+        self._book(self.last_step_s, message.monotonic_s)
+        self.last_step_s = message.monotonic_s
 
     def _book(self, began_s: float | None, ended_s: float, steps: int = 1) -> None:
-        """Count a time, and the waits that fit into it, to so many steps up to the present one."""
+        """Attribute a time interval, and the dataset waits that fit into it, to the last ``steps`` steps."""
         lasted_s = math.inf if began_s is None else max(0.0, ended_s - began_s)
         steps = 1 if began_s is None else steps
         wait_s = None
@@ -249,19 +253,23 @@ class ScriptProgress:
             known = self._sources.get(name)
             if source < (known or source) or (known is None and len(self._sources) >= MAX_NAMES):
                 continue
-            at = self._present_step(name) if step is None else step
-            if self._is_repeated(source, name, at):
+            metric_step = self._present_step(name) if step is None else step
+            if self._is_repeated(source, name, metric_step):
                 continue
-            if source != known or at >= self.reported[name]:
-                self._sources[name], self.latest[name], self.reported[name] = source, value, at
-            elif step is None:  # it is of the present, although the script has named higher steps
+            if source != known or metric_step >= self.reported[name]:
+                self._sources[name], self.latest[name], self.reported[name] = (
+                    source,
+                    value,
+                    metric_step,
+                )
+            elif step is None:  # a current value, although the script has logged higher steps
                 self.latest[name] = value
-            self._pending.add(at, name, value)
+            self._pending.add(metric_step, name, value)
 
     def _is_repeated(self, source: Source, name: str, step: int) -> bool:
-        """Whether a newcomer logs this on its way to the others, or in the step that it repeats.
+        """Return whether a metric value is a duplicate from a newcomer's setup or replayed step.
 
-        Lines and files are read with a delay, so there only a higher step of the metric shows that it has arrived.
+        Output and files are read with a delay, so for those sources only a higher step shows that it has caught up.
         """
         last = self._repeated.get(name)
         if last is None or self.reported[name] > last:
@@ -276,7 +284,7 @@ class ScriptProgress:
             self.step = max(self.step, step)
 
     def _present_step(self, name: str) -> int:
-        """Without any steps, the values of a metric are numbered as they come."""
+        """Return the step for a value without one: the current step, or a per-metric counter if there is none."""
         if self.step or self.counted:
             return self.step
         self._calls[name] = self._calls.get(name, -1) + 1

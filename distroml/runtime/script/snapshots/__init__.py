@@ -1,5 +1,5 @@
-"""Copies a script's state between two steps, and restores it. Every way of recovering a script builds its snapshots from this.
+"""Building blocks for the memory snapshots of a script, shared by all recovery mechanisms.
 
-``models``, ``optimizers`` and ``randomness`` read and restore these three. ``pickling`` separates any other value from
-its tensors, ``digests`` identifies those, and ``memory`` copies them to the host.
+``models``, ``optimizers`` and ``randomness`` read and restore those kinds of state. ``pickling`` separates any other
+value from its tensors, ``digests`` hashes tensors, and ``memory`` copies them to the host.
 """

@@ -1,4 +1,4 @@
-"""Names the contents of tensors, at the speed of their device's memory."""
+"""Digests and checksums of tensors, computed at the speed of their device's memory."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ DIGEST_BYTES: Final = 16
 
 
 def digests_of(tensors: Sequence[Tensor]) -> list[bytes]:
-    """Summarize the bytes of each tensor and their order, whatever its dtype and device.
+    """Return an order-sensitive digest of each tensor's bytes, independent of its dtype and device.
 
     The sums are taken on the device, so a thousandth of the bytes reach the host, with one wait for all tensors.
     """
-    summaries = [_summary(one) for one in tensors]
+    summaries = [_summary(tensor) for tensor in tensors]
     on_devices: dict[torch.device, list[int]] = defaultdict(list)
-    for at, one in enumerate(summaries):
-        if not one.is_cpu:
-            on_devices[one.device].append(at)
-    for places in on_devices.values():
-        parts = [summaries[at] for at in places]
-        copies = torch.cat(parts).cpu().split([len(one) for one in parts])
-        for at, copy in zip(places, copies, strict=True):
-            summaries[at] = copy
+    for index, summary in enumerate(summaries):
+        if not summary.is_cpu:
+            on_devices[summary.device].append(index)
+    for indices in on_devices.values():
+        parts = [summaries[index] for index in indices]
+        copies = torch.cat(parts).cpu().split([len(part) for part in parts])
+        for index, copy in zip(indices, copies, strict=True):
+            summaries[index] = copy
     return [
-        blake3(one.nbytes.to_bytes(8)).update(tensor_view(summary)).digest(DIGEST_BYTES)
-        for one, summary in zip(tensors, summaries, strict=True)
+        blake3(tensor.nbytes.to_bytes(8)).update(tensor_view(summary)).digest(DIGEST_BYTES)
+        for tensor, summary in zip(tensors, summaries, strict=True)
     ]
 
 
@@ -46,7 +46,7 @@ def checksum_of(tensors: Iterable[Tensor]) -> int:
 
 
 def sum_of_words(data: Tensor) -> int:
-    """A checksum of bytes at the speed of memory, for floats that arithmetic has changed. It misses a mere change of order."""
+    """Return a fast additive checksum of a byte tensor. It detects changed values, but not reordering."""
     words, rest = rows_of_words(data, 1)
     return int(words.sum()) ^ (int(rest.sum()) if len(rest) else 0)
 

@@ -21,7 +21,10 @@ _NOTHING: Final = torch.zeros(0, dtype=torch.int64, device="cpu")
 
 
 class Memory:
-    """Holds one snapshot at a time. Tensors of the host lie in a single block, so that their copy and checksum take one call each."""
+    """Reusable host memory for the tensors of one memory snapshot.
+
+    CPU tensors share a single block, so that copying and checksumming take one call each.
+    """
 
     def __init__(self) -> None:
         self._pinned = PinnedMemory("steps")
@@ -32,7 +35,7 @@ class Memory:
         """The copies of a device's tensors."""
 
     def copy(self, tensors: Sequence[Tensor], *, waits: bool = True) -> list[Tensor]:
-        """Overwrite the last copies with contiguous ones that are complete on return.
+        """Return contiguous host copies of ``tensors``, overwriting the previous copies.
 
         Args:
             waits: if False, copies from a device are only queued on its current stream.
@@ -40,10 +43,12 @@ class Memory:
         Raises:
             DistroMLError: one of them is not a plain dense tensor.
         """
-        on_host = [one for one in tensors if one.is_cpu]
-        if (forms := [(one.shape, one.dtype, one.is_cpu) for one in tensors]) != self._forms:
-            for one in tensors:
-                check_storable(one)
+        on_host = [tensor for tensor in tensors if tensor.is_cpu]
+        if (
+            forms := [(tensor.shape, tensor.dtype, tensor.is_cpu) for tensor in tensors]
+        ) != self._forms:
+            for tensor in tensors:
+                check_storable(tensor)
             self._lay_out(on_host)
             self._forms = forms
         if on_host:
@@ -52,9 +57,11 @@ class Memory:
         if len(on_host) == len(tensors):
             self._fetched = []
             return list(self._views)
-        self._fetched = self._pinned.copy([one for one in tensors if not one.is_cpu], waits=waits)
+        self._fetched = self._pinned.copy(
+            [tensor for tensor in tensors if not tensor.is_cpu], waits=waits
+        )
         views, fetched = iter(self._views), iter(self._fetched)
-        return [next(views if one.is_cpu else fetched) for one in tensors]
+        return [next(views if tensor.is_cpu else fetched) for tensor in tensors]
 
     def checksum(self) -> int:
         """Return a checksum of all bytes of the last copies."""
@@ -64,13 +71,13 @@ class Memory:
         """Return a checksum of evenly spread elements of the last copies."""
         total = int(self._words[:: len(self._words) // SAMPLED_WORDS | 1].sum())
         if self._fetched:
-            stride = sum(one.nbytes for one in self._fetched) // (8 * SAMPLED_WORDS) | 1
-            parts = [flat_bytes(one)[::stride] for one in self._fetched if one.numel()]
+            stride = sum(tensor.nbytes for tensor in self._fetched) // (8 * SAMPLED_WORDS) | 1
+            parts = [flat_bytes(tensor)[::stride] for tensor in self._fetched if tensor.numel()]
             total += sum_of_words(torch.cat(parts)) if parts else 0
         return total % 2**63
 
     def _lay_out(self, tensors: Sequence[Tensor]) -> None:
-        sizes = (-(-one.nbytes // ALIGNMENT) * ALIGNMENT for one in tensors)
+        sizes = (-(-tensor.nbytes // ALIGNMENT) * ALIGNMENT for tensor in tensors)
         *offsets, size_bytes = accumulate(sizes, initial=0)
         size_bytes = size_bytes or ALIGNMENT
         if not size_bytes <= len(self._block) < 2 * size_bytes:
@@ -79,11 +86,11 @@ class Memory:
             self._block[:size_bytes].zero_()  # ranks compare checksums, which cover the gaps too
         self._words = self._block[:size_bytes].view(torch.int64)
         self._views = [
-            self._block[at : at + one.nbytes].view(one.dtype).view(one.shape)
-            for at, one in zip(offsets, tensors, strict=True)
+            self._block[offset : offset + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
+            for offset, tensor in zip(offsets, tensors, strict=True)
         ]
 
 
 def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return copies in new host memory."""
-    return {name: one.detach().to("cpu", copy=True) for name, one in tensors.items()}
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}

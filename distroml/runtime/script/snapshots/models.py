@@ -15,10 +15,12 @@ from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ModelState:
-    """Lists the modules, parameters and buffers that some models have now. Make it anew after each step, which may replace any.
+    """The current modules, parameters and buffers of some models, by name.
+
+    Create a new instance after each step, because a step may replace any of them.
 
     Args:
-        optimizers: those of torch. Parameters that only they have are listed too.
+        optimizers: torch optimizers. Parameters that are in none of the models are included too.
     """
 
     def __init__(self, models: Mapping[str, nn.Module], optimizers: Sequence[Optimizer]) -> None:
@@ -33,18 +35,18 @@ class ModelState:
                 continue
             seen.add(id(module))
             self.modules[path] = module
-            for name, one in torch_compat.parameter_table(module).items():
-                if one is not None and id(one) not in seen:
-                    seen.add(id(one))
-                    self.parameters[f"{path}.{name}"] = one
-            for name, one in torch_compat.buffer_table(module).items():
-                if one is not None:
-                    self.buffers[f"{path}.{name}"] = one
-            for name, one in torch_compat.module_table(module).items():
-                unvisited.append((f"{path}.{name}", one))
-        for at, one in enumerate(parameters_of(*optimizers)):
-            if id(one) not in seen:
-                self.parameters[f"optimized {at}"] = one
+            for name, member in torch_compat.parameter_table(module).items():
+                if member is not None and id(member) not in seen:
+                    seen.add(id(member))
+                    self.parameters[f"{path}.{name}"] = member
+            for name, member in torch_compat.buffer_table(module).items():
+                if member is not None:
+                    self.buffers[f"{path}.{name}"] = member
+            for name, member in torch_compat.module_table(module).items():
+                unvisited.append((f"{path}.{name}", member))
+        for index, member in enumerate(parameters_of(*optimizers)):
+            if id(member) not in seen:
+                self.parameters[f"optimized {index}"] = member
 
     def flags(self) -> bytes:
         """Return which modules are in training mode, and which parameters require a gradient."""
@@ -56,19 +58,19 @@ class ModelState:
                 setattr(owner, name, bool(value))
 
     def restore_parameters(self, saved: Mapping[str, Tensor]) -> None:
-        """Overwrite the parameters with copies on any device.
+        """Overwrite the parameters with the ``saved`` values, which may be on any device.
 
         Raises:
             DistroMLError: the copies have other names, shapes or dtypes.
         """
         check_same_names("parameter", saved, self.parameters)
-        for name, one in self.parameters.items():
-            if _form(local := local_of(one).data) != _form(saved[name]):
+        for name, parameter in self.parameters.items():
+            if _form(local := local_of(parameter).data) != _form(saved[name]):
                 raise DistroMLError(f"the parameter {name} has changed its shape or dtype")
             local.copy_(saved[name])
 
     def restore_buffers(self, saved: Mapping[str, Tensor]) -> None:
-        """Overwrite those of the buffers that this process has, or replace them if they have another form."""
+        """Overwrite the existing buffers with the ``saved`` values, replacing those of another shape or dtype."""
         for name, tensor in saved.items():
             if (live := self.buffers.get(name)) is None:
                 continue
@@ -85,8 +87,8 @@ class ModelState:
         return [name for name, module, key in owners if key not in transient(module)]
 
     def add_buffers(self, saved: Mapping[str, Tensor], persistent: Collection[str]) -> None:
-        """Register those of the buffers that this process lacks, since a step has made them."""
-        for name in [one for one in saved if one not in self.buffers]:
+        """Register the ``saved`` buffers that are missing in this process because a step had created them."""
+        for name in [saved_name for saved_name in saved if saved_name not in self.buffers]:
             module, key = self._owner_of(name)
             vars(module).pop(key, None)  # it may have been restored as a variable
             module.register_buffer(key, saved[name], persistent=name in persistent)
@@ -96,8 +98,8 @@ class ModelState:
         return self.modules[path], key
 
     def _flags(self) -> Iterator[tuple[object, str]]:
-        yield from ((one, "training") for one in self.modules.values())
-        yield from ((one, "requires_grad") for one in self.parameters.values())
+        yield from ((module, "training") for module in self.modules.values())
+        yield from ((parameter, "requires_grad") for parameter in self.parameters.values())
 
 
 def check_same_names(kind: str, saved: Iterable[str], live: Iterable[str]) -> None:

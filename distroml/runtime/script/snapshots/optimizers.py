@@ -16,14 +16,16 @@ _OF_TORCH: Final = frozenset(("defaults", "param_groups", "step", "grad_scale", 
 
 
 def optimizers_within(optimizers: Iterable[Any]) -> list[Optimizer]:
-    """Return the optimizers of torch that make the updates: without the wrappers of frameworks, and with those that the user's own hold."""
-    found = [*map(innermost, optimizers)]
-    for one in found:
-        if is_users_optimizer(one):
-            found += (
-                held for held in vars(one).values() if _is_optimizer(held) and held not in found
+    """Return the underlying torch optimizers: unwrapped, and including those nested in user-defined ones."""
+    unwrapped = [*map(innermost, optimizers)]
+    for optimizer in unwrapped:
+        if is_users_optimizer(optimizer):
+            unwrapped += (
+                held
+                for held in vars(optimizer).values()
+                if _is_optimizer(held) and held not in unwrapped
             )
-    return found
+    return unwrapped
 
 
 def innermost(optimizer: Any) -> Optimizer:
@@ -37,35 +39,38 @@ def innermost(optimizer: Any) -> Optimizer:
 
 def states_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
     """Return each optimizer's ``state_dict``, in an order that does not depend on its history."""
-    states = [one.state_dict() for one in optimizers]
+    states = [optimizer.state_dict() for optimizer in optimizers]
     return [
-        one | {"state": dict(sorted(one["state"].items()))} if "state" in one else one
-        for one in states
+        state | {"state": dict(sorted(state["state"].items()))} if "state" in state else state
+        for state in states
     ]
 
 
 def restore_optimizers(
     optimizers: Sequence[Optimizer], load: Callable[[], list[dict[str, Any]]]
 ) -> None:
-    """Undo ``states_of``. ``load`` is called once the optimizers are empty, since a device has no room for two states."""
+    """Load the state dicts that ``load`` returns, in the format of ``states_of``, into the optimizers.
+
+    ``load`` is called after the old state is cleared, because a device has no room for both.
+    """
     # Loading replaces these containers, to which the script or a wrapper may refer.
-    kept = [
-        (one, vars(one)["param_groups"], vars(one)["state"])
-        for one in optimizers
-        if (loads_as_usual(one) or is_users_optimizer(one))
-        and {"param_groups", "state"} <= vars(one).keys()
+    containers = [
+        (optimizer, vars(optimizer)["param_groups"], vars(optimizer)["state"])
+        for optimizer in optimizers
+        if (loads_as_usual(optimizer) or is_users_optimizer(optimizer))
+        and {"param_groups", "state"} <= vars(optimizer).keys()
     ]
     for optimizer in filter(loads_as_usual, optimizers):
         optimizer.state.clear()
     for optimizer, saved in zip(optimizers, load(), strict=True):
         optimizer.load_state_dict(saved)
         if loads_as_usual(optimizer):
-            # It has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
+            # Torch has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
             parameters = parameters_of(optimizer)
             for index, slots in saved["state"].items():
                 if isinstance(index, int):
                     optimizer.state[parameters[index]] = slots
-    for optimizer, groups, state in kept:
+    for optimizer, groups, state in containers:
         for old, new in [
             *zip(groups, optimizer.param_groups, strict=True),
             (state, optimizer.state),
@@ -77,17 +82,17 @@ def restore_optimizers(
 
 
 def loads_as_usual(optimizer: Optimizer) -> bool:
-    """Whether ``load_state_dict`` replaces all of an optimizer's state, with copies on the device."""
+    """Return whether an optimizer uses torch's own ``load_state_dict``, which replaces all of its state."""
     return type(optimizer).load_state_dict is Optimizer.load_state_dict
 
 
-def is_users_optimizer(thing: object) -> bool:
-    """Whether it is an optimizer whose class the user has written."""
-    return _is_optimizer(thing) and info_of(type(thing)).is_users
+def is_users_optimizer(obj: object) -> bool:
+    """Return whether an object is an optimizer of a user-defined class."""
+    return _is_optimizer(obj) and info_of(type(obj)).is_users
 
 
 def is_in_snapshot(owner: object, name: str) -> bool:
-    """Whether an attribute belongs to a user's optimizer and is torch's or is restored here, unlike the optimizer's own variables."""
+    """Return whether an attribute of a user-defined optimizer is managed by torch or restored by this module."""
     if not is_users_optimizer(owner):
         return False
     value = vars(owner).get(name)
@@ -96,5 +101,5 @@ def is_in_snapshot(owner: object, name: str) -> bool:
     return name in _OF_TORCH or name.endswith(HOOKS_SUFFIX) or _is_optimizer(value)
 
 
-def _is_optimizer(thing: object) -> bool:
-    return issubclass(type(thing), Optimizer)  # ``isinstance`` may run the code of a lazy proxy
+def _is_optimizer(obj: object) -> bool:
+    return issubclass(type(obj), Optimizer)  # ``isinstance`` may run the code of a lazy proxy

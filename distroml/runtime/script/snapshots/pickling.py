@@ -1,6 +1,6 @@
-"""Pickles in which tensors are plain bytes, or references to what is kept elsewhere.
+"""Pickling that stores tensors as plain bytes, or as references to external storage.
 
-They go only between the ranks of one job, as those of torch's own collectives do.
+These pickles are exchanged only between the ranks of one job, like those of torch's own collectives.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from distroml.runtime.training.state.values.variables.native import (
 )
 
 Refer = Callable[[Any], Hashable | None]
-"""Gives the key under which an object is kept outside of the pickle, or None. It is not asked about builtin values."""
+"""A callback that returns the key of an externally stored object, or None. Built-in values bypass it."""
 
 
-def dumps(value: object, refer: Refer = lambda thing: None) -> bytes:
-    """Raises whatever pickling an object in it does."""
+def dumps(value: object, refer: Refer = lambda obj: None) -> bytes:
+    """Pickle ``value``, replacing each object for which ``refer`` returns a key. Pickling errors propagate."""
     file = io.BytesIO()
     _Pickler(file, refer).dump(value)
     return file.getvalue()
 
 
 def contents_of(value: object) -> bytes | None:
-    """Bytes that depend on values alone, unlike a pickle, which tells which objects are one; None if there are none."""
+    """Serialize ``value`` independently of object identity, for comparison. Return None if that is impossible."""
     file = io.BytesIO()
-    pickler = _Pickler(file, lambda thing: None)
+    pickler = _Pickler(file, lambda obj: None)
     pickler.fast = True
     try:
         pickler.dump(value)
@@ -47,12 +47,12 @@ def contents_of(value: object) -> bytes | None:
 
 
 def loads(data: bytes, find: Callable[[Any], object] = {}.__getitem__) -> Any:
-    """Undo ``dumps``; ``find`` gives the object for a key."""
+    """Unpickle the result of ``dumps``, resolving the keys of external objects with ``find``."""
     return _Unpickler(io.BytesIO(data), find).load()
 
 
 class Sealed:
-    """Holds a value that stays pickled after a transfer, until ``open`` is called.
+    """A value that stays pickled after a transfer, until ``open`` is called.
 
     Unpickling imports modules. The thread that receives the state must not do that while the script is importing them too.
     """
@@ -75,10 +75,10 @@ class Sealed:
 
 
 class Apart:
-    """Pickles values without their tensors, which it keeps in a list. Loading takes the same list, or copies of it in host memory.
+    """A pickler that stores tensors in a separate list. Loading needs the same list, or host copies of it.
 
     Args:
-        meshes: those of the DTensors that may occur. The list gets this rank's part of each.
+        meshes: the device meshes of the DTensors that may occur. The list gets this rank's shard of each.
         copies: False if loading may return the list's own tensors, where they have the right device and strides.
     """
 
@@ -95,15 +95,15 @@ class Apart:
         """Return the value with new tensors, on the devices and with the strides that they had."""
         return loads(data, self._find)
 
-    def _refer(self, thing: Any) -> Hashable | None:
-        if not isinstance(thing, Tensor):
+    def _refer(self, obj: Any) -> Hashable | None:
+        if not isinstance(obj, Tensor):
             return None
         sharding = None
-        if self._meshes and is_sharded(thing):
-            sharding = _sharding_of(thing, self._meshes)
-            thing = local_of(thing)
-        self.tensors.append(thing)
-        return len(self.tensors) - 1, form_of(thing), sharding
+        if self._meshes and is_sharded(obj):
+            sharding = _sharding_of(obj, self._meshes)
+            obj = local_of(obj)
+        self.tensors.append(obj)
+        return len(self.tensors) - 1, form_of(obj), sharding
 
     def _find(self, key: Any) -> Tensor:
         number, form, sharding = key
@@ -120,13 +120,13 @@ def _sharding_of(tensor: Any, meshes: Sequence[Any]) -> Hashable:
 
 
 def check_storable(tensor: Tensor) -> None:
-    """Raises ``DistroMLError`` unless it is dense and has memory of its own."""
+    """Raise ``DistroMLError`` unless ``tensor`` is dense and has its own memory."""
     if kind := why_not_storable(tensor):
         raise DistroMLError(f"one of its tensors is {kind}")
 
 
 def form_of(tensor: Tensor) -> tuple[str, tuple[int, ...] | None]:
-    """What a contiguous copy in host memory loses."""
+    """Return a tensor's device type and strides (None if contiguous), which a contiguous host copy loses."""
     strides = None if tensor.is_contiguous() else tuple(kept_strides(tensor))
     return "cpu" if tensor.is_cpu else tensor.device.type, strides
 
@@ -134,7 +134,7 @@ def form_of(tensor: Tensor) -> tuple[str, tuple[int, ...] | None]:
 def formed(
     copy: Tensor, form: tuple[str, tuple[int, ...] | None], *, copies: bool = True
 ) -> Tensor:
-    """Return a tensor with the values of ``copy``, as ``form_of`` has described it. With ``copies`` it is always a new one."""
+    """Return ``copy`` on the device and with the strides in ``form``. With ``copies``, it is a new tensor."""
     device, strides = form
     tensor = copy.to(device, copy=copies)
     return tensor if strides is None else laid_out(tensor, strides)
@@ -145,13 +145,13 @@ class _Pickler(pickle.Pickler):
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self._refer = refer
 
-    def reducer_override(self, thing: Any) -> Any:
-        if (key := self._refer(thing)) is not None:
+    def reducer_override(self, obj: Any) -> Any:
+        if (key := self._refer(obj)) is not None:
             return kept_elsewhere, (key,)
-        if isinstance(thing, Tensor):
-            check_storable(thing)
-            data = bytearray(memory_of(thing)) if thing.numel() else None
-            return tensor_from, (data, thing.dtype, tuple(thing.shape), form_of(thing))
+        if isinstance(obj, Tensor):
+            check_storable(obj)
+            data = bytearray(memory_of(obj)) if obj.numel() else None
+            return tensor_from, (data, obj.dtype, tuple(obj.shape), form_of(obj))
         return NotImplemented
 
 
@@ -167,13 +167,13 @@ class _Unpickler(pickle.Unpickler):
 
 
 def kept_elsewhere(key: Hashable) -> object:
-    """Stands in a pickle for the ``find`` of ``loads``."""
+    """Mark an external reference in a pickle. ``loads`` replaces this function with its ``find``."""
     raise pickle.UnpicklingError(f"{key!r} is kept outside of this pickle")
 
 
 def tensor_from(
     data: bytearray | None, dtype: torch.dtype, shape: tuple[int, ...], form: Any
 ) -> Tensor:
-    """How a pickle makes a tensor."""
+    """Rebuild a tensor from its bytes, dtype, shape and the result of ``form_of``."""
     flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
     return formed(flat.view(shape), form)

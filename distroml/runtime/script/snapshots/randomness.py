@@ -1,4 +1,4 @@
-"""The states of a script's random generators. They are carried, not reseeded, so the script draws what it would without us."""
+"""The RNG states of a script. They are restored rather than reseeded, so its random numbers are unchanged."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from distroml.runtime.training.state.seeding import accelerator_in_use, seed_all
 from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
 
 _ACCELERATOR = "#cuda"
-"""Saved states have this name, whatever the accelerator."""
+"""The key of the accelerator's RNG in saved states, for every type of accelerator."""
 
 
 class Randomness:
-    """The global generators of torch, numpy and ``random``, and those that ``owners`` are or keep."""
+    """The global RNGs of torch, numpy and ``random``, plus those found in ``owners``, as a stateful object."""
 
     def __init__(self, owners: dict[str, object]) -> None:
         self._found = generators_in(owners)
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: state_of(one) for name, one in self._all().items()}
+        return {name: state_of(generator) for name, generator in self._all().items()}
 
     def load_state_dict(self, states: dict[str, Any]) -> None:
-        for name, one in self._all().items():
+        for name, generator in self._all().items():
             if name in states:
-                set_state(one, states[name])
+                set_state(generator, states[name])
 
     def take_over(self, states: dict[str, Any]) -> None:
         """Load a lost process's states, also for an accelerator that it began to use during training, as ``torch.compile`` does."""
@@ -39,13 +39,13 @@ class Randomness:
         self.load_state_dict(states)
 
     def seed(self, *words: int | str) -> None:
-        """Seed each of them from words that identify the position in the run."""
+        """Seed all generators from ``words``, which identify the position in the run."""
         seed_all(*words)
         OwnGenerators(**self._found).seed(repr(words).encode())
 
     @contextmanager
     def preserved(self) -> Iterator[None]:
-        """What is seeded or drawn meanwhile leaves no trace."""
+        """Restore all RNG states at the end of the block."""
         states = self.state_dict()
         try:
             yield
@@ -53,12 +53,12 @@ class Randomness:
             self.load_state_dict(states)
 
     def _all(self) -> dict[str, Any]:
-        found = {"#torch": torch.default_generator, "#numpy": np.random, "#python": random}
+        generators = {"#torch": torch.default_generator, "#numpy": np.random, "#python": random}
         if accelerator := accelerator_in_use():
-            found[_ACCELERATOR] = SimpleNamespace(
+            generators[_ACCELERATOR] = SimpleNamespace(
                 get_state=accelerator.get_rng_state, set_state=accelerator.set_rng_state
             )
-        return found | self._found
+        return generators | self._found
 
 
 def state_of(generator: Any) -> Any:

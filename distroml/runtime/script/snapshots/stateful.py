@@ -1,4 +1,4 @@
-"""Describes the objects that give their state themselves."""
+"""The protocol for objects with ``state_dict`` and ``load_state_dict``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gathers what one rank knows of how its script would come back from a failure; ``model.layout.protection`` draws the conclusion."""
+"""Facts about how a script would recover from a failure, which ``model.layout.protection`` evaluates."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from distroml.runtime.script.survivors.survival import Survival
 from distroml.runtime.workspace.workdir.interface import WorkingDirectory
 
 UNSEEN_STEPS_S = 60.0
-"""A script that has shown no step for this long is taken for one that restarts, until it shows otherwise."""
+"""The time without a visible step after which a script is provisionally assumed to recover by restart."""
 
 
 class Outlook:
-    """Lives as long as the worker, since what a restart has shown still holds after later recoveries."""
+    """A collector of evidence on how one rank's script recovers, and on its newest checkpoint.
+
+    It lives as long as the worker, because what a restart has shown still holds after later recoveries.
+    """
 
     def __init__(self, folder: WorkingDirectory) -> None:
         self._folder = folder
@@ -24,7 +27,7 @@ class Outlook:
         self._is_restart = self._has_survivors = False
         self._save: StoredSave | None = None
         self._first_save: StoredSave | None = None
-        """The one that was stored when the generation began."""
+        """The newest stored checkpoint at the start of the generation."""
         self._looked_at: object = None
         self._began_s = 0.0
 
@@ -37,7 +40,7 @@ class Outlook:
     def fact(
         self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
     ) -> ScriptFact:
-        """Describe the script as it is now."""
+        """Return the script's current recovery mechanism, risk and newest checkpoint."""
         save = self._newest_save(progress)
         if self._is_restart and progress.counted:
             self._resumption = resumption_shown(

@@ -1,8 +1,7 @@
-"""A worker's connection to a script that uses ``distroml.elastic``, and so stays from one
-generation to the next.
+"""A worker's connection to a script that survives generations, in place or with ``distroml.elastic``.
 
-The agent's orders go to the script once it may act on them, and its rendezvous keys go to the agent. Nothing that the agent's
-thread calls here waits for the script, which may be stopped.
+The agent's orders are forwarded to the script once it may act on them, and its rendezvous keys are forwarded to the
+agent. No call from the agent's thread blocks on the script, which may be stopped.
 """
 
 from __future__ import annotations
@@ -51,17 +50,17 @@ MAX_REASON_BYTES = 1000
 
 
 class Agent(Protocol):
-    """What is needed of the control link."""
+    """The part of the control link that the relay uses."""
 
     def send(self, message: Rendezvous, /) -> None: ...
 
 
 class Relay:
-    """Serves one script at a time, for as long as the worker lives.
+    """A server that relays messages between the agent and one script at a time, for the worker's lifetime.
 
     Args:
-        ring: wakes the worker: the script has come, parked or left, or has other marks.
-        folder: this worker's own.
+        ring: wakes the worker when the script parks, disconnects, or reports a new phase or marks.
+        folder: this worker's private directory.
     """
 
     def __init__(self, link: Agent, ring: Callable[[], None], folder: Path, spec: JobSpec) -> None:
@@ -75,15 +74,15 @@ class Relay:
             topology=spec.topology,
         )
         self.was_used = False
-        """Whether a script has ever come."""
+        """Whether any script has ever connected."""
         self.address = f"distroml-relay-{secrets.token_hex(8)}"
         """The name of an abstract Unix socket."""
         self.progress: Progress | None = None
-        """The newest progress in the generation that was begun last."""
+        """The script's latest progress report in the current generation."""
         self.restarting = ""
         """Why the script has asked for a restart of all ranks."""
         self.done_pid: int | None = None
-        """The process that has said ``Done``. A shell that started it may have more to do."""
+        """The pid of the process that sent ``Done``. A shell that started it may still be running."""
         self._pid: int | None = None
         self._changed = threading.Condition()
         self._sender = ThreadPoolExecutor(1, "relay-write")
@@ -93,7 +92,7 @@ class Relay:
         self._keys: list[RendezvousKeys] = []
         """The newest generation's keys; the agent sends them after its ``Join``, each once."""
         self._joined = self._over = self._vacated = 0
-        """Generations: the one that the script was told to join, the newest that is over, and that is to end gracefully."""
+        """The newest generations that the script was told to join, that is over, and that must stop gracefully."""
         self._stop = False
         listener = socket.socket(socket.AF_UNIX)
         listener.bind("\0" + self.address)
@@ -102,18 +101,18 @@ class Relay:
 
     @property
     def attached(self) -> bool:
-        """Whether a script is in its loop."""
+        """Whether a script is currently connected."""
         return self._script is not None
 
     @property
     def broken(self) -> str:
-        """Why the script has left the generation that was begun last; empty: it has not."""
+        """The reason why the script has left the current generation, or an empty string."""
         with self._changed:
             was_in = self._join is not None and self._join.generation == self._joined
             return self._waiting.reason if self._waiting and was_in else ""
 
     def take(self, message: ToWorker) -> None:
-        """A message of the agent."""
+        """Handle a message from the agent, and forward it to the script when appropriate."""
         with self._changed:
             match message:
                 case Join(generation=generation):
@@ -131,20 +130,23 @@ class Relay:
                     self._pass_on_stop()
 
     def begin(self, join: Join) -> None:
-        """Let the script take part in a generation, now or when it comes; ``join.host`` is where it listens."""
+        """Admit the script to a generation, now or once it is waiting. It will listen on ``join.host``."""
         with self._changed:
             self._join, self.progress = join, None
             self._admit()
 
     def await_parked(self, generation: int, timeout_s: float) -> bool:
-        """Call the script out of a generation, and return whether it parks within the timeout."""
+        """Abort ``generation`` in the script, and return whether the script parks within the timeout."""
         with self._changed:
             self._end(generation)
             self._changed.wait_for(lambda: self._waiting or not self.attached, timeout_s)
             return self._waiting is not None
 
     def keeps(self, join: Join) -> bool:
-        """Whether the parked script can be this rank. If not, it has left its state for the next one and is to be killed."""
+        """Return whether the parked script can continue with the rank in ``join``.
+
+        A script that is pinned to another rank first hands its state over to its successor, and must then be killed.
+        """
         with self._changed:
             if self._waiting is None or self._join is None:
                 return False
@@ -155,23 +157,23 @@ class Relay:
             return False
 
     def is_parked_as(self, join: Join) -> bool:
-        """Whether the script waits, and had this place before."""
+        """Return whether the script is parked, and had the rank, world size and local rank of ``join``."""
         with self._changed:
             return bool(self._waiting and self._join and _place(join) == _place(self._join))
 
     def hear_out(self) -> None:
-        """The script has ended: take what it sent last."""
+        """Wait briefly for the remaining messages of a script that has exited."""
         with self._changed:
             self._changed.wait_for(lambda: not self.attached, LAST_WORDS_S)
 
     def forget(self) -> None:
-        """The script is gone, and what it has asked for is settled."""
+        """Disconnect a script that is gone, and clear its restart request and completion."""
         with self._changed:
             self.detach()
             self.restarting, self.done_pid = "", None
 
     def detach(self) -> None:
-        """The script is gone, or out of its loop."""
+        """Close the connection to a script that has exited or left its loop."""
         with self._changed:
             if self._script is not None:
                 self._script.shut_down()

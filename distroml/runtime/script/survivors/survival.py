@@ -21,11 +21,11 @@ from distroml.runtime.script.survivors.relay import Relay
 
 
 class Survival:
-    """Of one rank in one generation.
+    """A worker's decisions about recovery in place for one rank in one generation.
 
     Args:
-        in_place: the job asks for recovery in place, and its script has shown no way of its own.
-        kill: ends the script.
+        in_place: the job requests recovery in place, and the script does not use ``distroml.elastic``.
+        kill: kills the script.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Survival:
         self._progress, self._kill = progress, kill
         self.in_place = in_place
         self.is_newcomer = False
-        """Whether its script is new among the survivors of a job that recovers in place."""
+        """Whether the script is a new process among the survivors of a job that recovers in place."""
 
     @property
     def holds_state(self) -> bool:
@@ -50,12 +50,12 @@ class Survival:
 
     @property
     def is_loading(self) -> bool:
-        """Whether a newcomer has yet to come to the survivors' step."""
+        """Whether the script is a newcomer that has not reached the survivors' step yet."""
         return self.is_newcomer and self._manager.program is not None and not self._has_caught_up
 
     @property
     def is_plain(self) -> bool:
-        """Until its first step, and after a fallback, a script is watched like any other."""
+        """Whether an in-place script is monitored like any other: before its first step, or after a fallback."""
         return self.in_place and bool(self._progress.fallback or not self._has_caught_up)
 
     @property
@@ -63,46 +63,52 @@ class Survival:
         return self._manager.program is not None and self._manager.program.has_caught_up
 
     def keeps_script(self) -> bool:
-        """Whether the script of the generation before has a part in this one."""
+        """Return whether the previous generation's script process can continue in this generation."""
         if not self.in_place:
             return self._relay.keeps(self._join)
-        # One without the state would pass for a survivor, and all would train from scratch.
+        # A script without the state would be mistaken for a survivor, and all ranks would train from scratch.
         own = replace(self._join, local_rank=self._manager.local_rank)
         return self.holds_state and self._relay.is_parked_as(own)
 
     def decide(self, offers: list[Offer]) -> tuple[list[Offer], Join]:
-        """All ranks decide alike who stays. Returns the offers as they stand then, and the script's place."""
-        if any(one.survivor and not one.holds_state for one in offers):  # distroml.elastic
+        """Decide which scripts continue, identically on all ranks, and kill this one if all must restart.
+
+        Return the updated offers, and the rank assignment as the script should see it.
+        """
+        if any(offer.survivor and not offer.holds_state for offer in offers):  # distroml.elastic
             self.in_place = False
         if not self.in_place:
             return offers, self._join
-        reasons = (one.last_start.given_up for one in offers)
-        if why := next(filter(None, reasons), self._join.given_up):
+        reasons = (offer.last_start.given_up for offer in offers)
+        if reason := next(filter(None, reasons), self._join.given_up):
             self._kill()
-            offers = [replace(one, survivor=False) for one in offers]
+            offers = [replace(offer, survivor=False) for offer in offers]
         is_restart = self._join.generation > 1
-        is_expected = any(one.has_fallen_back for one in offers)
-        if any(one.survivor for one in offers):
+        is_expected = any(offer.has_fallen_back for offer in offers)
+        if any(offer.survivor for offer in offers):
             self.is_newcomer = self._manager.program is None
-        elif is_restart and self._join.rank == 0 and (why or not is_expected):
-            why = why or "no process that has the state is left"
-            say(f"distroml: all ranks restart from what the script has saved: {why}")
-        kept = [one.local_rank if one.survivor else None for one in offers]
-        return offers, as_script_sees(self._join, kept)
+        elif is_restart and self._join.rank == 0 and (reason or not is_expected):
+            reason = reason or "no process that has the state is left"
+            say(f"distroml: all ranks restart from what the script has saved: {reason}")
+        local_ranks = [offer.local_rank if offer.survivor else None for offer in offers]
+        return offers, as_script_sees(self._join, local_ranks)
 
     def gives_up(self, error: str = "") -> str:
-        """Why all ranks must restart, if they must. The script is killed then, and the next offer tells the others."""
-        why = self._relay.restarting
-        if not why and self.is_newcomer:
-            why = why_not_joining(self._progress, error)
-        if why:
+        """Kill the script if all ranks must restart, and return the reason, or else an empty string.
+
+        The next offer notifies the other ranks.
+        """
+        reason = self._relay.restarting
+        if not reason and self.is_newcomer:
+            reason = why_not_joining(self._progress, error)
+        if reason:
             self._manager.folder.pause()
             self._kill()
-            self._manager.last_start = replace(self._manager.last_start, given_up=why)
-        return why
+            self._manager.last_start = replace(self._manager.last_start, given_up=reason)
+        return reason
 
     def risk(self, *, has_ended: bool) -> Risk | None:
-        """Find out why a failure would restart the script, although its job asks for recovery in place."""
+        """Return why a failure would restart the script although its job requests recovery in place, or None."""
         program = self._manager.program
         if not self.in_place or program is None or self.is_loading:
             return None

@@ -1,1 +1,1 @@
-"""Collectives as data: what a rank sends, how it travels within one generation, and the results that are kept."""
+"""Collectives as data: each rank's input, its transport within a generation, and the journal of results."""

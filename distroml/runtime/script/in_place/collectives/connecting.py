@@ -1,4 +1,4 @@
-"""Connects the GPUs of ranks that are training already."""
+"""Connection setup between the GPUs of ranks that are already training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ POLL_S = 0.005
 
 
 def connect(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], list[bytes]]) -> None:
-    """Open ``devices`` on all ranks, and carry their rendezvous keys with ``gather``.
+    """Open ``devices`` on all ranks, exchanging their rendezvous keys through ``gather``.
 
     Nodes relay keys only until a rank trains, and which GPU a script uses is not known before that.
 
@@ -37,10 +37,10 @@ def connect(devices: DeviceGroup, group: RankGroup, gather: Callable[[bytes], li
     while True:
         if is_open := bool(wait([opened], POLL_S).done):
             opened.result()
-        own = dict(published.get() for _ in range(published.qsize()))
-        rows = gather(msgspec.msgpack.encode((is_open, own)))
-        told = [msgspec.msgpack.decode(row, type=tuple[bool, dict[str, bytes]]) for row in rows]
-        if all(has_opened for has_opened, _ in told):
+        own_keys = dict(published.get() for _ in range(published.qsize()))
+        rows = gather(msgspec.msgpack.encode((is_open, own_keys)))
+        reports = [msgspec.msgpack.decode(row, type=tuple[bool, dict[str, bytes]]) for row in rows]
+        if all(has_opened for has_opened, _ in reports):
             return
-        for _, keys in told:
+        for _, keys in reports:
             group.store.feed(keys)

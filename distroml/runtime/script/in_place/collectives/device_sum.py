@@ -1,4 +1,4 @@
-"""Sums of DDP's buckets between GPUs, in the order of the ranks and with the bits that the host's transports give."""
+"""Summation of DDP's buckets across GPUs, in rank order and bit-identical to the host transports."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ from distroml.runtime.training.gradients.buckets import aligned
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 
 LAUNCHES_PER_BUCKET = 2
-"""What a flat sum of a single bucket takes. DDP takes one."""
+"""The number of collective launches in a flat sum of one bucket. DDP itself needs one."""
 MAX_BATCH_BYTES = 512 * 2**20
-"""Buckets that wait are summed together up to this size. A GPU needs room for about twice a batch."""
+"""The size limit for a batch of pending buckets. A GPU needs free memory for about twice a batch."""
 
 
 class DeviceSum:
-    """Adds up batches of buckets in memory of its own, since an aborted collective leaves garbage and has to be repeated.
+    """An all-reduce for batches of gradient buckets on GPUs.
+
+    It works in scratch memory, because an aborted collective leaves garbage and has to be repeated.
 
     Args:
-        line: connects the GPUs.
-        hosts: of each rank.
+        line: the group that connects the GPUs.
+        hosts: the host of each rank.
     """
 
     def __init__(self, line: Group, device: torch.device, hosts: Sequence[Hashable]) -> None:
@@ -35,7 +37,10 @@ class DeviceSum:
         self._hierarchical = HierarchicalSum(line, self._topology, for_devices=True, widens=False)
 
     def enqueue(self, buckets: Sequence[Tensor]) -> Sequence[Tensor]:
-        """Put the sums of flat tensors of one dtype on the current stream, and return them. The next call overwrites them."""
+        """Enqueue the summation of flat tensors of one dtype on the current stream, and return the sums.
+
+        The next call overwrites the returned tensors.
+        """
         size, dtype = self._line.world_size, buckets[0].dtype
         lengths = [len(bucket) for bucket in buckets]
         part = aligned(-(-sum(lengths) // size), dtype)
@@ -59,10 +64,11 @@ class DeviceSum:
 
 
 def hierarchical_blocks(topology: Topology, buckets: int) -> int:
-    """Return how many blocks a sum from host to host may have within the launches of a batch, or 0 if the sum is to be flat.
+    """Return the number of blocks for a hierarchical sum of a batch, or 0 to use a flat sum.
 
-    That sum sends less between hosts, but takes up to a launch for each block and each stop. Batches grow when the links
-    fall behind the backward pass, so it is taken when bytes matter. With fewer blocks than links, most links would be idle.
+    A hierarchical sum sends less between hosts, but needs up to one launch per block and per hop, and must fit the
+    batch's budget of launches. Batches grow when the links fall behind the backward pass, so it is chosen when
+    bandwidth matters. With fewer blocks than links, most links would be idle.
     """
     size = topology.shards.world_size
     saves_bytes = topology.hierarchical_bytes(size, size) < topology.flat_bytes(size)

@@ -1,4 +1,4 @@
-"""The kept results of collectives, against which a new process repeats what the lost one had done."""
+"""The journal of collective results, against which a newcomer replays the work of the lost process."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.collectives.scratch import empty_bytes
 
 MAX_KEPT_BYTES = 256 * 2**20
-"""Beside the room that two steps need for their gradients."""
+"""The journal's size limit, in addition to the space for the gradients of two steps."""
 MAX_KEPT_RESULTS = 100_000
 OPENING = 0
-"""Tops of steps are numbered from 1. This number stands for all that comes before the first."""
+"""The boundary number for everything before the first step. Step boundaries are numbered from 1."""
 
 Section = tuple[str, int]
-"""The name of a group, and a top: the collectives of that group from there to the next top."""
+"""A journal key (group name, step boundary) for the group's collectives up to the next boundary."""
 
 
 class Entry(NamedTuple):
-    """A collective that is complete. The lists have an item for each rank of its group."""
+    """The record of a completed collective. Each list has one item per rank of the group."""
 
     signature: str
     digests: list[int]
     notes: list[bytes]
     result: Tensor | None
-    """Bytes, which for gradients may be on a GPU. None: they are first weights, too many to keep."""
+    """The result as bytes (for gradients possibly on a GPU), or None for initial weights too large to store."""
 
     @property
     def has_gradients(self) -> bool:
-        """Whether its digests depend on each rank's backward pass."""
+        """Whether the entry's digests depend on each rank's backward pass."""
         if self.signature == Kind.FIRST_GRADIENT.value:
             return all(self.digests)
         return self.signature.startswith(Kind.GRADIENTS.value)
@@ -43,7 +43,7 @@ class Entry(NamedTuple):
 
 
 class Journal:
-    """Holds the opening, and all from the top ``kept_from`` on."""
+    """The results of the collectives before the first step, and of all since step boundary ``kept_from``."""
 
     def __init__(self) -> None:
         self.sections: dict[Section, list[Entry]] = {}
@@ -53,11 +53,11 @@ class Journal:
         self._size_bytes = self._count = 0
         self._spare: dict[int, list[Tensor]] = {}
         self._borrowed: dict[tuple[Section, int], Tensor] = {}
-        """The results that lie in DDP's buckets, by the places of their entries."""
+        """The results that still alias DDP's buckets, by section and index."""
 
     @property
     def excess(self) -> str | None:
-        """The limit that it is beyond, in words."""
+        """A description of the limit that the journal exceeds, or None."""
         if self._count > MAX_KEPT_RESULTS:
             return f"more than {MAX_KEPT_RESULTS} collectives"
         if self._size_bytes > MAX_KEPT_BYTES + self.gradient_room_bytes:
@@ -66,9 +66,11 @@ class Journal:
 
     @property
     def last_trained(self) -> int | None:
-        """The last top after which it holds an exchange of gradients, if there is any."""
+        """The latest step boundary that is followed by a journaled gradient exchange, or None."""
         sections = self.sections.items()
-        tops = (top for (_, top), each in sections if any(one.has_gradients for one in each))
+        tops = (
+            top for (_, top), entries in sections if any(entry.has_gradients for entry in entries)
+        )
         return max(tops, default=None)
 
     def find(self, section: Section, index: int) -> Entry | None:
@@ -76,7 +78,10 @@ class Journal:
         return entries[index] if index < len(entries) else None
 
     def add(self, section: Section, entry: Entry, *, is_borrowed: bool = False) -> None:
-        """Keep an entry. If its result ``is_borrowed``, the owner of that memory calls ``vacate`` before it writes there."""
+        """Append an entry to a section, unless the section has already been dropped.
+
+        With ``is_borrowed``, the owner of the result's memory must call ``vacate`` before overwriting it.
+        """
         self.has_seen_gradients |= entry.has_gradients
         if section[1] >= self.kept_from:
             entries = self.sections.setdefault(section, [])
@@ -87,7 +92,7 @@ class Journal:
             self._count += 1
 
     def vacate(self, addresses: Container[int], device: Callable[[], torch.device]) -> None:
-        """Replace the borrowed results at ``addresses`` with copies. ``device`` is asked only if any is still kept."""
+        """Replace the borrowed results at ``addresses`` with copies. ``device`` is called only if there are any."""
         for (section, index), result in list(self._borrowed.items()):
             if result.data_ptr() in addresses:
                 entries = self.sections[section]
@@ -95,7 +100,7 @@ class Journal:
                 del self._borrowed[section, index]
 
     def copy_of(self, result: Tensor, device: torch.device) -> Tensor:
-        """Return a copy on ``device`` that is complete, so that a recovery may read it on any stream."""
+        """Copy ``result`` to ``device`` synchronously, so that a recovery may read it on any stream."""
         if device.type == "cpu":
             return self.host_memory(len(result)).copy_(result)
         copy = result.clone()
@@ -103,16 +108,20 @@ class Journal:
         return copy
 
     def merge(self, sections: Mapping[Section, list[Entry]]) -> None:
-        """Take from another rank's what this one lacks."""
+        """Add the entries of another rank's journal that are missing from this journal."""
         for section, entries in sections.items():
             own = self.sections.setdefault(section, [])
             own += entries[len(own) :]
         self._measure()
 
     def drop_before(self, top: int, *, reuses: bool = False) -> None:
-        """``reuses``: no backward pass is under way, which might still read its results."""
+        """Drop the sections before step boundary ``top``, except those before the first step.
+
+        Args:
+            reuses: recycle their gradient buffers. This is safe only while no backward pass might still read them.
+        """
         self.kept_from = max(self.kept_from, top)
-        if dropped := [one for one in self.sections if OPENING < one[1] < top]:
+        if dropped := [key for key in self.sections if OPENING < key[1] < top]:
             self._spare = {}
         for section in dropped:
             for index, entry in enumerate(self.sections.pop(section)):
@@ -128,15 +137,17 @@ class Journal:
         self._measure()
 
     def close(self) -> None:
-        """Keep nothing any more."""
+        """Drop all entries and stop recording."""
         self.sections, self._spare, self._borrowed, self.kept_from = {}, {}, {}, 2**62
         self._measure()
 
     def host_memory(self, size_bytes: int) -> Tensor:
-        """Return memory for a sum, if possible that of a dropped one: new memory costs a fault for each page."""
+        """Return a host buffer for a sum, recycled if possible, because new memory costs a fault per page."""
         spare = self._spare.get(size_bytes)
         return spare.pop() if spare else empty_bytes(size_bytes)
 
     def _measure(self) -> None:
         self._count = sum(map(len, self.sections.values()))
-        self._size_bytes = sum(one.size_bytes for each in self.sections.values() for one in each)
+        self._size_bytes = sum(
+            entry.size_bytes for entries in self.sections.values() for entry in entries
+        )

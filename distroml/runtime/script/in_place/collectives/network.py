@@ -1,8 +1,8 @@
 """Large reductions and broadcasts of host memory over Gloo.
 
-Each rank is responsible for one part of the tensor: it gets that part from those that send, and hands its result to all. That
-takes the bytes of a ring, and unlike a ring it can add in the order of the ranks. The tensor goes in blocks, so that the links
-carry the next block while a rank adds, or waits for the slowest of its peers.
+Each rank owns one part of the tensor: it receives that part from the senders and sends its result to all ranks. This
+transfers as many bytes as a ring, but unlike a ring it can add in rank order. The tensor is pipelined in blocks, so
+that the links carry the next block while a rank adds or waits for its slowest peer.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from distroml.runtime.training.communication.collectives import Group, Messages,
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 MESSAGE_BYTES = 4 * 2**20
-"""Each block costs several changes of thread, which are slow on a busy host."""
+"""The target message size. Each block costs several thread switches, which are slow on a busy host."""
 MAX_BLOCKS = 16
 BLOCKS_AHEAD = 2
-"""Blocks that a rank sends before it waits for the first."""
+"""The number of blocks that a rank sends before it waits for the first."""
 
 
 class _Block(NamedTuple):
-    """Each sequence has bytes for each rank."""
+    """The buffers for one block of a pipelined reduction. Each sequence has one byte tensor per rank."""
 
     sent: Sequence[Tensor]
     received: Sequence[Tensor]
@@ -34,10 +34,10 @@ class _Block(NamedTuple):
 
 
 class Network:
-    """Carries one collective at a time among ``peers``.
+    """Reductions and broadcasts among ``peers`` over point-to-point messages, one at a time.
 
     Args:
-        name: keeps its messages apart from those of other groups.
+        name: distinguishes the messages of this group from those of other groups.
     """
 
     def __init__(self, peers: Group, name: str) -> None:
@@ -51,31 +51,33 @@ class Network:
         """Fill ``result`` with the reduction of what all ranks send."""
         blocks, rank = self._cut(operation.sent, result), self._peers.rank
         # All receives come first: Gloo announces each to its sender, and that notice would queue behind this rank's data.
-        arrivals = [self._receive(block.received, 2 * at) for at, block in enumerate(blocks)]
-        rest = [self._receive(block.result, 2 * at + 1) for at, block in enumerate(blocks)]
-        rest += [self._send(block.sent, 2 * at) for at, block in enumerate(blocks[:BLOCKS_AHEAD])]
-        for at, block in enumerate(blocks):
-            arrivals[at].wait()
-            if (ahead := at + BLOCKS_AHEAD) < len(blocks):
-                rest.append(self._send(blocks[ahead].sent, 2 * ahead))
+        arrivals = [self._receive(block.received, 2 * index) for index, block in enumerate(blocks)]
+        pending = [self._receive(block.result, 2 * index + 1) for index, block in enumerate(blocks)]
+        pending += [
+            self._send(block.sent, 2 * index) for index, block in enumerate(blocks[:BLOCKS_AHEAD])
+        ]
+        for index, block in enumerate(blocks):
+            arrivals[index].wait()
+            if (ahead := index + BLOCKS_AHEAD) < len(blocks):
+                pending.append(self._send(blocks[ahead].sent, 2 * ahead))
             operation.reduce(block.received, block.result[rank])
-            rest.append(self._send([block.result[rank]] * len(block.result), 2 * at + 1))
-        for request in rest:
+            pending.append(self._send([block.result[rank]] * len(block.result), 2 * index + 1))
+        for request in pending:
             request.wait()
 
     def broadcast(self, values: Tensor, root: int) -> None:
         """Overwrite the bytes ``values`` with those of ``root``, which sends each byte only once."""
         rank = self._peers.rank
-        takers = [peer for peer in range(self._peers.world_size) if peer != root]
-        parts = dict(zip(takers, values.tensor_split(len(takers)), strict=True))
+        receivers = [peer for peer in range(self._peers.world_size) if peer != root]
+        parts = dict(zip(receivers, values.tensor_split(len(receivers)), strict=True))
         if rank == root:
             self._post([(part, peer) for peer, part in parts.items()], [], 0).wait()
             return
         own = parts.pop(rank)
-        rest = self._post([], [(part, peer) for peer, part in parts.items()], 0)
+        pending = self._post([], [(part, peer) for peer, part in parts.items()], 0)
         self._post([], [(own, root)], 0).wait()
         self._post([(own, peer) for peer in parts], [], 0).wait()
-        rest.wait()
+        pending.wait()
 
     def _cut(self, sent: Tensor, result: Tensor) -> list[_Block]:
         rank, size = self._peers.rank, self._peers.world_size

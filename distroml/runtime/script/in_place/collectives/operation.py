@@ -1,6 +1,7 @@
-"""One rank's part in a collective.
+"""One rank's input to a collective.
 
-Each has one result that is the same on all ranks, from which a rank takes what it needs. So any rank can keep it for any other.
+Every collective has a single result, identical on all ranks, from which each rank takes what it needs. Any rank can
+therefore store the result for any other.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ REDUCTIONS: dict[str, Callable[..., Tensor]] = {
     "BOR": torch.bitwise_or,
     "BXOR": torch.bitwise_xor,
 }
-"""By the name of torch's ``ReduceOp``. Dividing for an average is left to whoever takes the result."""
+"""Elementwise functions by the name of torch's ``ReduceOp``. For an average, the caller divides."""
 
 
 class Kind(Enum):
-    """The values are for messages."""
+    """The type of a collective. The values appear in messages."""
 
     BARRIER = "a barrier"
     BROADCAST = "a broadcast"
@@ -45,11 +46,11 @@ class Kind(Enum):
 
 
 OURS = frozenset((Kind.FIRST_GRADIENT, Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
-"""The script does not make these, so ranks that have fallen back leave them out."""
+"""The collectives that DistroML adds to those of the script. Ranks that have fallen back skip them."""
 
 
 def tensor_of(data: bytes | memoryview) -> Tensor:
-    """A copy of ``data``."""
+    """Return a copy of ``data`` as a byte tensor on the CPU."""
     if not len(data):
         return torch.empty(0, dtype=torch.uint8, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
@@ -57,39 +58,45 @@ def tensor_of(data: bytes | memoryview) -> Tensor:
 
 @dataclass
 class Operation:
-    """What is sent stays untouched until there is a result, since it may have to be sent again."""
+    """One rank's input to a collective. It stays unmodified until completion, as it may have to be resent."""
 
     kind: Kind
     sent: Tensor = field(default_factory=lambda: tensor_of(b""))
-    """Flat, and in host memory unless it has gradients that go from GPU to GPU."""
+    """The flat input tensor. It is in host memory, except for gradients exchanged directly between GPUs."""
     root: int | None = None
     """The only rank that sends, if there is one."""
     reduction: str | None = None
     is_repeatable: bool = True
     """Whether a new process with the same state would send the same bits."""
     contents: bytes | None = None
-    """What the digest is of, where equal values may be sent as different bytes."""
+    """Canonical bytes to digest instead of ``sent``, where equal values may serialize differently."""
     notes: bytes = b""
-    """What else this rank has to tell all others; it saves a collective of its own."""
+    """Extra data for all other ranks, piggybacked to save a separate collective."""
     kept_on: torch.device | None = None
-    """For gradients, where a copy of their sum is kept. None: the sum is kept in ``sent``."""
+    """The device that stores a copy of the gradient sum, or None to store the sum in ``sent``."""
 
     @property
     def signature(self) -> str:
-        """Equal on all ranks."""
-        words = self.kind.value
+        """A description of the collective, which must be identical on all ranks."""
+        description = self.kind.value
         if self.reduction is not None:
             where = "" if self.sent.is_cpu else " between GPUs"
-            return f"{words}{where} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
+            return (
+                f"{description}{where} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
+            )
         if self.kind in (Kind.BROADCAST, Kind.GATHER):
-            words += f" of {self.sent.nbytes} bytes"
-        return words if self.root is None or self.kind in OURS else f"{words} from rank {self.root}"
+            description += f" of {self.sent.nbytes} bytes"
+        return (
+            description
+            if self.root is None or self.kind in OURS
+            else f"{description} from rank {self.root}"
+        )
 
     def sends(self, rank: int) -> bool:
         return self.root in (None, rank) and len(self.sent) > 0
 
     def digest(self, rank: int) -> int:
-        """Of what this rank sends."""
+        """Return a checksum of the input, or 0 if ``rank`` sends nothing or its gradients are not repeatable."""
         if not self.sends(rank):
             return 0
         if self.kind is Kind.GRADIENTS:
@@ -97,7 +104,7 @@ class Operation:
         return zlib.crc32(self.contents or tensor_view(self.sent))
 
     def combine(self, rows: Sequence[Tensor]) -> Tensor:
-        """The result, from the bytes of each rank."""
+        """Compute the result of the collective from the input bytes of each rank."""
         if self.root is not None:
             return rows[self.root]
         if self.reduction is None or not len(self.sent):
@@ -107,7 +114,7 @@ class Operation:
         return result
 
     def reduce(self, rows: Sequence[Tensor], result: Tensor) -> None:
-        """From the first rank to the last, so that the bits depend neither on the transport nor on how tensors are cut."""
+        """Reduce ``rows`` into ``result`` in rank order, so that neither transport nor chunking affects the bits."""
         assert self.reduction is not None
         total, *others = (row.view(self.sent.dtype) for row in rows)
         for row in others:

@@ -1,9 +1,9 @@
-"""Carries the collectives of one group within one generation.
+"""The transport for one process group's collectives within one generation.
 
-Gradients on GPUs go through NCCL. All else goes through shared memory on one host, and otherwise through Gloo.
+Gradients on GPUs go through NCCL. Everything else uses shared memory on a single host, and Gloo otherwise.
 
-Each exchange begins with a header from every rank to every other. So no rank is ever more than one exchange ahead, all know what
-each has sent, and ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
+Each exchange starts with a header from every rank to every other. As a result, no rank is ever more than one exchange
+ahead, all know what each has sent, and ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ from distroml.runtime.training.communication.backends.shared_memory import share
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_bytes, tensor_view
 
 INLINE_BYTES = 8 * 1024
-"""Tensors up to this size travel within the header."""
+"""The size up to which a tensor is sent inside the header."""
 FIRST_BYTES = 24 * 1024
-"""The first message over Gloo: enough for the usual header with a rank's generators in it."""
+"""The size of the first Gloo message, which fits a typical header including a rank's RNG states."""
 SLOT_BYTES = 2**20
-"""Shared memory is filled in parts of this size, which stay in the processor's cache."""
+"""The chunk size for shared memory, small enough to stay in the CPU cache."""
 MAX_UNDIVIDED_BYTES = 4 * 2**20
-"""In shared memory, ranks divide the work of summing larger buckets, at the price of a barrier."""
+"""The bucket size above which ranks split a shared-memory sum among them, at the cost of a barrier."""
 MAX_SHARING_RANKS = 8
-"""In shared memory each rank may read all that every other one sends."""
+"""The largest group that uses shared memory, where each rank may read everything the others send."""
 SHARE_AFTER = 6
-"""Collectives that go through Gloo first, so that setting up shared memory is no part of a recovery."""
+"""The number of collectives before shared memory is set up, so that the setup does not delay a recovery."""
 _SIZE = struct.Struct("q")
 _OF_ANY_SIZE = (Kind.OBJECTS, Kind.DECISION)
 
 
 class _Header(msgspec.Struct, array_like=True):
     signatures: list[str]
-    """Of the next collective, and of those that this rank could carry out with it."""
+    """The signatures of the next collective, and of those that this rank could batch with it."""
     digests: list[int]
     falls_back: str
     notes: bytes
@@ -54,11 +54,13 @@ class _Header(msgspec.Struct, array_like=True):
 
 
 class Transport:
-    """All ``members`` make the same calls, one at a time. They raise ``CollectiveBroken`` when a rank is gone.
+    """The data exchange among the ``members`` of a process group in one generation.
+
+    All members make the same calls, one at a time. The calls raise ``CollectiveBroken`` when a rank is gone.
 
     Args:
-        name: keeps its messages apart from those of other groups.
-        may_share: for one group of all ranks only.
+        name: distinguishes the messages of this group from those of other groups.
+        may_share: allow shared memory. Only one group, which contains all ranks, may set this.
     """
 
     def __init__(
@@ -70,11 +72,11 @@ class Transport:
             SHARE_AFTER if may_share and self._size <= MAX_SHARING_RANKS else -1
         )
         self._slots: list[list[Tensor]] = []
-        """By turn and rank. A slot is written again only behind the next barrier, before which all have read it."""
+        """Double-buffered shared memory, by turn and rank. A barrier separates reading a slot from reusing it."""
         self._views: list[list[memoryview]] = []
         self._turn = 0
         self._shared_sum = empty_bytes(0)
-        """The same memory on all ranks. It is written again only behind the next header."""
+        """The buffer for sums that all ranks map. It is overwritten only after the next header exchange."""
         self._network, self._sum = Network(self._peers, name), Scratch()
         self._devices: DeviceGroup | None = None
         self._device_sum: DeviceSum | None = None
@@ -82,16 +84,18 @@ class Transport:
     def exchange(
         self, operations: Sequence[Operation], falls_back: str, memory: Tensor | None
     ) -> tuple[list[Entry], str]:
-        """Carry out as many ``operations`` as all ranks have. Also returns why one has given up recovery in place, if any has.
+        """Execute as many of ``operations`` as are ready on all ranks.
 
-        There is no entry if only some ranks were in a collective of ours. The others have to make theirs again.
+        Return their journal entries, and the reason why any rank has disabled recovery in place (or an empty string).
+        There are no entries if only some ranks were in an internal collective; the others must then repeat theirs.
 
         Args:
             operations: one collective, or a batch of gradients on a GPU.
-            memory: for a sum of gradients on the host. Without it, such sums are valid until the next exchange.
+            memory: the output buffer for a gradient sum on the host. Without it, the sum is valid until the next
+                exchange.
 
         Raises:
-            DistroMLError: another rank is in another collective.
+            DistroMLError: another rank is in a different collective.
         """
         self._share_when_due()
         first = operations[0]
@@ -108,32 +112,34 @@ class Transport:
             if len(set(by_rank)) > 1:
                 return [], self._why_apart(by_rank[self._rank], by_rank, reason)
         if not first.sent.is_cpu:
-            results = self._sum_on_devices([each.sent for each in operations[: len(common)]])
+            results = self._sum_on_devices(
+                [operation.sent for operation in operations[: len(common)]]
+            )
         elif is_small:
             results = [first.combine([tensor_of(header.inline) for header in headers])]
         else:
             results = [self._large(first, memory)]
         entries = []
-        for at, result in enumerate(results):
-            notes = [b"" if at else header.notes for header in headers]
-            digests = [header.digests[at] for header in headers]
-            entries.append(Entry(signatures[at], digests, notes, result))
+        for index, result in enumerate(results):
+            notes = [b"" if index else header.notes for header in headers]
+            digests = [header.digests[index] for header in headers]
+            entries.append(Entry(signatures[index], digests, notes, result))
         return entries, reason
 
     def disconnect_devices(self) -> None:
-        """End the generation if it has connected GPUs, and wait until none of its kernels runs any more."""
+        """Close the generation's group if it has connected GPUs, and wait for its kernels to finish."""
         if self._devices is not None:
             self.group.close()
             self._devices.drain()
 
     def gather(self, data: bytes) -> list[bytes]:
-        """The ``data`` of each rank, of whatever size."""
+        """Return the ``data`` of every rank. The sizes may differ."""
         if self._slots and (rows := self._gather_shared(data)) is not None:
             return rows
         first = (_SIZE.pack(len(data)) + data[:FIRST_BYTES]).ljust(_SIZE.size + FIRST_BYTES)
-        firsts = [tensor_view(one) for one in self._peers.all_gather(tensor_of(first))]
-        sizes = [_SIZE.unpack_from(one)[0] for one in firsts]
-        rows = [bytes(one[_SIZE.size :][:size]) for one, size in zip(firsts, sizes, strict=True)]
+        firsts = [tensor_view(row) for row in self._peers.all_gather(tensor_of(first))]
+        sizes = [_SIZE.unpack_from(view)[0] for view in firsts]
+        rows = [bytes(view[_SIZE.size :][:size]) for view, size in zip(firsts, sizes, strict=True)]
         if max(sizes) <= FIRST_BYTES:
             return rows
         rests = [empty_bytes(max(0, size - FIRST_BYTES)) for size in sizes]
@@ -141,13 +147,16 @@ class Transport:
         return [row + rest.numpy().tobytes() for row, rest in zip(rows, rests, strict=True)]
 
     def _why_apart(self, own: str, signatures: Sequence[str], reason: str) -> str:
-        """A reason to fall back, if the script is not to blame that its ranks are in different collectives."""
+        """Handle ranks that are in different collectives: return a reason to fall back, or raise.
+
+        Falling back is for mismatches that involve an internal collective, which are not the script's fault.
+        """
         if Kind.EXIT.value in signatures and not reason:
-            if own != Kind.EXIT.value:  # the cause is that rank's to report
+            if own != Kind.EXIT.value:  # the rank that exited reports the cause
                 raise self.group.break_off(own, "connection closed by peer, whose script has ended")
         elif any(kind.value in signatures for kind in OURS):
             return reason or "its ranks do not begin their steps together"
-        at = next(at for at, one in enumerate(signatures) if one != own)
+        at = next(at for at, signature in enumerate(signatures) if signature != own)
         raise DistroMLError(
             f"Rank {self.group.rank} is at {own} while rank {self._peers.ranks[at]} is at {signatures[at]}. All ranks of a "
             "group must make the same collectives in the same order."
@@ -199,41 +208,41 @@ class Transport:
                 HostLine.of(self.group).open_early()
                 HostLine.of(self.group).barrier()
                 self._slots = [[piece.chunk(2)[turn] for piece in pieces] for turn in (0, 1)]
-                self._views = [[tensor_view(one) for one in slots] for slots in self._slots]
+                self._views = [[tensor_view(slot) for slot in slots] for slots in self._slots]
 
     def _next_turn(self) -> int:
         self._turn ^= 1
         return self._turn
 
     def _gather_shared(self, data: bytes) -> list[bytes] | None:
-        """None: that of some rank does not fit."""
+        """Gather ``data`` through shared memory, or return None if any rank's data does not fit."""
         views, room = self._views[self._next_turn()], SLOT_BYTES - ALIGNMENT
         _SIZE.pack_into(views[self._rank], 0, len(data))
         if len(data) <= room:
             views[self._rank][ALIGNMENT : ALIGNMENT + len(data)] = data
         HostLine.of(self.group).barrier()
-        sizes = [_SIZE.unpack_from(one)[0] for one in views]
+        sizes = [_SIZE.unpack_from(view)[0] for view in views]
         if max(sizes) > room:
             return None
-        return [bytes(one[ALIGNMENT:][:size]) for one, size in zip(views, sizes, strict=True)]
+        return [bytes(view[ALIGNMENT:][:size]) for view, size in zip(views, sizes, strict=True)]
 
     def _large_shared(self, operation: Operation, sent: Tensor, result: Tensor) -> None:
         line = HostLine.of(self.group)
-        for at in range(0, len(sent), SLOT_BYTES):
-            part = sent[at : at + SLOT_BYTES]
-            rows = [one[: len(part)] for one in self._slots[self._next_turn()]]
+        for offset in range(0, len(sent), SLOT_BYTES):
+            part = sent[offset : offset + SLOT_BYTES]
+            rows = [slot[: len(part)] for slot in self._slots[self._next_turn()]]
             if operation.sends(self._rank):
                 rows[self._rank].copy_(part)
             line.barrier()
             if operation.root is not None:
-                result[at : at + len(part)] = rows[operation.root]
+                result[offset : offset + len(part)] = rows[operation.root]
             elif operation.reduction is None:
-                result.view(self._size, -1)[:, at : at + len(part)] = torch.stack(rows)
+                result.view(self._size, -1)[:, offset : offset + len(part)] = torch.stack(rows)
             else:
-                operation.reduce(rows, result[at : at + len(part)])
+                operation.reduce(rows, result[offset : offset + len(part)])
 
     def _share_sum(self, size_bytes: int) -> bool:
-        """Make room for a sum in shared memory, and return whether there is some."""
+        """Grow the shared buffer for sums to ``size_bytes`` if needed, and return whether it is large enough."""
         if len(self._shared_sum) < size_bytes:
             with torch.device("cpu"):
                 if pieces := share(self.group, size_bytes):
@@ -241,7 +250,10 @@ class Transport:
         return len(self._shared_sum) >= size_bytes
 
     def _sum_divided(self, operation: Operation, sent: Tensor) -> Tensor:
-        """Add up one part of each block on each rank. A rank's slot has the block without its own part."""
+        """Sum ``sent`` in shared memory, with each rank adding up one part of each block.
+
+        A rank's slot holds the block without that rank's own part.
+        """
         line, total = HostLine.of(self.group), self._shared_sum[: len(sent)]
         part = SLOT_BYTES // (self._size - 1) // ALIGNMENT * ALIGNMENT
         begin, end, block_bytes = self._rank * part, (self._rank + 1) * part, self._size * part

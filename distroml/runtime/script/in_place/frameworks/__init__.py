@@ -1,6 +1,6 @@
-"""Lists the frameworks that recover in place. Each has a folder, and ``shared`` serves them all.
+"""Framework integrations for recovery in place: one folder each, with common code in ``shared``.
 
-Their support relies on private methods. It checks for those (``shared.probing``), and never judges a release by its number.
+The integrations rely on private methods. They probe for those (``shared.probing``) rather than check version numbers.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 
 class Framework(NamedTuple):
-    """A row of the table."""
+    """A supported framework and the module that integrates it."""
 
     module: str
-    """Once a script has imported it, the support is installed."""
+    """The framework module whose import triggers the installation."""
     support: str
-    """A folder here, or a module in one. Its ``install`` is called with the package of ``module``."""
+    """The integration's module in this package. Its ``install`` is called with the package of ``module``."""
 
     def install(self) -> None:
         importlib.import_module(f"{__name__}.{self.support}").install(

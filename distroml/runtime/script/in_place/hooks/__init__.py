@@ -1,1 +1,1 @@
-"""Where recovery in place meets torch: its process groups and DDP."""
+"""The hooks into torch's process groups and DDP that enable recovery in place."""

@@ -1,4 +1,4 @@
-"""Has ``torch.distributed`` make our groups, under the name of the backend that the script asks for."""
+"""Hooks that make ``torch.distributed`` create a ``WaitingGroup`` under the requested backend's name."""
 
 from __future__ import annotations
 
@@ -32,34 +32,37 @@ def install() -> None:
 
 
 def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    given = arguments_of(init, *arguments, **named)
+    options = arguments_of(init, *arguments, **named)
     if session.member is None and not session.reason:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
-        if reason := _why_not(address, given):
+        if reason := _why_not(address, options):
             session.fall_back(reason)
         else:
             session.connect(address)
-    if session.member is None or _is_another_world(*_place(given)):
+    if session.member is None or _is_another_world(*_place(options)):
         init(*arguments, **named)
         return
     with session.making_groups() as has_plain:
-        if not has_plain:  # the others do not come to a rendezvous
+        if not has_plain:  # survivors do not repeat the rendezvous
             rank, world_size = place_in_environment()
-            given |= {"init_method": None, "store": c10d.HashStore()}
-            given |= {"rank": rank, "world_size": world_size}
-        init(**given)
+            options |= {"init_method": None, "store": c10d.HashStore()}
+            options |= {"rank": rank, "world_size": world_size}
+        init(**options)
 
 
-def _place(given: dict[str, Any]) -> tuple[int, int]:
+def _place(options: dict[str, Any]) -> tuple[int, int]:
     rank, world_size = place_in_environment()
     return (
-        rank if given["rank"] == -1 else given["rank"],
-        world_size if given["world_size"] == -1 else given["world_size"],
+        rank if options["rank"] == -1 else options["rank"],
+        world_size if options["world_size"] == -1 else options["world_size"],
     )
 
 
 def _is_another_world(rank: int, world_size: int) -> bool:
-    """Such as the one that an engine for inference makes in one rank, after training. It is left to torch."""
+    """Return whether a process group belongs to a different world than the job's, and is left to torch.
+
+    An inference engine may create one within a rank after training. If it has several ranks, this also falls back.
+    """
     assert session.member is not None
     if (rank, world_size) == (session.member.group.rank, session.member.group.world_size):
         return False
@@ -68,23 +71,29 @@ def _is_another_world(rank: int, world_size: int) -> bool:
     return True
 
 
-def _why_not(address: str, given: dict[str, Any]) -> str:
+def _why_not(address: str, options: dict[str, Any]) -> str:
     rank, world_size = place_in_environment()
     if not address:
         return "no worker has started it"
     has_launcher = is_under_torchrun()
-    is_elsewhere = given["rank"] not in (-1, rank) or given["world_size"] not in (-1, world_size)
+    is_elsewhere = options["rank"] not in (-1, rank) or options["world_size"] not in (
+        -1,
+        world_size,
+    )
     if has_launcher or is_elsewhere or multiprocessing.parent_process() is not None:
         return "it starts or numbers its ranks by itself"
     if world_size == 1:
         return "it has only one rank, so none would survive"
-    if str(given["backend"]).lower() in ("mpi", "fake"):
-        return f"the backend {given['backend']} is not covered"
+    if str(options["backend"]).lower() in ("mpi", "fake"):
+        return f"the backend {options['backend']} is not covered"
     return "" if _is_first_to_meet() else "it has several programs that make a process group"
 
 
 def _is_first_to_meet() -> bool:
-    """A worker takes one process into a generation, and a shell may start several, one after the other."""
+    """Return whether this is the first process of the rank's command to create a process group.
+
+    A worker admits one process per generation, but a shell script may run several in sequence.
+    """
     if directory := os.environ.get(DIRECTORY):
         try:
             Path(directory, _MARKER).touch(exist_ok=False)
@@ -136,15 +145,15 @@ def _register(group: WaitingGroup, backend: str, store: c10d.Store, tag: str | N
     known.pg_backend_config[group] = str(distributed_c10d.BackendConfig(c10d.Backend(backend)))
     tags = [f"user:{tag}"] if tag else [f"ptd:{name}", ""]
     known.pg_to_tag[group] = tags[0]
-    for one in tags:
-        known.tags_to_pg.setdefault(one, []).append(group)
+    for group_tag in tags:
+        known.tags_to_pg.setdefault(group_tag, []).append(group)
 
 
 def _unregister(group: c10d.ProcessGroup) -> None:
-    """Ours takes its place; ``destroy_process_group`` would also shut it down."""
+    """Remove a group from c10d's tables without shutting it down, as ``destroy_process_group`` would."""
     known = torch_compat.known_groups
     torch_compat.unregister_group(known.pg_names.pop(group))
     for table in (known.pg_map, known.pg_backend_config, known.pg_to_tag):
         del table[group]
     for groups in known.tags_to_pg.values():
-        groups[:] = [one for one in groups if one is not group]
+        groups[:] = [other for other in groups if other is not group]

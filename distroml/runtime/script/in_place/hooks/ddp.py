@@ -1,7 +1,8 @@
-"""DDP as it is, but with buckets that never change.
+"""Hooks that give DDP a fixed bucket layout.
 
-Its reducer regroups them after the first step, so that of a new process would not make the collectives of the survivors'. Here
-that happens at once, for gradients that come in the reverse order of their parameters, as they mostly do.
+The reducer normally rebuilds its buckets after the first step, so a newcomer's collectives would differ from the
+survivors'. Here they are rebuilt at construction, assuming that gradients arrive in reverse parameter order, as they
+mostly do.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def _make_reducer(
         make(wrapper, parameters, is_sparse, names, static_graph)
         return
     if not wrapper.find_unused_parameters:  # else the first buckets stay, and have that order
-        names = {len(parameters) - 1 - at: name for at, name in names.items()}
+        names = {len(parameters) - 1 - index: name for index, name in names.items()}
         parameters, is_sparse = parameters[::-1], is_sparse[::-1]
     wrapper.process_group = gradients = GradientGroup(group, parameters)
     session.wrappers[wrapper] = gradients  # torch keeps only the part that is in C++
@@ -102,4 +103,4 @@ def _join(enter: Callable[..., Any], join: Join) -> Any:
 
 def _give_up(group: WaitingGroup, what: str) -> None:
     session.needs_plain(f"DDP with {what} is not covered")
-    group.barrier().wait()  # it tells all ranks, so that the next collective is torch's own
+    group.barrier().wait()  # notifies all ranks, so that the next collective is torch's own

@@ -31,23 +31,32 @@ from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training.communication.device import CPU, has_room, vendor
 
 MAX_COPIED_BYTES = 32 * 2**20
-"""The sums of larger gradients stay in DDP's buckets, which costs one small collective in each backward pass."""
+"""The gradient size up to which sums are copied for the journal.
+
+Larger sums stay in DDP's buckets, which costs one small collective per backward pass.
+"""
 MIN_CHECKED_ELEMENTS = 64
-"""A smaller gradient may be the same for any batch, as that of a head's bias is under an L1 or hinge loss."""
+"""The minimum size of a gradient that can verify a replay.
+
+A smaller one may be identical for any batch, like that of a head's bias under an L1 or hinge loss.
+"""
 ROOM_FOR_COPIES = 5
-"""Times the gradients, for a GPU to keep copies of their sums. Adam may have yet to allocate three of these."""
+"""The free GPU memory, in multiples of the gradient size, needed to store copies of the sums there.
+
+Adam may still have to allocate three times that size.
+"""
 
 
 class GradientGroup(WaitingGroup):
-    """Has the channel of ``group``, for the reducer of ``parameters``."""
+    """The process group for the DDP reducer of ``parameters``. It shares the channel of ``group``."""
 
     def __init__(self, group: WaitingGroup, parameters: Sequence[Tensor]) -> None:
-        # Under the name of one of torch's backends, DDP's logger would look for that.
+        # With the name of a torch backend, DDP's logger would try to look that backend up.
         super().__init__(group.channel, group.plain, "distroml", *group.names[1:])
         self._size_bytes = sum(parameter.nbytes for parameter in parameters)
         devices = {parameter.device for parameter in parameters}
         self._device = CPU
-        """Where gradients are added up."""
+        """The device on which gradients are summed."""
         if devices != {CPU} and self.size() > 1:
             if reason := _why_through_host(group, devices):
                 self._tell(f"gradients pass through host memory, since {reason}")
@@ -56,10 +65,13 @@ class GradientGroup(WaitingGroup):
         self._fits_buckets = all(parameter.device == self._device for parameter in parameters)
         self._expects_backward = self._keeps_in_buckets = False
         self._buckets: set[int] = set()
-        """The addresses of those that may hold a kept sum."""
+        """The addresses of the buckets that may hold a journaled sum."""
 
     def keep_sums_in_buckets(self, parameters: Sequence[Tensor]) -> None:
-        """Save the memory for copies, where that pays. Only the reducer, which exists by now, may write to its buckets."""
+        """Journal large gradient sums directly in DDP's buckets, to save the memory for copies.
+
+        The reducer must already exist, and nothing else may write to its buckets.
+        """
         if torch.is_inference_mode_enabled() or any(map(torch.is_inference, parameters)):
             return  # autograd has no nodes to hook
         if self._fits_buckets and self._size_bytes > MAX_COPIED_BYTES:
@@ -93,7 +105,10 @@ class GradientGroup(WaitingGroup):
         self._keeps_in_buckets = True
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> c10d.Work:
-        """Skip the broadcast of the buckets' order, which is the same on all ranks. One of them alone may copy a DDP object."""
+        """Skip the reducer's broadcast of the bucket order, which is already identical on all ranks.
+
+        A single rank may copy a DDP object, so the others might not take part.
+        """
         future = Future[Any]()
         future.set_result(tensors)
         return Work(future, lambda until: None)
@@ -165,7 +180,7 @@ def _is_repeatable(device: torch.device) -> bool:
 
 
 def first_checksum(gradient: Tensor | None, accumulated: Tensor | None) -> Tensor:
-    """Return a checksum of a gradient and of its earlier micro-batches, or no bytes if it might say nothing about the step."""
+    """Return a checksum of a gradient and its accumulated value, or no bytes if it could not verify a step."""
     terms = [term for term in (gradient, accumulated) if term is not None]
     if gradient is None or any(term.layout != torch.strided for term in terms):
         return tensor_of(b"")

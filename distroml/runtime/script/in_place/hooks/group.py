@@ -1,4 +1,4 @@
-"""The process group that a script gets. What is covered goes to its channel, and all else to the group that torch has made."""
+"""The script's process group. Supported collectives use a channel, and the rest use torch's own group."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ _UNCOVERED = (
 )
 
 Prepared = tuple[Operation, Callable[[Tensor], object]] | None
-"""A collective, and what puts its result where the script wants it. None: it is not covered in this form."""
+"""A collective and the callback that delivers its result, or None if this form is unsupported."""
 
 
 def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., Any]:
-    """Make the method for a covered collective. ``name`` is torch's for it, by default that of ``prepare``."""
+    """Turn ``prepare`` into a process group method. ``name`` is torch's name for it, if that differs."""
     name = name or prepare.__name__
 
     def collective(self: WaitingGroup, *arguments: Any, **named: Any) -> Any:
@@ -55,7 +55,7 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
             return plain()
         try:
             prepared = prepare(self, *arguments, **named)
-        except (AttributeError, TypeError, ValueError):  # another overload, or torch's to refuse
+        except (AttributeError, TypeError, ValueError):  # another overload, or invalid input
             prepared = None
         if prepared is None:
             return self.uncovered(name, f"this form of {name}", *arguments, **named)
@@ -66,10 +66,10 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
 
 
 class WaitingGroup(c10d.ProcessGroup):
-    """Its collectives outlast the loss of a rank. The names of its methods are torch's.
+    """A process group whose collectives wait for a lost rank's replacement instead of failing.
 
     Args:
-        plain: None in a process that has joined survivors.
+        plain: torch's own group, or None in a process that has joined survivors.
     """
 
     def __init__(
@@ -105,14 +105,14 @@ class WaitingGroup(c10d.ProcessGroup):
             self.plain.shutdown()
 
     def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
-        """Leave a call to torch's own group."""
+        """Disable recovery in place, and forward an unsupported call to torch's own group."""
         session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
         if name not in _MESSAGES:
             self.channel.drain()
         return getattr(self.plain, name)(*arguments, **named)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        """A missing rank is the coordinator's to notice."""
+        """Run a plain barrier, because detecting a missing rank is the coordinator's job."""
         self.barrier().wait()
 
     @covered
@@ -149,7 +149,7 @@ class WaitingGroup(c10d.ProcessGroup):
     def _gathering(self, outputs: list[Tensor], tensors: list[Tensor], parts: int) -> Prepared:
         sent = on_host(tensors)
         form = sent.dtype, len(sent) * self.size() // parts
-        if [(one.dtype, one.numel()) for one in outputs] != [form] * parts:
+        if [(output.dtype, output.numel()) for output in outputs] != [form] * parts:
             return None
         return Operation(Kind.GATHER, sent), lambda result: fill(outputs, result)
 
@@ -185,10 +185,10 @@ def fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
     """Copy a result into ``tensors``. It writes through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
     if len(result):
         with torch.inference_mode(tensors[0].is_inference()):
-            for one, part in zip(
+            for tensor, part in zip(
                 tensors, result.view(tensors[0].dtype).chunk(len(tensors)), strict=True
             ):
-                one.data.copy_(part.view(one.shape))
+                tensor.data.copy_(part.view(tensor.shape))
     return tensors
 
 

@@ -1,4 +1,4 @@
-"""Puts all hooks in place."""
+"""Installation of all hooks for recovery in place."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Torch's collectives of Python objects, each as one collective of ours.
+"""Replacements for torch's object collectives, each implemented as a single journaled collective.
 
-Torch's own send a size first, and pad with whatever was in memory. A new process could not repeat that, and as the source of a
-broadcast it would not get what the lost one had sent, such as the name of a directory for logs.
+Torch's versions send a size first, and pad with uninitialized memory. A newcomer could not replay that, and as the
+source of a broadcast it would not get the value that the lost process had sent, such as the name of a log directory.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 def arguments_of(function: Callable[..., Any], *arguments: Any, **named: Any) -> dict[str, Any]:
-    """All that a call gives ``function``, by name."""
+    """Return the arguments of a call to ``function`` by name, including defaults."""
     bound = inspect.signature(function).bind(*arguments, **named)
     bound.apply_defaults()
     return bound.arguments
 
 
 def _broadcast(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    given = arguments_of(call, *arguments, **named)
-    if (group := _ours(given)) is None or None not in (given["src"], given["group_src"]):
-        call(**given)
+    options = arguments_of(call, *arguments, **named)
+    if (group := _ours(options)) is None or None not in (options["src"], options["group_src"]):
+        call(**options)
         return
-    objects, root = given["object_list"], _root(group, given["src"], given["group_src"])
+    objects, root = options["object_list"], _root(group, options["src"], options["group_src"])
     operation = (
         _sending(list(objects), root)
         if group.rank() == root
@@ -43,25 +43,25 @@ def _broadcast(call: Callable[..., None], /, *arguments: Any, **named: Any) -> N
 
     def deliver(result: Tensor) -> None:
         if len(result) and not result.equal(operation.sent):
-            for at, one in enumerate(pickle.loads(tensor_view(result))):
-                objects[at] = one
+            for index, obj in enumerate(pickle.loads(tensor_view(result))):
+                objects[index] = obj
 
-    group.channel.submit(operation, deliver, lambda: call(**given), waits=True)
+    group.channel.submit(operation, deliver, lambda: call(**options), waits=True)
 
 
 def _scatter(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
     """Send all shares to all ranks, so that any of them can keep the result for any other. Each unpickles only its own."""
-    given = arguments_of(call, *arguments, **named)
-    shares, output = given["scatter_object_input_list"], given["scatter_object_output_list"]
-    group = _ours(given)
-    if group is None or not output or None not in (given["src"], given["group_src"]):
-        call(**given)
+    options = arguments_of(call, *arguments, **named)
+    shares, output = options["scatter_object_input_list"], options["scatter_object_output_list"]
+    group = _ours(options)
+    if group is None or not output or None not in (options["src"], options["group_src"]):
+        call(**options)
         return
-    root = _root(group, given["src"], given["group_src"])
+    root = _root(group, options["src"], options["group_src"])
     if group.rank() != root:
         operation = Operation(Kind.OBJECTS, root=root)
     elif shares is not None and len(shares) == group.size():
-        sent = tensor_of(pickle.dumps([pickle.dumps(one) for one in shares]))
+        sent = tensor_of(pickle.dumps([pickle.dumps(share) for share in shares]))
         operation = Operation(Kind.OBJECTS, sent, root, contents=contents_of(shares))
     else:
         raise ValueError(
@@ -72,25 +72,27 @@ def _scatter(call: Callable[..., None], /, *arguments: Any, **named: Any) -> Non
         if len(result):
             output[0] = pickle.loads(pickle.loads(tensor_view(result))[group.rank()])
 
-    group.channel.submit(operation, deliver, lambda: call(**given), waits=True)
+    group.channel.submit(operation, deliver, lambda: call(**options), waits=True)
 
 
 def _all_gather(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    given = arguments_of(call, *arguments, **named)
-    if (group := _ours(given)) is None:
-        call(**given)
+    options = arguments_of(call, *arguments, **named)
+    if (group := _ours(options)) is None:
+        call(**options)
     else:
-        _gather_into(given["object_list"], given["obj"], group, lambda: call(**given))
+        _gather_into(options["object_list"], options["obj"], group, lambda: call(**options))
 
 
 def _gather(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    given = arguments_of(call, *arguments, **named)
-    group, objects = _ours(given), given["object_gather_list"]
-    # A list on any rank but the destination, or none there, is torch's to refuse.
-    if group and bool(objects) == (_root(group, given["dst"], given["group_dst"]) == group.rank()):
-        _gather_into(objects or [], given["obj"], group, lambda: call(**given))
+    options = arguments_of(call, *arguments, **named)
+    group, objects = _ours(options), options["object_gather_list"]
+    # Let torch reject a list on a rank other than the destination, or a missing list there.
+    if group and bool(objects) == (
+        _root(group, options["dst"], options["group_dst"]) == group.rank()
+    ):
+        _gather_into(objects or [], options["obj"], group, lambda: call(**options))
     else:
-        call(**given)
+        call(**options)
 
 
 def _gather_into(
@@ -104,12 +106,12 @@ def _gather_into(
     group.channel.submit(_sending(own, None), deliver, plain, waits=True)
 
 
-def _ours(given: dict[str, Any]) -> WaitingGroup | None:
+def _ours(options: dict[str, Any]) -> WaitingGroup | None:
     """Return the group of a call with these arguments, or None if the call is left to torch."""
-    group = given["group"] or c10d.group.WORLD
+    group = options["group"] or c10d.group.WORLD
     if not isinstance(group, WaitingGroup):
         return None
-    if given.get("weights_only"):  # from torch 2.14 on; ours would unpickle anything
+    if options.get("weights_only"):  # from torch 2.14 on; ours would unpickle anything
         session.fall_back("collectives of objects with weights_only=True are not covered")
         return None
     group.channel.drain()

@@ -1,5 +1,6 @@
-"""Keeps the files that a script writes line by line whole through a recovery.
+"""Preservation of a script's log files through a recovery in place.
 
-At the top of each step a rank flushes them, and its note says where each one ends. A new process puts each file back to that end
-before it repeats the step, so that no line is missing and none comes twice. Where it cannot, the job's log names the file.
+At each step boundary a rank flushes them, and records in its note where each ends. A newcomer rewinds each file to that
+position before it replays the step, so that no line is missing or duplicated. Where that is impossible, the job's log
+names the file.
 """

@@ -1,4 +1,4 @@
-"""Gets what a script has written out of its memory: the buffers of files, gzip's compressors and the queues of writing threads."""
+"""Flushing a script's buffered output: file buffers, gzip compressors and the queues of writer threads."""
 
 from __future__ import annotations
 
@@ -29,29 +29,32 @@ class Handle(NamedTuple):
     file: Any
     encoder: str
     gzip: Any
-    """The ``GzipFile`` on top of it, if there is one."""
+    """The ``GzipFile`` that wraps the file, or None."""
 
     @property
     def offset(self) -> int | None:
-        """Where it writes next; None if it appends."""
+        """The offset of the next write, or None in append mode."""
         descriptor = self.file.fileno()
         appends = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
         return None if appends else os.lseek(descriptor, 0, os.SEEK_CUR)
 
     def deflation(self) -> Deflation | None:
-        """Return what its compressor holds. A copy is flushed, since flushing the original would change the file's bytes."""
+        """Return the state of the gzip compressor, or None if the file has none.
+
+        A copy of the compressor is flushed, because flushing the original would change the file's bytes.
+        """
         if self.gzip is None:
             return None
         pending = self.gzip.compress.copy().flush(zlib.Z_SYNC_FLUSH)
         return Deflation(pending, self.gzip.crc, self.gzip.size)
 
     def go_on(self, offset: int | None, deflation: Deflation | None) -> None:
-        """Continue where the lost process's handle was."""
+        """Restore the file offset and compressor state of the lost process's handle."""
         self.file.seek(0, os.SEEK_END)  # or a buffered file trusts the position that it last knew
         if offset is not None:
             self.file.seek(offset)
         if deflation is not None:
-            self.gzip.compress.flush(zlib.Z_FULL_FLUSH)  # it forgets what this process has written
+            self.gzip.compress.flush(zlib.Z_FULL_FLUSH)  # discard what this process has written
             self.file.write(deflation.pending)
             self.gzip.crc = deflation.crc
             self.gzip.size = self.gzip.offset = deflation.length
@@ -69,8 +72,8 @@ def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
         with suppress(
             Exception
         ):  # it is closed, or has an error that the script's next write gets too
-            found = os.fstat(file.fileno())
-            if not (stat.S_ISREG(found.st_mode) and file.writable()):
+            status = os.fstat(file.fileno())
+            if not (stat.S_ISREG(status.st_mode) and file.writable()):
                 continue
             if isinstance(file, GzipFile):
                 compressors[id(file.fileobj)] = file
@@ -83,7 +86,7 @@ def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
                 gzip = compressors.get(id(file))
                 encoder = "gzip" if gzip else opener if opener in _ENCODERS else ""
                 path = os.readlink(f"/proc/self/fd/{file.fileno()}")
-                if found.st_nlink:
+                if status.st_nlink:
                     handles.setdefault(path, Handle(file, encoder, gzip))
     return handles
 
@@ -97,17 +100,17 @@ def _flush_text_only(text: Any) -> None:
 
 
 class Queues:
-    """Waits for the threads of TensorBoard and of ``logging``, but lets a slow one, as for a bucket, fall behind."""
+    """A time-budgeted wait for TensorBoard's and ``logging``'s writer threads. Slow ones may fall behind."""
 
     def __init__(self) -> None:
         self._allowed_s, self._since_s = MAX_QUEUE_WAIT_S, time.monotonic()
 
     def drain(self) -> bool:
-        """Return whether they have written all that they were given."""
+        """Wait for the writer threads within the time budget, and return whether all their queues are empty."""
         now_s = time.monotonic()
         earned_s = QUEUE_WAIT_SHARE * (now_s - self._since_s)
         deadline_s = now_s + min(MAX_QUEUE_WAIT_S, self._allowed_s + earned_s)
-        are_empty = all(_await_empty(one, deadline_s) for one in _queues())
+        are_empty = all(_await_empty(tasks, deadline_s) for tasks in _queues())
         self._since_s = time.monotonic()
         self._allowed_s = deadline_s - self._since_s
         return are_empty

@@ -14,10 +14,10 @@ from distroml.runtime.script.inside.in_place.shared_logs import claims_of
 
 
 class FirstAppend(msgspec.Struct, frozen=True):
-    """How a log ended before a step first appended to it. The note of that step's top could not know of the file."""
+    """The end of a log just before a step first appended to it, which that step's note could not include."""
 
     run: bytes
-    """Tells it from the claims that were made before a restart."""
+    """A random id that distinguishes this claim from those made before a restart."""
     top: int
     end: End
     existed: bool
@@ -43,9 +43,9 @@ class Claims:
             return set()
 
     def first_appends(self, run: bytes, top: int) -> Iterator[FirstAppend]:
-        """Yield those that this rank has made since a top."""
+        """Yield this rank's first appends in ``run`` since step boundary ``top``."""
         for file in self._folder.glob(f"*/{self._rank}"):
-            with suppress(OSError, msgspec.DecodeError):  # a death may have cut it short
+            with suppress(OSError, msgspec.DecodeError):  # a crash may have truncated it
                 first = msgspec.msgpack.decode(file.read_bytes(), type=FirstAppend | None)
                 if first is not None and first.run == run and first.top >= top:
                     yield first

@@ -1,4 +1,4 @@
-"""Describes where a log ended at the top of a step, and decides what a new process does with the file that it finds."""
+"""The end of a log file at a step boundary, and the decision of how a newcomer continues the file."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import NamedTuple
 from msgspec import Struct
 
 TAIL_BYTES = 16 * 1024
-"""How much of a log's end travels in each step. It identifies the file, and replaces what a lost node had not copied yet."""
+"""The size of the log tail sent in each step. It identifies the file and restores unreplicated bytes."""
 
 
 class Deflation(Struct, frozen=True, array_like=True):
-    """What a gzip stream had only in memory."""
+    """The in-memory state of a gzip stream: pending output, CRC and uncompressed length."""
 
     pending: bytes
     crc: int
@@ -19,17 +19,17 @@ class Deflation(Struct, frozen=True, array_like=True):
 
 
 class End(Struct, frozen=True, array_like=True):
-    """The end of one log."""
+    """The size, last bytes and write position of one log file at a step boundary."""
 
     path: str
-    """Relative to the working directory, or absolute if it is outside."""
+    """The path relative to the working directory, or absolute if the file is outside it."""
     size: int
     tail: bytes = b""
     is_exclusive: bool = False
     """Whether all that follows comes from later steps of this rank, and so will be written again."""
     is_open: bool = False
     offset: int | None = None
-    """Where the script writes next; None if it appends."""
+    """The offset of the script's next write, or None in append mode."""
     encoder: str = ""
     """The module, such as ``lzma``, that has a part of the file in its memory."""
     deflation: Deflation | None = None
@@ -40,23 +40,23 @@ class End(Struct, frozen=True, array_like=True):
 
 
 class Repair(NamedTuple):
-    """What to do with a log."""
+    """The actions that a newcomer takes to continue a log file."""
 
     continues: bool = False
-    """Whether to write the tail again, and to go on where the lost process was."""
+    """Whether to rewrite the tail and continue at the lost process's position."""
     truncates: bool = False
     warning: str = ""
     """A clause about the file, for the job's log."""
 
 
 def repair(lost: End, size: int, tail: bytes, *, is_open: bool, is_exclusive: bool) -> Repair:
-    """Decide how to continue a log. Only bytes that this rank is going to write again are removed.
+    """Decide how to continue a log. Only bytes that this rank will write again are removed.
 
     Args:
-        size: of the file that the new process finds.
-        tail: what that has in the place of ``lost.tail``.
-        is_open: whether the new process has it open.
-        is_exclusive: whether no other rank of the new process's node writes it.
+        size: the size of the file that the newcomer finds.
+        tail: that file's bytes at the position of ``lost.tail``.
+        is_open: whether the newcomer has the file open.
+        is_exclusive: whether no other rank on the newcomer's node writes it.
     """
     may_truncate = lost.is_exclusive and is_exclusive
     is_same = lost.tail.startswith(tail) or (may_truncate and lost.tail_start == 0)

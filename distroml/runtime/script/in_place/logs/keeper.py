@@ -1,4 +1,4 @@
-"""Notes where a rank's logs end at the top of each step, and puts them back to there in a new process."""
+"""Recording where a rank's log files end at each step boundary, and rewinding them in a newcomer."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from distroml.runtime.script.inside.in_place.open_files import MAX_LOGS, OpenFil
 
 
 class Logs:
-    """The logs of one rank: the files that it has open for writing between two steps, and those that it appends to.
+    """A tracker of one rank's log files: those open for writing between steps, and those it appends to.
 
-    Its ``state_dict`` is part of the rank's note.
+    Its ``state_dict`` is part of the ``Note`` that the rank sends to its peers.
     """
 
     def __init__(self, opened: OpenFiles, rank: int) -> None:
@@ -32,18 +32,21 @@ class Logs:
         self._run, self._top = os.urandom(8), 0
         self._ends: list[End] = []
         self._readers: dict[int, int] = {}
-        """By inode, a descriptor for each open log. Closing one would release the script's POSIX locks on the file."""
+        """A read descriptor for each open log, by inode. Closing one would release the script's POSIX locks."""
         self._consoles = streams.of_launcher()
-        """These are no logs: all ranks of a host share their position, so moving it back would overwrite lines."""
+        """The launcher's output files, which are not treated as logs.
+
+        All ranks of a host share their file offset, so rewinding it would overwrite lines.
+        """
         self.were_rewound = False
-        """Whether a log was put back, and so needs the lines of the repeated steps again."""
+        """Whether a log was rewound, so that replayed steps must write their lines again."""
         for stream in (sys.__stdout__, sys.__stderr__):  # a shell may have redirected them
             if any(path.startswith(self._folder) for path in buffers.flush([(stream, "")])):
                 opened.add(stream, "")
 
     @classmethod
     def of_this_process(cls, rank: int) -> Logs | None:
-        """Return None if no worker has started this process."""
+        """Create the log tracker for this process, or return None if it was not started by a worker."""
         opened = getattr(sys.modules.get("_distroml_inside.in_place.open_files"), "current", None)
         return None if opened is None else cls(opened, rank)
 
@@ -51,16 +54,16 @@ class Logs:
         return msgspec.msgpack.encode((self._run, self._top, self._ends))
 
     def load_state_dict(self, state: bytes) -> None:
-        kind = tuple[bytes, int, list[End]]
-        self._run, self._top, self._ends = msgspec.msgpack.decode(state, type=kind)
+        state_type = tuple[bytes, int, list[End]]
+        self._run, self._top, self._ends = msgspec.msgpack.decode(state, type=state_type)
 
     def flush(self) -> tuple[dict[str, Handle], bool]:
-        """Write out what is in memory. Return the open logs, and whether the threads that write have caught up."""
+        """Flush buffered output. Return the open logs, and whether the writer threads have caught up."""
         are_drained = self._queues.drain()
         return buffers.flush(self._opened.files()), are_drained
 
     def pass_top(self) -> None:
-        """Flush the logs, and note where they end."""
+        """Flush the logs at a step boundary, and record where each ends."""
         handles, are_drained = self.flush()
         appended = self._opened.appended.copy()
         self._opened.before_first_append = self._claim_first_append
@@ -69,33 +72,35 @@ class Logs:
         for path in list(dict.fromkeys([*handles, *reversed(appended)]))[:MAX_LOGS]:
             follows_steps = are_drained and (appended.get(path, True) or ".tfevents." in path)
             with suppress(Exception):  # the script may have closed or removed it
-                path.encode()  # a note takes only UTF-8
+                path.encode()  # a Note can only carry UTF-8 paths
                 if self._consoles and streams.identity(path) in self._consoles:
                     continue
-                found = os.stat(path)
+                status = os.stat(path)
                 # Libraries keep empty files open elsewhere, as locks.
-                if stat.S_ISREG(found.st_mode) and (found.st_size or self._is_inside(path)):
+                if stat.S_ISREG(status.st_mode) and (status.st_size or self._is_inside(path)):
                     if path in handles and self._is_inside(path):
-                        reader = unused.pop(found.st_ino, None) or self._readers.get(found.st_ino)
-                        self._readers[found.st_ino] = reader or os.open(path, os.O_RDONLY)
-                    self._ends.append(self._end_of(path, found, handles.get(path), follows_steps))
+                        reader = unused.pop(status.st_ino, None) or self._readers.get(status.st_ino)
+                        self._readers[status.st_ino] = reader or os.open(path, os.O_RDONLY)
+                    self._ends.append(self._end_of(path, status, handles.get(path), follows_steps))
         for reader in unused.values():
             with suppress(OSError):
                 os.close(reader)
 
     def rewind_and_warn(self) -> None:
-        """Rewind the logs, and name those that will differ in the job's log."""
+        """Rewind the logs, and warn in the job's log about each that cannot be restored exactly."""
         for warning in self.rewind():
             say(f"distroml: {warning}")
 
     def rewind(self) -> Iterator[str]:
-        """Put the logs back to the ends that were loaded. Yield a sentence about each that will differ from an undisturbed run's."""
+        """Rewind the logs to the loaded positions. Yield a warning for each that cannot be restored exactly."""
         self._opened.shared.end()
         handles, _ = self.flush()
-        known = {one.path for one in self._ends}
-        firsts = self._claims.first_appends(self._run, self._top)
-        later = [(one.end, one.existed) for one in firsts if one.end.path not in known]
-        for end, existed in [*((one, True) for one in self._ends), *later]:
+        known = {end.path for end in self._ends}
+        first_appends = self._claims.first_appends(self._run, self._top)
+        later = [
+            (append.end, append.existed) for append in first_appends if append.end.path not in known
+        ]
+        for end, existed in [*((end, True) for end in self._ends), *later]:
             path = os.path.join(self._folder, end.path)
             if end.path in known and end.offset is None:
                 self._opened.appended.setdefault(path, True)
@@ -111,31 +116,31 @@ class Logs:
         size = os.path.getsize(path) if os.path.isfile(path) else 0
         tail = _read(path, end.tail_start, end.size) if size else b""
         is_exclusive = self._is_exclusive(path)
-        decided = repair(end, size, tail, is_open=handle is not None, is_exclusive=is_exclusive)
-        if not decided.continues:
-            return decided.warning
+        decision = repair(end, size, tail, is_open=handle is not None, is_exclusive=is_exclusive)
+        if not decision.continues:
+            return decision.warning
         if tail != end.tail:
             os.makedirs(os.path.dirname(path), exist_ok=True)
             with open(path, "r+b" if size else "wb") as file:
                 file.seek(end.tail_start)
                 file.write(end.tail)
-        if decided.truncates and size > end.size:
+        if decision.truncates and size > end.size:
             os.truncate(path, end.size)
-        if decided.truncates and not existed and handle is None:
+        if decision.truncates and not existed and handle is None:
             with suppress(FileNotFoundError):  # scripts write a header if there is no file yet
                 os.remove(path)
         if handle is not None:
             handle.go_on(end.offset, end.deflation)
-        self.were_rewound |= decided.truncates
-        return decided.warning
+        self.were_rewound |= decision.truncates
+        return decision.warning
 
     def _end_of(
-        self, path: str, found: os.stat_result, handle: Handle | None, follows_steps: bool
+        self, path: str, status: os.stat_result, handle: Handle | None, follows_steps: bool
     ) -> End:
-        size, tail = found.st_size, b""
+        size, tail = status.st_size, b""
         start = max(0, size - TAIL_BYTES)
         if self._is_inside(path):
-            reader = self._readers.get(found.st_ino)
+            reader = self._readers.get(status.st_ino)
             tail = os.pread(reader, size - start, start) if reader else _read(path, start, size)
         end = End(self._name(path), size, tail, self._is_exclusive(path) and follows_steps)
         if handle is None:
@@ -161,7 +166,10 @@ class Logs:
         self._claims.add(end.path, first if self._opened.is_main_thread() else None)
 
     def _is_exclusive(self, path: str) -> bool:
-        """Claim a log, and return whether no other rank has. Outside of the run's own directory, other nodes may write it unseen."""
+        """Claim a log for this rank, and return whether no other rank has claimed it.
+
+        A file outside the run's own directory is never exclusive, because other nodes may write it unnoticed.
+        """
         if not self._is_inside(path):
             return False
         if self._rank not in (ranks := self._claims.ranks_of(name := self._name(path))):

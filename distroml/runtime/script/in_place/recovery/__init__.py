@@ -1,1 +1,1 @@
-"""What ranks that have just met decide, and what they send each other."""
+"""Planning a recovery after a rendezvous, and transferring state between ranks."""

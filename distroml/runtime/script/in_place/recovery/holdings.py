@@ -1,4 +1,4 @@
-"""What a rank keeps for a recovery, and how that gets to other ranks."""
+"""The data that a rank stores for a recovery, and its transfer to other ranks."""
 
 from __future__ import annotations
 
@@ -19,34 +19,37 @@ WORLD = "world"
 
 
 class Holdings:
-    """The kept results, and the snapshots of the last two tops."""
+    """A rank's recovery data: the journal, and the memory snapshots of the last two step boundaries."""
 
     def __init__(self) -> None:
         self.journal = Journal()
         self.snapshots: dict[int, Snapshot] = {}
         self.top = OPENING
-        """The last that the script has passed, or the one at which it is to resume."""
+        """The last step boundary that the script passed, or the one at which a newcomer will resume."""
         self.lack = TOO_EARLY
-        """Why it has no snapshot, while that is so."""
+        """The reason to report while there is no snapshot."""
         self.tensors: Callable[[int], Tensors | None] = lambda top: None
-        """Gives those of the snapshot of a top; None if they are not to be had."""
+        """A callback that returns the tensors of a step boundary's snapshot, or None if they are unavailable."""
 
     def drop_before(self, top: int, *, reuses: bool = False) -> None:
-        self.snapshots = {one: kept for one, kept in self.snapshots.items() if one >= top}
+        self.snapshots = {
+            boundary: snapshot for boundary, snapshot in self.snapshots.items() if boundary >= top
+        }
         self.journal.drop_before(top, reuses=reuses)
 
     def close(self) -> None:
-        """Keep nothing any more."""
+        """Drop all snapshots and close the journal."""
         self.snapshots, self.tensors = {}, lambda top: None
         self.journal.close()
 
     def note_of(self, rank: int, top: int) -> Note | None:
-        """They travel with the first collective after their top."""
+        """Return the note that ``rank`` sent with the first collective after step boundary ``top``, if any."""
         entry = self.journal.find((WORLD, top), 0)
         notes = decode_notes(entry.notes[rank]) if entry else []
-        return next((one for one in notes if one.top == top), None)
+        return next((note for note in notes if note.top == top), None)
 
     def standing(self, *, is_new: bool, obstacle: str) -> Standing:
+        """Return a summary of these holdings, from which the ranks plan a recovery."""
         sections = self.journal.sections
         trained = self.journal.last_trained
         usable = tuple(top for top in self.snapshots if self.tensors(top) is not None)
@@ -57,28 +60,28 @@ class Holdings:
             snapshots=usable,
             noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
             trained=OPENING if trained is None and self.journal.has_seen_gradients else trained,
-            results=tuple((section, len(each)) for section, each in sections.items()),
+            results=tuple((section, len(entries)) for section, entries in sections.items()),
             obstacle=obstacle,
             format=FORMAT,
             has_changed=len(usable) < len(self.snapshots),
         )
 
     def exchange(self, group: RankGroup, plan: Resume, on_progress: Callable[[int], None]) -> None:
-        """Carry out a plan, with all ranks. A newcomer takes nothing unless it gets all.
+        """Transfer journal entries and the snapshot as planned, on all ranks. A newcomer applies all or nothing.
 
         Raises:
             CollectiveBroken: a rank is gone.
         """
         arrived: dict[Section, list[Entry]] = {}
         for source, targets, sections in plan.deliveries:
-            own = {one: self.journal.sections.get(one) for one in sections}
+            own = {section: self.journal.sections.get(section) for section in sections}
             arrived.update(send_value(group, own.copy, [source], targets, on_progress) or {})
         holders = [plan.source, *plan.helpers][:MAX_SENDERS]
         state = send_value(
             group, lambda: self._state_at(plan.top), holders, plan.newcomers, on_progress
         )
         if group.rank == plan.source and plan.newcomers:
-            self._state_at(plan.top)  # the script has run on while its tensors were read
+            self._state_at(plan.top)  # raises if the script changed its tensors during the transfer
         self.journal.merge(arrived)
         if group.rank in plan.newcomers:
             snapshot, tensors = state

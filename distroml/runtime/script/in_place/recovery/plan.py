@@ -1,4 +1,4 @@
-"""Decides how ranks that have just met go on. All of them come to the same plan."""
+"""The choice of how to continue after a rendezvous. Every rank computes the same plan."""
 
 from __future__ import annotations
 
@@ -12,38 +12,43 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Sectio
 TOO_EARLY = "a rank was lost before the first step"
 CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
 FORMAT = 4
-"""Of snapshots and notes. A version that is installed over a running node starts new processes among older survivors."""
+"""The format version of memory snapshots and notes.
+
+Upgrading a running node can start newcomers among survivors of an older version.
+"""
 
 
 class Standing(Struct, frozen=True, kw_only=True):
-    """What a rank has."""
+    """A rank's summary of its recovery data, exchanged after a rendezvous."""
 
     is_new: bool
-    """Its script has yet to be told where to resume."""
+    """Whether the process has just started and has no resume point yet."""
     top: int = OPENING
-    """The last that its script has passed, or the one at which it is to resume."""
+    """The last step boundary that the script passed, or the one at which a newcomer will resume."""
     kept_from: int = OPENING
     snapshots: tuple[int, ...] = ()
-    """The tops of those that it can send."""
+    """The step boundaries whose memory snapshots this rank can send."""
     noted: tuple[int, ...] = ()
-    """The tops for which it has the notes of all ranks."""
+    """The step boundaries for which this rank has the notes of all ranks."""
     trained: int | None = None
-    """The last top after which it has a complete exchange of gradients; None if there never was one."""
+    """The last step boundary followed by a journaled gradient exchange, or None if there never was one."""
     results: tuple[tuple[Section, int], ...] = ()
-    """How many it has of each section."""
+    """The number of journal entries in each section."""
     obstacle: str = ""
-    """Why it cannot go on in place."""
+    """The reason why this rank cannot recover in place, or an empty string."""
     format: int = 1
     has_changed: bool = False
-    """Whether it cannot send a snapshot since the script has changed its tensors."""
+    """Whether a snapshot is unusable because the script has modified its tensors."""
 
 
 class Restart(NamedTuple):
+    """The decision to restart all ranks from the script's own checkpoint."""
+
     reason: str
 
 
 class Delivery(NamedTuple):
-    """Kept results that one rank sends to others."""
+    """The journal sections that one rank must send to others."""
 
     source: int
     targets: list[int]
@@ -51,54 +56,58 @@ class Delivery(NamedTuple):
 
 
 class Resume(NamedTuple):
-    """The ``newcomers`` get the snapshot of ``top`` from ``source``."""
+    """The decision to recover in place: ``source`` sends ``newcomers`` the snapshot of step boundary ``top``."""
 
     top: int
     source: int
     newcomers: list[int]
     deliveries: list[Delivery]
     helpers: list[int]
-    """The other ranks that have that snapshot."""
+    """The other ranks that hold the snapshot and can share the transfer."""
 
 
 def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
-    """None: all are new, and start at the top of the script."""
-    if obstacle := max(one.obstacle for one in standings):
+    """Decide whether to recover in place or to restart. Return None if all ranks are new and start normally."""
+    if obstacle := max(standing.obstacle for standing in standings):
         return Restart(obstacle)
-    if all(one.is_new for one in standings):
+    if all(standing.is_new for standing in standings):
         return None
-    floor = max(one.kept_from for one in standings)
-    noted = {top for one in standings for top in one.noted}
-    tops = sorted({top for one in standings for top in one.snapshots if top >= floor} & noted)
+    floor = max(standing.kept_from for standing in standings)
+    noted = {top for standing in standings for top in standing.noted}
+    tops = sorted(
+        {top for standing in standings for top in standing.snapshots if top >= floor} & noted
+    )
     changed = CHANGED if any(standing.has_changed for standing in standings) else ""
     if not tops and floor == OPENING:
         return Restart(changed or TOO_EARLY)
-    if not tops or any(not one.is_new and one.top < floor for one in standings):
+    if not tops or any(not standing.is_new and standing.top < floor for standing in standings):
         return Restart(changed or "no rank has a complete snapshot with all results since")
     # Only by repeating an exchange of gradients can a newcomer show that it computes what the lost rank did.
-    if trained := [one.trained for one in standings if one.trained is not None]:
-        tops = [one for one in tops if one <= max(trained)]
+    if trained := [standing.trained for standing in standings if standing.trained is not None]:
+        tops = [top for top in tops if top <= max(trained)]
         if not tops:
             return Restart(
                 changed
                 or "no kept exchange of gradients could show that a new process computes the same"
             )
     top = tops[-1] if trained else tops[0]
-    holders = [rank for rank, one in enumerate(standings) if top in one.snapshots]
+    holders = [rank for rank, standing in enumerate(standings) if top in standing.snapshots]
     source = max(holders, key=lambda rank: standings[rank].top)
-    newcomers = [rank for rank, one in enumerate(standings) if one.is_new]
+    newcomers = [rank for rank, standing in enumerate(standings) if standing.is_new]
     helpers = [rank for rank in holders if rank != source]
     return Resume(top, source, newcomers, _deliveries(standings, top), helpers)
 
 
 def _deliveries(standings: Sequence[Standing], top: int) -> list[Delivery]:
-    counts = [dict(one.results) for one in standings]
-    first = min([top, *(one.top for one in standings if not one.is_new)])
-    found: dict[tuple[int, tuple[int, ...]], list[Section]] = {}
-    for section in sorted({one for each in counts for one in each}):
+    counts = [dict(standing.results) for standing in standings]
+    first = min([top, *(standing.top for standing in standings if not standing.is_new)])
+    by_route: dict[tuple[int, tuple[int, ...]], list[Section]] = {}
+    for section in sorted({section for rank_counts in counts for section in rank_counts}):
         if OPENING < section[1] < first:
             continue
-        held = [each.get(section, 0) for each in counts]
+        held = [rank_counts.get(section, 0) for rank_counts in counts]
         if targets := tuple(rank for rank, count in enumerate(held) if count < max(held)):
-            found.setdefault((held.index(max(held)), targets), []).append(section)
-    return [Delivery(source, [*targets], each) for (source, targets), each in found.items()]
+            by_route.setdefault((held.index(max(held)), targets), []).append(section)
+    return [
+        Delivery(source, [*targets], sections) for (source, targets), sections in by_route.items()
+    ]

@@ -1,4 +1,4 @@
-"""Sends a value with tensors in it to the ranks that lack it. Large tensors come from all ranks that have them, at once."""
+"""Transfer of a value that contains tensors. Large tensors are striped across all ranks that hold them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from distroml.runtime.training.recovery.striped_transfer import replicate
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, tensor_view
 
 BLOCK_BYTES = 32 * 2**20
-"""Received tensors share blocks of this size: enough for huge pages, and little enough to be freed soon after them."""
+"""The allocation size for received tensors: large enough for huge pages, small enough to be freed soon."""
 
 Form = tuple[torch.dtype, tuple[int, ...]]
 
@@ -32,10 +32,11 @@ def send_value(
     targets: Sequence[int],
     on_progress: Callable[[int], None],
 ) -> Any:
-    """Return the value of the first holder on the ``targets``, with all tensors in host memory, and None elsewhere.
+    """Send the first holder's value to ``targets``. Return it there, in host memory, and None elsewhere.
 
     Args:
-        value: is called on the ``holders``. Those whose large tensors have other shapes than the first's send nothing.
+        value: returns the value, and is called on the ``holders``. A holder whose large tensors differ in shape from
+            the first holder's sends nothing.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -44,32 +45,32 @@ def send_value(
         return None
     header, tensors = _pack(value()) if group.rank in holders else (b"", [])
     own = [len(header), zlib.crc32(repr([*map(_form_of, tensors)]).encode())]
-    everybody = group.sub([*holders, *targets], "recovery")
-    sizes, layouts = everybody.all_gather(torch.tensor(own, device="cpu")).T.tolist()
+    participants = group.sub([*holders, *targets], "recovery")
+    sizes, layouts = participants.all_gather(torch.tensor(own, device="cpu")).T.tolist()
     if group.rank in (holders[0], *targets):
         buffer = bytearray(header or sizes[0])
-        line = group.sub([holders[0], *targets], "recovery")
-        line.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), 0)
+        header_group = group.sub([holders[0], *targets], "recovery")
+        header_group.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), 0)
         on_progress(len(buffer))
     if group.rank in targets:
         data, forms = pickle.loads(buffer)
         tensors = _allocate(forms)
     if tensors:
-        senders = [rank for at, rank in enumerate(holders) if layouts[at] == layouts[0]]
+        senders = [rank for index, rank in enumerate(holders) if layouts[index] == layouts[0]]
         replicate(group, tensors, senders, targets, Delivery(on_progress=on_progress))
     return _unpack(data, tensors) if group.rank in targets else None
 
 
 def _pack(value: object) -> tuple[bytes, list[Tensor]]:
-    """Return a pickle that has all but the elements of large tensors, and those tensors."""
+    """Pickle ``value`` without the contents of large tensors, and return the pickle and those tensors."""
     large: list[Tensor] = []
 
-    def refer(thing: object) -> Hashable | None:
-        if not isinstance(thing, Tensor):
+    def refer(obj: object) -> Hashable | None:
+        if not isinstance(obj, Tensor):
             return None
-        if thing.nbytes < STRIPED_TENSOR_BYTES:
-            return bytes(tensor_view(thing)) if thing.numel() else b"", *_form_of(thing)
-        large.append(thing)
+        if obj.nbytes < STRIPED_TENSOR_BYTES:
+            return bytes(tensor_view(obj)) if obj.numel() else b"", *_form_of(obj)
+        large.append(obj)
         return len(large) - 1
 
     data = pickling.dumps(value, refer)
@@ -87,9 +88,9 @@ def _unpack(data: bytes, large: list[Tensor]) -> Any:
 
 
 def _allocate(forms: Sequence[Form]) -> list[Tensor]:
-    """Return empty tensors in huge pages, since the faults of small pages would take longer than the transfer.
+    """Allocate tensors in huge pages, because faulting in small pages would take longer than the transfer.
 
-    Each has a storage of its own, or ``torch.save`` of an optimizer that has taken it over would write whole blocks.
+    Each tensor has its own storage; otherwise ``torch.save`` of an optimizer that uses it would write whole blocks.
     """
     tensors, free = [], memoryview(b"")
     for dtype, shape in forms:

@@ -1,1 +1,1 @@
-"""What a rank has at the top of a step: finding it, copying it, and giving it to a new process."""
+"""A rank's state at a step boundary: finding it, copying it, and restoring it in a newcomer."""

@@ -1,4 +1,4 @@
-"""Notices that tensors were written to, without reading all of their elements."""
+"""Detection of writes to tensors without reading all of their elements."""
 
 from __future__ import annotations
 
@@ -15,14 +15,19 @@ from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 SAMPLED_ELEMENTS = 32
-"""Of each tensor: a change through ``data``, as is usual for an average, does not show in its version."""
+"""The number of elements sampled per tensor.
+
+A write through ``data``, as is common for weight averaging, does not change the tensor's version counter.
+"""
 
 
 class Fingerprint:
-    """Records the versions of some tensors and a sample of their elements. The host waits for a device only to compare two.
+    """The version counters and sampled elements of some tensors, used to detect changes.
+
+    The host synchronizes with the device only when two fingerprints are compared.
 
     Args:
-        is_thorough: adds a checksum of all elements, for which the host waits at once.
+        is_thorough: also compute a checksum of all elements, which synchronizes immediately.
     """
 
     def __init__(self, tensors: Iterable[Tensor], *, is_thorough: bool = False) -> None:
@@ -46,7 +51,7 @@ class Fingerprint:
         return Fingerprint(self._tensors, is_thorough=self.checksum is not None)
 
     def covers(self, tensors: Iterable[Tensor]) -> bool:
-        """Return whether it was taken of these very tensors."""
+        """Return whether this fingerprint was taken of exactly these tensor objects."""
         return [*map(id, tensors)] == [*map(id, self._tensors)]
 
     def matches(self, other: Fingerprint) -> bool:

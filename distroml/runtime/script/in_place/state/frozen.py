@@ -1,4 +1,7 @@
-"""Parameters without gradients. A large base model is not copied in each step, but an average of the weights must be."""
+"""Change detection for frozen parameters.
+
+A large base model should not be copied in every step, but a moving average of the weights must be.
+"""
 
 from __future__ import annotations
 
@@ -15,46 +18,55 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 class Frozen:
-    """Notices which of these ``parameters`` change from now on.
+    """A detector of changes to the values of frozen parameters.
 
-    One that is moved or overwritten and keeps its values has not changed. Scripts do that on one rank only, as to draw
-    samples from the model, and the snapshots of all ranks must still hold the same parameters.
+    A parameter that is moved or overwritten with identical values counts as unchanged. Scripts do that on a single
+    rank, for example to sample from the model, and the memory snapshots of all ranks must still hold the same
+    parameters.
     """
 
     def __init__(self, parameters: Mapping[str, Tensor]) -> None:
-        self._lock = threading.Lock()  # a recovery asks from another thread
-        self._digests = {name: _digest(one) for name, one in parameters.items()}
+        self._lock = threading.Lock()  # a recovery calls in from another thread
+        self._digests = {name: _digest(parameter) for name, parameter in parameters.items()}
         self._watch(parameters)
 
     def changed(self, parameters: Mapping[str, Tensor]) -> set[str]:
-        """Return the names of those that have changed, or are new."""
+        """Return the names of the parameters that have changed or are new."""
         with self._lock:
             touched = self._touched(parameters)
-            found = {one for one in touched if self._digests.get(one) != _digest(parameters[one])}
+            names = {
+                name for name in touched if self._digests.get(name) != _digest(parameters[name])
+            }
             if touched:
-                self._watch({name: one for name, one in parameters.items() if name not in found})
-            return found
+                self._watch(
+                    {name: parameter for name, parameter in parameters.items() if name not in names}
+                )
+            return names
 
     def _watch(self, parameters: Mapping[str, Tensor]) -> None:
-        self._marks = {name: _mark(one) for name, one in parameters.items()}
+        self._marks = {name: _mark(parameter) for name, parameter in parameters.items()}
         self._samples: dict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = {}
-        for name, one in parameters.items():
-            if one.numel():
-                sample = sample_of(one.detach())
-                self._samples.setdefault((one.device, one.dtype), {})[name] = sample
+        for name, parameter in parameters.items():
+            if parameter.numel():
+                sample = sample_of(parameter.detach())
+                self._samples.setdefault((parameter.device, parameter.dtype), {})[name] = sample
         self._first = [_joined(samples) for samples in self._samples.values()]
 
     def _touched(self, parameters: Mapping[str, Tensor]) -> set[str]:
-        """Return the names of those that may have changed, without reading all their elements."""
-        found = {name for name, one in parameters.items() if self._marks.get(name) != _mark(one)}
+        """Return the names of the parameters that may have changed, without reading all their elements."""
+        names = {
+            name
+            for name, parameter in parameters.items()
+            if self._marks.get(name) != _mark(parameter)
+        }
         for samples, first in zip(self._samples.values(), self._first, strict=True):
             if (now := _joined(samples)) != first:
                 end = 0
                 for name, sample in samples.items():
                     begin, end = end, end + sample.nbytes
                     if now[begin:end] != first[begin:end]:
-                        found.add(name)
-        return found & parameters.keys()
+                        names.add(name)
+        return names & parameters.keys()
 
 
 def _digest(parameter: Tensor) -> bytes:

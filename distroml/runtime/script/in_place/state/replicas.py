@@ -1,8 +1,8 @@
-"""Copies of each rank's larger values on all other ranks, which are kept up to date by sending only what is new.
+"""Incremental replication of each rank's larger values to all other ranks.
 
-Values are append-only logs of bytes, identified by a digest of their contents. All ranks apply the same updates in the same
-order, so each knows what the others have, also after it has replaced a lost rank. A log that every rank has produced by
-itself, such as an average of the weights, need not be sent at all: it is part of each rank's snapshot.
+Values are append-only logs of bytes, identified by a digest of their contents. All ranks apply the same updates in the
+same order, so each knows what the others have, even after replacing a lost rank. A log that every rank has produced by
+itself, such as an average of the weights, need not be sent at all: it is part of each rank's memory snapshot.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from blake3 import blake3
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 MAX_SENT_BYTES, MIN_SENT_BYTES = 64 * 2**20, 8 * 2**20
-"""In one step a rank sends at most the first to all others together, or the second to each if that is more."""
+"""A rank's budget per step: the maximum for all peers together, but at least the minimum for each peer."""
 MAX_REPLICATED_BYTES = 2**30
-"""What a rank keeps for all ranks together."""
+"""The limit on the total size of the replicas that one rank stores."""
 SPARE_BYTES = 2**20
-"""What a rank sends in a step of logs that the others probably have too, or that are too many to send them all."""
+"""The budget per step for logs that peers probably have too, or that could not all be sent anyway."""
 KEPT_VERSIONS = 8
 DIGEST_BYTES = 16
 
 Need = Literal["always", "unless shared", "if there is room"]
-"""When a log is sent. The last is for values that a new process usually makes by itself."""
+"""The policy for sending a log. "if there is room" is for values that a newcomer usually recreates."""
 
 
 class Version(NamedTuple):
-    """A log as it was at the top of a step: its first ``length`` parts."""
+    """The state of a ``ByteLog`` at a step boundary: its first ``length`` parts."""
 
     digest: bytes
     parts: list[Any]
@@ -39,7 +39,7 @@ class Version(NamedTuple):
     size_bytes: int
 
     def extended(self, digest: bytes, more: Sequence[bytes]) -> Version:
-        """Return a later version, which shares the list of parts unless another one has done so."""
+        """Return this version with parts appended, sharing the list of parts unless it was already extended."""
         parts = self.parts if len(self.parts) == self.length else self.parts[: self.length]
         parts += more
         return Version(digest, parts, len(parts), self.size_bytes + sum(map(len, more)))
@@ -47,22 +47,22 @@ class Version(NamedTuple):
     def __reduce__(self) -> tuple[Any, ...]:
         # Large parts are byte arrays. As tensors they are transferred without a copy, and without a limit.
         parts = [
-            torch.frombuffer(one, dtype=torch.uint8) if type(one) is bytearray else one
-            for one in self.parts[: self.length]
+            torch.frombuffer(part, dtype=torch.uint8) if type(part) is bytearray else part
+            for part in self.parts[: self.length]
         ]
         return _received, (self.digest, parts, self.size_bytes)
 
 
 def _received(digest: bytes, sent: list[Any], size_bytes: int) -> Version:
-    parts = [one if type(one) is bytes else bytearray(tensor_view(one)) for one in sent]
+    parts = [part if type(part) is bytes else bytearray(tensor_view(part)) for part in sent]
     return Version(digest, parts, len(parts), size_bytes)
 
 
 class ByteLog:
-    """An append-only list of bytes within a rank's own state, of which a step sends only the new parts.
+    """An append-only list of byte strings in a rank's own state. Each step replicates only the new parts.
 
     Args:
-        name: says in messages what it holds.
+        name: describes the contents in messages.
     """
 
     def __init__(
@@ -72,14 +72,14 @@ class ByteLog:
         self.parts: list[Any] = []
         self.digest, self.size_bytes = b"", 0
         self.is_refused = False
-        """Whether it was too large to be sent, although other ranks were known to lack it."""
+        """Whether the log was too large to send, although it was known to be missing on other ranks."""
         self.versions: deque[Version] = deque(maxlen=KEPT_VERSIONS)
-        for one in parts:
-            self.append(one)
+        for part in parts:
+            self.append(part)
 
     @classmethod
     def continuing(cls, version: Version, name: str, need: Need) -> ByteLog:
-        """Return a log that goes on from a lost rank's."""
+        """Return a log that continues from a version of a lost rank's log."""
         log = cls(name, need=need)
         log.parts = version.parts[: version.length]
         log.digest, log.size_bytes = version.digest, version.size_bytes
@@ -96,17 +96,17 @@ class ByteLog:
         self.digest = blake3(self.digest + digest).digest(DIGEST_BYTES)
 
     def commit(self) -> Version:
-        """Return its present version, and remember that as one which other ranks may have."""
+        """Return the current version, and record it as a possible base for later updates."""
         if not self.versions or self.versions[-1].digest != self.digest:
             self.versions.append(Version(self.digest, self.parts, len(self.parts), self.size_bytes))
         return self.versions[-1]
 
 
 class Update(msgspec.Struct, array_like=True):
-    """What a rank tells the others of its logs at the top of a step."""
+    """The changes to a rank's logs, sent to the other ranks at a step boundary."""
 
     sent: dict[bytes, tuple[bytes, list[bytes]]] = {}
-    """By the digest of a log: that of the version which it continues, if any, and the parts since."""
+    """The digest of the base version (or empty) and the parts added since, by the digest of each log."""
     withheld: list[bytes] = []
     """The digests of the logs that are only in this rank's snapshot."""
 
@@ -132,7 +132,7 @@ class _Change(NamedTuple):
 
 
 class Replicas:
-    """Holds the logs that any rank has sent, and decides which of its own this rank sends."""
+    """The store of the logs replicated by all ranks, which also selects the logs that this rank sends."""
 
     def __init__(self, world_size: int) -> None:
         self.versions: Versions = {}
@@ -140,9 +140,9 @@ class Replicas:
         self.total_room_bytes = MAX_REPLICATED_BYTES // world_size
         self._needed: list[tuple[str, bytes]] = []
         self._private: set[bytes] = set()
-        """The digests of this rank's logs that some other rank lacked at the last top."""
+        """The digests of this rank's logs that were missing on another rank at the last step boundary."""
         self._is_shared: dict[str, bool] = {}
-        """By the name of a log, whether all ranks had the same one at the last top."""
+        """Whether each log, by name, was identical on all ranks at the last step boundary."""
 
     def offer(self, logs: Sequence[ByteLog]) -> Update:
         """Return the update for this rank's logs, which must be committed."""
@@ -151,11 +151,11 @@ class Replicas:
         for group, changes in self._by_priority(logs).items():
             allowed = room
             is_hopeless = (
-                group in ("private", "new") and sum(one.size_bytes for one in changes) > room
+                group in ("private", "new") and sum(change.size_bytes for change in changes) > room
             )
             if group == "shared" or is_hopeless:
                 allowed = min(room, SPARE_BYTES)
-            for log, base, size_bytes in sorted(changes, key=lambda one: one.size_bytes):
+            for log, base, size_bytes in sorted(changes, key=lambda change: change.size_bytes):
                 fits = size_bytes <= allowed and log.size_bytes <= total_room
                 log.is_refused = not fits and group == "private"
                 if fits:
@@ -164,19 +164,23 @@ class Replicas:
                     total_room -= log.size_bytes
                 else:
                     update.withheld.append(log.digest)
-        self._needed = [(one.name, one.digest) for one in logs if one.need != "if there is room"]
+        self._needed = [(log.name, log.digest) for log in logs if log.need != "if there is room"]
         return update
 
     def receive(self, updates: Sequence[Update], rank: int) -> list[str]:
         """Apply the updates of all ranks, and return the names of this rank's logs that would be lost with it."""
         self.versions = updated(self.versions, updates)
-        digests = [{*one.sent, *one.withheld} for one in updates]
+        digests = [{*update.sent, *update.withheld} for update in updates]
         everywhere = set.intersection(*digests)
         self._private = digests[rank] - everywhere
         # While a new process repeats steps, the update is the lost one's, whose logs may have other digests.
         needed = [(name, digest) for name, digest in self._needed if digest in digests[rank]]
         self._is_shared = {name: digest in everywhere for name, digest in needed}
-        return [name for name, one in needed if one not in everywhere and one not in self.versions]
+        return [
+            name
+            for name, digest in needed
+            if digest not in everywhere and digest not in self.versions
+        ]
 
     def _by_priority(self, logs: Sequence[ByteLog]) -> dict[str, list[_Change]]:
         names = "always", "private", "new", "shared", "if there is room"
@@ -189,7 +193,9 @@ class Replicas:
                 ]
             elif group == "if there is room" and log.digest not in self._private:
                 group = "shared"
-            known = (one for one in reversed(log.versions) if one.digest in self.versions)
+            known = (
+                version for version in reversed(log.versions) if version.digest in self.versions
+            )
             base = next(known, None) or Version(b"", [], 0, 0)
             groups[group].append(_Change(log, base, log.size_bytes - base.size_bytes))
         return groups

@@ -1,7 +1,8 @@
-"""A rank's state at the top of a step, in two parts.
+"""The memory snapshot of a rank's state at a step boundary, in two parts.
 
-What is the same on all ranks is large, and is kept within each rank: a ``Snapshot``. What only this rank has is small, and goes
-to all others: a ``Note``. A new process needs any rank's snapshot and the note of the one that it replaces.
+The state that is identical on all ranks is large and stays within each rank, as a ``Snapshot``. The state specific to a
+rank is small and is sent to all others, as a ``Note``. A newcomer needs the snapshot of any rank and the note of the
+rank that it replaces.
 """
 
 from __future__ import annotations
@@ -39,20 +40,23 @@ from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tens
 from distroml.runtime.training.state.values.variables.native import memory_of
 
 MAX_OWN_BYTES = 16 * 2**20
-"""What a rank sends all others in each step, beside the new parts of its logs."""
+"""The size limit for the rank-specific state sent in each step, excluding new parts of logs."""
 LARGE_BUFFER_BYTES, LARGE_TENSOR_BYTES = 64 * 1024, 2**20
-"""A larger buffer, or other tensor of a rank's own, is a ``ByteLog``: it is sent only if it has changed and other ranks lack it."""
+"""The sizes above which a buffer or another rank-specific tensor becomes a ``ByteLog``.
+
+Such a tensor is sent only if it has changed and is missing on other ranks.
+"""
 MAX_COPIED_FROZEN_BYTES = 2**20
-"""Frozen parameters up to this size in all are copied in each step. Beyond it only those are that were seen to change."""
+"""The total size up to which all frozen parameters are copied in each step, not only changed ones."""
 
 
 class Changes(NamedTuple):
-    """Names the variables in which a scan has found a change."""
+    """The names of the variables in which a scan has found a change."""
 
     late: list[str]
-    """Those that are too large to be compared in each step, so that the change may be from an earlier one."""
+    """The changed variables that are too large to compare in every step, so the change may be older."""
     found: list[str]
-    """All of them, if the scan was thorough."""
+    """All changed variables, if the scan was thorough."""
 
 
 @runtime_checkable
@@ -64,50 +68,59 @@ class Scanning(Protocol):
 
 @dataclass(eq=False)
 class State:
-    """All that the steps of one loop change. Make it once."""
+    """The objects that the steps of a training loop modify. Create one instance per loop."""
 
     models: Sequence[nn.Module]
     optimizers: Sequence[Any]
-    """Those of torch, or wrappers that have one as ``optimizer``."""
+    """Torch optimizers, or wrappers that expose one as ``optimizer``."""
     own: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
-    """Each rank's own, pickled and sent in each step, but for the old parts of any ``ByteLog``; restored in this order, after all else."""
+    """Rank-specific state, which is restored last and in this order.
+
+    It is pickled and sent in each step, except for the old parts of any ``ByteLog``.
+    """
     shared: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
-    """A new process gets those of another rank. ``state_dict`` must return what later steps do not change."""
+    """State that a newcomer receives from another rank. Later steps must not mutate its ``state_dict``."""
     wrappers: Sequence[nn.Module] = ()
-    """What the framework has put around the models. These may hold the shards of the weights."""
+    """The framework's wrappers around the models, which may hold the shards of the weights."""
 
 
 class Note(msgspec.Struct, array_like=True):
-    """What a rank tells the others of itself."""
+    """The rank-specific state and the checksums that a rank sends to all others."""
 
     top: int | None
-    """None: it is about the end of training."""
+    """The step boundary, or None for a note that only compares weights, as at the end of training."""
     sample: int
     """A checksum of some elements of all weights and of the optimizers' state."""
     checksum: int | None
-    """Of all their elements, now and then."""
+    """A checksum of all elements of the weights and optimizer state, computed only occasionally."""
     generators: int = 0
     """A checksum of the global random generators."""
     own: bytes = b""
     frozen: int | None = None
-    """A checksum of the parameters that snapshots lack, after a recovery."""
+    """A checksum of the parameters that snapshots omit, computed after a recovery."""
     logs: Update = msgspec.field(default_factory=Update)
     late: list[str] = []
-    """As in ``Changes``."""
+    """The large variables whose change may have been detected late (``Changes.late``)."""
     why_copied: str = ""
-    """Why its snapshots cannot be live. Then those of no rank may be, since its replacement would get one of them."""
+    """The reason why this rank cannot use live snapshots, or an empty string.
+
+    If it is set, no rank may use them, because this rank's replacement would receive one.
+    """
 
 
 class Snapshot(NamedTuple):
-    """What all ranks have alike at a top, but for the ``Tensors``. It shares no memory with the objects of the script."""
+    """The state common to all ranks at a step boundary, except for the ``Tensors``.
+
+    It shares no memory with the script's objects.
+    """
 
     top: int
     step: int
     position: bytes
     logs: Versions
-    """Those to which this rank's note refers."""
+    """The log versions that this rank's note refers to."""
     replicas: Versions
-    """The logs that any rank had sent before this top."""
+    """The logs that any rank had replicated before this step boundary."""
     shared: pickling.Sealed
 
 
@@ -119,10 +132,10 @@ class Tensors(NamedTuple):
 
 
 class Snapshots:
-    """Takes and restores the snapshots of one ``State``. Each overwrites the last but one.
+    """The capture and restoration of one ``State``. Each memory snapshot overwrites the one before last.
 
     Args:
-        wrappers: gives the process's DDP objects.
+        wrappers: returns the process's DDP objects.
     """
 
     def __init__(
@@ -135,41 +148,46 @@ class Snapshots:
         self.state, self._wrappers = state, wrappers
         self.replicas = Replicas(world_size)
         parts: list[object] = [*state.own.values()]
-        self._scanning = [one for one in parts if isinstance(one, Scanning)]
+        self._scanning = [part for part in parts if isinstance(part, Scanning)]
         self._optimizers = optimizers_within(state.optimizers)
         self.trained = Keeper(self._optimizers, recovery)
         self._randomness = Randomness({})
         parameters = self._parts().parameters
-        frozen = {name: one for name, one in parameters.items() if not one.requires_grad}
-        is_small = sum(one.nbytes for one in frozen.values()) <= MAX_COPIED_FROZEN_BYTES
+        frozen = {
+            name: parameter for name, parameter in parameters.items() if not parameter.requires_grad
+        }
+        is_small = sum(parameter.nbytes for parameter in frozen.values()) <= MAX_COPIED_FROZEN_BYTES
         self._changing = parameters.keys() - (() if is_small else frozen)
         self._frozen = Frozen(self._others(parameters))
 
     @property
     def size_bytes(self) -> int:
-        """Of all parameters."""
-        return sum(one.nbytes for one in self._parts().parameters.values())
+        """The total size of all parameters."""
+        return sum(parameter.nbytes for parameter in self._parts().parameters.values())
 
     @property
     def is_on_device(self) -> bool:
-        return not all(one.is_cpu for one in self._parts().parameters.values())
+        return not all(parameter.is_cpu for parameter in self._parts().parameters.values())
 
     def scan(self, *, is_thorough: bool) -> Changes:
-        """Read the script's variables, before ``take``."""
+        """Scan the script's variables for changes. Call this before ``take``."""
         changes = Changes([], [])
-        for late, found in (one.scan(is_thorough=is_thorough) for one in self._scanning):
+        for late, found in (scanner.scan(is_thorough=is_thorough) for scanner in self._scanning):
             changes = Changes(changes.late + late, changes.found + found)
         return changes
 
     def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
-        """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
+        """Capture the state at step boundary ``top``, and return its snapshot and this rank's note.
+
+        If something cannot be copied, this raises ``DistroMLError`` or whatever the script's objects raise.
+        """
         parts = self._parts()
         logs: list[ByteLog] = []
         generators = pickling.dumps(self._randomness.state_dict())
         own = self._own(parts, generators, logs)
-        versions = {one.digest: one.commit() for one in logs}
+        versions = {log.digest: log.commit() for log in logs}
         shared = pickling.Sealed(
-            {name: one.state_dict() for name, one in self.state.shared.items()}
+            {name: part.state_dict() for name, part in self.state.shared.items()}
         )
         checks = self.trained.take(
             top,
@@ -183,14 +201,14 @@ class Snapshots:
         )
 
     def last_note(self) -> Note:
-        """For the end of training: it covers all parameters."""
+        """Return the note for the end of training, with a checksum of all parameters."""
         digest = blake3()
-        for one in self._parts().parameters.values():
-            digest.update(tensor_view(one) if one.numel() else b"")
+        for parameter in self._parts().parameters.values():
+            digest.update(tensor_view(parameter) if parameter.numel() else b"")
         return Note(None, 0, int.from_bytes(digest.digest(7)))
 
     def tensors(self, top: int) -> Tensors | None:
-        """Return the tensors of a kept top; None if the script has changed one of which there is no copy."""
+        """Return the tensors at step boundary ``top``, or None if the script has modified one that has no copy."""
         trained, others = self.trained.get(top), self._others(self._parts().parameters)
         if (
             trained is None
@@ -201,11 +219,14 @@ class Snapshots:
         return Tensors(trained, others)
 
     def frozen_checksum(self) -> int:
-        """Of all that snapshots lack."""
+        """Return a checksum of the parameters that snapshots do not copy."""
         return checksum_of(self._others(self._parts().parameters).values())
 
     def restore(self, snapshot: Snapshot, tensors: Tensors, note: Note) -> None:
-        """Raises ``DistroMLError``, or what the script's objects raise, where it does not fit."""
+        """Load a survivor's snapshot and the lost rank's note into the script's objects.
+
+        If the state does not match them, this raises ``DistroMLError`` or whatever the script's objects raise.
+        """
         self.replicas.versions = snapshot.replicas
         versions = snapshot.replicas | snapshot.logs | updated(snapshot.replicas, [note.logs])
 
@@ -221,8 +242,8 @@ class Snapshots:
         parts = self._parts()
         generators, flags, syncs, buffers, own = pickling.loads(note.own, find)
         parts.restore_parameters(tensors.frozen | tensors.trained.weights)
-        for one in parts.parameters.values():
-            one.grad = None
+        for parameter in parts.parameters.values():
+            parameter.grad = None
         self._changing = set(tensors.trained.weights)
         parts.restore_flags(flags)
         for wrapper, saved in zip(self._wrappers_of(parts), syncs, strict=True):
@@ -233,34 +254,35 @@ class Snapshots:
         self.trained.restore(tensors.trained, note.sample)
         for name, saved in snapshot.shared.open().items():
             self.state.shared[name].load_state_dict(saved)
-        for name, one in self.state.own.items():
-            one.load_state_dict(own[name])
+        for name, part in self.state.own.items():
+            part.load_state_dict(own[name])
         self._randomness.take_over(pickling.loads(generators))
 
     def _own(self, parts: ModelState, generators: bytes, logs: list[ByteLog]) -> bytes:
+        """Serialize the rank-specific state, and append the logs that it refers to to ``logs``."""
         buffers = _packed_buffers(parts)
-        large_buffers = {id(one): name for name, one in buffers[0].items()}
+        large_buffers = {id(buffer): name for name, buffer in buffers[0].items()}
 
-        def refer(thing: Any) -> Hashable | None:
+        def refer(obj: Any) -> Hashable | None:
             tensor = None
-            if isinstance(thing, Tensor):
-                pickling.check_storable(thing)
-                if thing.nbytes <= (0 if id(thing) in large_buffers else LARGE_TENSOR_BYTES):
+            if isinstance(obj, Tensor):
+                pickling.check_storable(obj)
+                if obj.nbytes <= (0 if id(obj) in large_buffers else LARGE_TENSOR_BYTES):
                     return None
-                tensor = thing.dtype, tuple(thing.shape), pickling.form_of(thing)
-                buffer = large_buffers.get(id(thing), "").partition(".")[2]
+                tensor = obj.dtype, tuple(obj.shape), pickling.form_of(obj)
+                buffer = large_buffers.get(id(obj), "").partition(".")[2]
                 name = f"the buffer '{buffer}'" if buffer else f"a tensor of shape {tensor[1]}"
-                thing = ByteLog(name, [bytearray(memory_of(thing))], "unless shared")
-            if not isinstance(thing, ByteLog):
+                obj = ByteLog(name, [bytearray(memory_of(obj))], "unless shared")
+            if not isinstance(obj, ByteLog):
                 return None
-            logs.append(thing)
-            return thing.digest, thing.name, thing.need, tensor
+            logs.append(obj)
+            return obj.digest, obj.name, obj.need, tensor
 
         syncs = [
-            (one.require_forward_param_sync, one.require_backward_grad_sync)
-            for one in self._wrappers_of(parts)
+            (wrapper.require_forward_param_sync, wrapper.require_backward_grad_sync)
+            for wrapper in self._wrappers_of(parts)
         ]
-        own = {name: one.state_dict() for name, one in self.state.own.items()}
+        own = {name: part.state_dict() for name, part in self.state.own.items()}
         data = pickling.dumps((generators, parts.flags(), syncs, buffers, own), refer)
         if len(data) > MAX_OWN_BYTES:
             raise DistroMLError(
@@ -269,48 +291,56 @@ class Snapshots:
         return data
 
     def _wrappers_of(self, parts: ModelState) -> list[DistributedDataParallel]:
-        newest = {id(one.module): one for one in self._wrappers()}
-        return [newest[id(one)] for one in parts.modules.values() if id(one) in newest]
+        newest = {id(wrapper.module): wrapper for wrapper in self._wrappers()}
+        return [newest[id(module)] for module in parts.modules.values() if id(module) in newest]
 
     def _parts(self) -> ModelState:
-        models = {str(at): one for at, one in enumerate(self.state.models)}
+        models = {str(index): model for index, model in enumerate(self.state.models)}
         return ModelState(models, self._optimizers)
 
     def _changing_of(self, parameters: dict[str, Tensor]) -> dict[str, Tensor]:
         self._changing |= self._frozen.changed(self._others(parameters))
-        return {name: one for name, one in parameters.items() if name in self._changing}
+        return {name: parameter for name, parameter in parameters.items() if name in self._changing}
 
     def _others(self, parameters: dict[str, Tensor]) -> dict[str, Tensor]:
-        return {name: one for name, one in parameters.items() if name not in self._changing}
+        return {
+            name: parameter for name, parameter in parameters.items() if name not in self._changing
+        }
 
 
 def why_lost(names: Sequence[str]) -> str:
-    """Return the clause for logs that would be lost with their rank."""
+    """Return the message for logs that would be lost with their rank."""
     more = " and more" if len(names) > 1 else ""
     return f"a rank has values in {names[0]}{more} that no other rank has, and that are too large to be sent"
 
 
 def _packed_buffers(parts: ModelState) -> tuple[dict[str, Any], bytes]:
-    """Small buffers as one row of bytes, which takes one wait for a device; the dict has their forms, and the large ones."""
+    """Pack the small buffers into one byte string, which needs only one device synchronization.
+
+    The returned dict has the metadata of each small buffer, and the other buffers themselves.
+    """
     described: dict[str, Any] = {}
     small = []
-    for name, one in parts.buffers.items():
-        described[name] = one
-        if 0 < one.nbytes <= LARGE_BUFFER_BYTES:
-            described[name] = one.dtype, tuple(one.shape), pickling.form_of(one)
-            small.append(flat_bytes(one.detach()))
-    if len({one.device for one in small}) > 1:
-        small = [one.cpu() for one in small]
+    for name, buffer in parts.buffers.items():
+        described[name] = buffer
+        if 0 < buffer.nbytes <= LARGE_BUFFER_BYTES:
+            described[name] = buffer.dtype, tuple(buffer.shape), pickling.form_of(buffer)
+            small.append(flat_bytes(buffer.detach()))
+    if len({buffer.device for buffer in small}) > 1:
+        small = [buffer.cpu() for buffer in small]
     return described, bytes(tensor_view(torch.cat(small))) if small else b""
 
 
 def _unpacked_buffers(described: dict[str, Any], data: bytes) -> dict[str, Tensor]:
     """Undo ``_packed_buffers``."""
-    buffers, at = {}, 0
+    buffers, offset = {}, 0
     for name, saved in described.items():
         if not isinstance(saved, Tensor):
             dtype, shape, form = saved
-            end = at + dtype.itemsize * torch.Size(shape).numel()
-            saved, at = pickling.tensor_from(bytearray(data[at:end]), dtype, shape, form), end
+            end = offset + dtype.itemsize * torch.Size(shape).numel()
+            saved, offset = (
+                pickling.tensor_from(bytearray(data[offset:end]), dtype, shape, form),
+                end,
+            )
         buffers[name] = saved
     return buffers

@@ -1,1 +1,1 @@
-"""For jobs that recover in place: loading the support for that, and guarding files against a newcomer that runs from the top."""
+"""Startup code for recovery in place: loading it, and protecting files from a newcomer's setup."""

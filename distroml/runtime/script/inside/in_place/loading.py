@@ -1,7 +1,7 @@
-"""Installs recovery in place as the script imports torch, where the job asks for it and this interpreter can.
+"""Installation of recovery in place when the script imports torch, if the job requests it.
 
-Not earlier: the script may set variables that torch reads while it is imported. A standby process gets here like any other,
-or by importing ahead.
+Importing torch earlier would miss environment variables that the script sets for it. In a standby process, preloading
+imports triggers the installation too.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ _FROM_MEMORY = "distroml.runtime.script.memory.frameworks"
 
 
 def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], None]) -> None:
-    """``falls_back`` gets the reason if it cannot be installed; the script then runs as any other."""
+    """Arrange to install recovery in place when torch is imported, if the job requests it.
+
+    If the installation fails, ``falls_back`` receives the reason and the script runs without it.
+    """
 
     def install(torch: object) -> None:
         try:
@@ -38,7 +41,7 @@ def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], 
 
 
 def _record_open_files(imports: Imports, boundaries: Boundaries, directory: str) -> None:
-    """Begin at once: a script may open its log before it imports torch."""
+    """Start recording open files now, because a script may open its log before it imports torch."""
     from .open_files import OpenFiles
 
     claims = os.path.normpath(os.path.join(directory, LOG_CLAIMS))

@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from typing import Any
 
 MAX_LOGS = 32
-"""How many of the paths that were last appended to are remembered."""
+"""The number of most recently appended-to paths that are remembered."""
 
 current: OpenFiles | None = None
 """This process's record, if its job asks for recovery in place."""
 
 
 class OpenFiles:
-    """The files that one process writes. It keeps none of them alive.
+    """A record of the files that one process writes, held by weak references.
 
     Args:
-        working_directory: gives the path by which the script knows that.
+        working_directory: returns the working directory's path as the script sees it.
         claims: a directory that the ranks of this node share, and that outlives their processes.
-        is_external: the working directory is not the run's own, so other nodes and jobs may write there unseen.
+        is_external: the working directory is not the run's own, so other nodes and jobs may write there unnoticed.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class OpenFiles:
         builtins.open = io.open = _Recording(io.open, self)
 
     def watch_gzip(self, gzip: Any) -> None:
-        """Also record the layers that this module puts on top of a file."""
+        """Record the file objects that the ``gzip`` module layers on top of a file."""
 
         def construct(init: Callable[..., None], file: Any, /, *more: Any, **named: Any) -> None:
             init(file, *more, **named)
@@ -75,11 +75,11 @@ class OpenFiles:
 
     def files(self) -> list[tuple[Any, str]]:
         """Return the file objects that still exist, each with the module that opened it."""
-        found = ((weak(), opener) for weak, opener in self._files.copy().values())
-        return [(file, opener) for file, opener in found if file is not None]
+        entries = ((weak(), opener) for weak, opener in self._files.copy().values())
+        return [(file, opener) for file, opener in entries if file is not None]
 
     def add(self, file: object, opener: str) -> None:
-        """Record a file object. What another thread opens, such as a save in the background, does not go with the steps."""
+        """Record a file object if the main thread opened it. Other threads are not synchronized with steps."""
         if self.is_main_thread():
             key, files = id(file), self._files
             files[key] = ref(file, lambda _: files.pop(key, None)), opener
@@ -94,7 +94,7 @@ class OpenFiles:
 
 
 class _Recording:
-    """Stands in for ``open``. Like that, it is pickled by its name, and is not bound as a method in a class."""
+    """A recording replacement for ``open``. Like the built-in, it pickles by name and is never bound."""
 
     def __init__(self, function: Callable[..., Any], record: OpenFiles) -> None:
         functools.update_wrapper(self, function)

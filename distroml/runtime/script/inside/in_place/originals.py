@@ -1,8 +1,8 @@
-"""Undoes what a newcomer does to existing files while it runs its script from the top.
+"""Backup and restoration of the files that a newcomer changes while it reruns the script's setup.
 
-Scripts begin by emptying their log or their output directory, which by now holds what the job has written. Refusing that would
-fail the script, so each file is noted before it is changed, and put back when the newcomer has caught up. The notes are on disk
-and shared by the node: after a death the worker puts them back.
+Scripts often start by emptying their log or output directory, which by now holds the job's output. Refusing that would
+fail the script, so each file is backed up before it is changed, and restored when the newcomer has caught up. The
+backups are on disk and shared by the node, so the worker can restore them if the newcomer dies.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _LINKED_EVENTS = {"os.remove": ((0, 1),), "os.rmdir": ((0, 1),), "os.rename": ((0, 2), (1, 3))}
-"""Audit events that leave contents alone, with the places of each path and its directory's descriptor among the arguments."""
+"""Audit events that leave file contents intact, with the argument indices of each (path, dir_fd) pair."""
 _COMMAND_EVENTS = {"os.system": 0, "subprocess.Popen": 1}
 _REMOVES = re.compile(r"\b(rm|mv)\b")
 MAX_COPIED_BYTES = 64 * 2**20
@@ -34,12 +34,12 @@ MAX_COPIED_BYTES = 64 * 2**20
 
 
 class Originals:
-    """The notes of one node.
+    """One node's backups of the files that newcomers have changed.
 
     Args:
-        folder: the working directory by its real path; links cannot be made across its mount.
-        notes: a directory on the same mount, which exists only while there are notes.
-        lock: the name of the lock file without its suffix, if that is not to lie beside the notes.
+        folder: the real path of the working directory; hard links cannot cross its mount.
+        notes: the backup directory, on the same mount. It exists only while there are backups.
+        lock: the path of the lock file without its suffix; by default that of ``notes``.
     """
 
     def __init__(self, folder: str, notes: str, lock: str = "") -> None:
@@ -50,7 +50,10 @@ class Originals:
         )
 
     def note(self, path: str, before_ns: int, *, is_rewritten: bool) -> None:
-        """Keep a file, or all below a directory, as far as it was modified before that time. The first note of a path counts."""
+        """Back up the files at or below ``path`` that were last modified before ``before_ns``.
+
+        Only the first backup of a path counts.
+        """
         source = os.path.join(self.folder, path)
         if not os.access(source if is_rewritten else os.path.dirname(source), os.W_OK):
             return  # the script cannot change it either
@@ -60,7 +63,7 @@ class Originals:
                 self._note(path, before_ns, is_rewritten)
 
     def put_back(self) -> list[str]:
-        """Returns the paths of the files. It may be interrupted and repeated."""
+        """Restore all backups and return their paths. This is safe to interrupt and repeat."""
         if not os.path.isdir(self._notes):
             return []
         with self._locked():
@@ -70,7 +73,7 @@ class Originals:
             paths = list(_below(self._files))
             for path in paths:
                 _put_back(os.path.join(self._files, path), os.path.join(self.folder, path))
-            for path, modified_ns in times_ns.items():  # old saves are told from new ones by these
+            for path, modified_ns in times_ns.items():  # these distinguish old saves from new ones
                 with contextlib.suppress(PermissionError):  # only its owner may
                     os.utime(os.path.join(self.folder, path), ns=(modified_ns, modified_ns))
             shutil.rmtree(self._notes, ignore_errors=True)
@@ -80,24 +83,24 @@ class Originals:
         source, target = os.path.join(self.folder, path), os.path.join(self._files, path)
         if f"{source}/".startswith(f"{self._notes}/"):
             return
-        found = os.lstat(source)
-        if stat.S_ISDIR(found.st_mode):
-            if found.st_mtime_ns < before_ns:
+        status = os.lstat(source)
+        if stat.S_ISDIR(status.st_mode):
+            if status.st_mtime_ns < before_ns:
                 self._note_directory(path)
             for name in os.listdir(source):
                 self._note(os.path.join(path, name), before_ns, False)
             return
-        is_plain = stat.S_ISREG(found.st_mode)
-        is_linked = os.path.lexists(target) and os.path.samestat(found, os.lstat(target))
-        is_due = found.st_mtime_ns < before_ns and not os.path.lexists(target)
+        is_plain = stat.S_ISREG(status.st_mode)
+        is_linked = os.path.lexists(target) and os.path.samestat(status, os.lstat(target))
+        is_due = status.st_mtime_ns < before_ns and not os.path.lexists(target)
         os.makedirs(os.path.dirname(target), exist_ok=True)
         if is_rewritten and is_plain and (is_due or is_linked):
             self._copy(source, target)
-        elif is_due and (is_plain or stat.S_ISLNK(found.st_mode)):
+        elif is_due and (is_plain or stat.S_ISLNK(status.st_mode)):
             try:
                 os.link(source, target, follow_symlinks=False)
             except OSError:  # an external folder may span mounts, or have no hard links
-                if found.st_size > MAX_COPIED_BYTES:
+                if status.st_size > MAX_COPIED_BYTES:
                     raise
                 self._copy(source, target)
 
@@ -116,7 +119,7 @@ class Originals:
         times_ns: dict[str, int] = {}
         with contextlib.suppress(FileNotFoundError), open(self._directories) as file:
             for line in file:
-                with contextlib.suppress(ValueError):  # cut short by a death
+                with contextlib.suppress(ValueError):  # truncated by a crash
                     times_ns.setdefault(*json.loads(line))
         return times_ns
 
@@ -128,13 +131,14 @@ class Originals:
 
 
 class Guard:
-    """Notes what this process is about to change, until ``end``.
+    """An audit hook that backs up files before this process changes them, until ``end`` is called.
 
     Args:
-        seen_as: the path by which the script knows the working directory.
-        began_ns: files that were modified since then are the newcomer's own.
-        over: a file that ``end`` makes, for the guards of the script's other processes.
-        is_external: the folder may be huge and have other writers, so only what the script names and destroys is noted.
+        seen_as: the working directory's path as the script sees it.
+        began_ns: the newcomer's start time. Files modified since then are its own.
+        over: a marker file that ``end`` creates, to stop the guards of the script's other processes.
+        is_external: the folder may be huge and have other writers, so only files that the script names and destroys are
+            backed up.
     """
 
     def __init__(
@@ -146,11 +150,14 @@ class Guard:
         self._is_external, self._is_over = is_external, False
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """An audit hook: https://docs.python.org/3/library/audit_events.html"""
+        """Back up the files that the operation of a Python audit event is about to change.
+
+        The events are listed at https://docs.python.org/3/library/audit_events.html
+        """
         if self._is_over:
             return
         if self._is_external and event == "open" and arguments[2] & os.O_APPEND:
-            return  # putting a copy back would also take back what others append meanwhile
+            return  # restoring a copy would discard what others append in the meantime
         if event == "os.truncate" or (event == "open" and arguments[2] & os.O_ACCMODE):
             self.rewrites(arguments[0])
         elif event in _LINKED_EVENTS:
@@ -165,12 +172,12 @@ class Guard:
                 self._note(path, None, is_rewritten=False)
 
     def rewrites(self, path: Any) -> None:
-        """This file is about to be opened for writing."""
+        """Back up a file that is about to be opened for writing."""
         if not self._is_over:
             self._note(path, None, is_rewritten=True)
 
     def end(self) -> None:
-        """Put all back. What this process has open for writing continues at its end."""
+        """Restore all backups, and move this process's write offsets to the ends of the restored files."""
         self._is_over = True
         with open(self._over, "ab"):
             pass
@@ -181,22 +188,26 @@ class Guard:
                 if is_writer and self._within(os.readlink(f"/proc/self/fd/{name}")) in paths:
                     os.lseek(int(name), 0, os.SEEK_END)
 
-    def _note(self, given: Any, directory: int | None, *, is_rewritten: bool) -> None:
+    def _note(self, target: Any, directory: int | None, *, is_rewritten: bool) -> None:
         if getattr(self._own, "is_noting", False) or not isinstance(
-            given, (str, bytes, os.PathLike)
+            target, (str, bytes, os.PathLike)
         ):
             return
-        path = os.fsdecode(given)
+        path = os.fsdecode(target)
         if directory is not None and directory >= 0:
             path = os.path.join(f"/proc/self/fd/{directory}", path)
-        # A link is written through, but removed itself.
+        # A write follows a symlink, but a removal affects the link itself.
         parent, name = (path, "") if is_rewritten else os.path.split(os.path.normpath(path))
-        found = self._within(os.path.normpath(os.path.join(os.path.realpath(parent), name)))
-        if found is not None and "__pycache__" not in found and not os.path.exists(self._over):
+        relative_path = self._within(os.path.normpath(os.path.join(os.path.realpath(parent), name)))
+        if (
+            relative_path is not None
+            and "__pycache__" not in relative_path
+            and not os.path.exists(self._over)
+        ):
             self._own.is_noting = True
             try:  # any other error fails the script, which is better than the loss of a file
                 with contextlib.suppress(FileNotFoundError):
-                    self._originals.note(found, self._began_ns, is_rewritten=is_rewritten)
+                    self._originals.note(relative_path, self._began_ns, is_rewritten=is_rewritten)
             finally:
                 self._own.is_noting = False
 
@@ -206,7 +217,7 @@ class Guard:
 
 
 def _operands(command: Any, cwd: str) -> list[str]:
-    """Return the existing paths that ``rm`` or ``mv`` would take away, in a shell's line or a list of words."""
+    """Return the existing paths that ``rm`` or ``mv`` would remove, given a shell line or argument list."""
     is_line = isinstance(command, (str, bytes, os.PathLike))
     words = ["-c", os.fsdecode(command)] if is_line else list(map(os.fsdecode, command))
     if "-c" in words[:-1]:
@@ -218,16 +229,20 @@ def _operands(command: Any, cwd: str) -> list[str]:
     paths: list[str] = []
     for is_operator, group in itertools.groupby(words, lambda word: not word.strip("();<>|&")):
         program, *rest = group
-        named = [os.path.join(cwd, os.path.expanduser(one)) for one in rest if one[:1] != "-"]
-        program = "" if is_operator or not named else os.path.basename(program)
+        operands = [os.path.join(cwd, os.path.expanduser(word)) for word in rest if word[:1] != "-"]
+        program = "" if is_operator or not operands else os.path.basename(program)
         if program == "cd":
-            cwd = named[0]
-        elif program == "mv" and os.path.isdir(named[-1]):
-            replaced = [os.path.join(named[-1], os.path.basename(one)) for one in named[:-1]]
-            paths += [*named[:-1], *replaced]
+            cwd = operands[0]
+        elif program == "mv" and os.path.isdir(operands[-1]):
+            replaced = [
+                os.path.join(operands[-1], os.path.basename(source)) for source in operands[:-1]
+            ]
+            paths += [*operands[:-1], *replaced]
         elif program in ("rm", "mv"):
-            paths += named
-    return [one for path in paths for one in ([path] if os.path.lexists(path) else glob.glob(path))]
+            paths += operands
+    return [
+        match for path in paths for match in ([path] if os.path.lexists(path) else glob.glob(path))
+    ]
 
 
 def _below(top: str) -> Iterator[str]:
@@ -238,7 +253,7 @@ def _below(top: str) -> Iterator[str]:
 
 
 def _put_back(original: str, target: str) -> None:
-    """A file that is there keeps its inode: processes may have it open or mapped."""
+    """Restore one backup. An existing file keeps its inode, since processes may have it open or mapped."""
     os.makedirs(os.path.dirname(target), exist_ok=True)
     if os.path.islink(original) or os.path.islink(target) or not os.path.isfile(target):
         try:

@@ -1,7 +1,8 @@
-"""Keeps a new process away from the logs that other ranks of its node write, until it has caught up.
+"""Diversion of a newcomer's writes from logs that it shares with other ranks, until it has caught up.
 
-Many scripts empty their log, or write its header, on every rank. ``originals`` would put back a copy, and so lose the lines that
-a survivor adds meanwhile. Here the new process gets a scratch file, whose descriptors are later pointed at the log.
+Many scripts empty their log, or write its header, on every rank. ``originals`` would restore a copy, and lose the lines
+that a survivor adds in the meantime. Instead the newcomer gets a scratch file, whose descriptors are later pointed at
+the log.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _LOGS = (".log", ".out", ".err", ".txt", ".csv", ".tsv", ".jsonl", ".ndjson")
 
 
 def claims_of(claims: str, name: str) -> str:
-    """Return the folder with a file for each rank that writes a log, which is named from the top of the working directory."""
+    """Return the folder with one claim file per rank for the log ``name``, a working-directory path."""
     import hashlib
 
     return os.path.join(claims, hashlib.sha256(os.fsencode(name)).hexdigest())
@@ -36,7 +37,7 @@ def _scratch_file() -> int:
 
 
 class SharedLogs:
-    """The logs from which this process is diverted. The arguments are those of ``OpenFiles``."""
+    """The shared logs whose writes this process diverts to scratch files. Arguments match ``OpenFiles``."""
 
     def __init__(
         self, working_directory: Callable[[], str], claims: str, *, is_external: bool
@@ -70,7 +71,7 @@ class SharedLogs:
         return os.path.isdir(folder) and bool(set(os.listdir(folder)) - {os.environ["RANK"]})
 
     def _may_have_unseen_writers(self, path: str) -> bool:
-        """Go by the name in an external folder, since the claims of other nodes are not known here."""
+        """Return whether ``path`` looks like a log in an external folder, where other nodes' claims are unknown."""
         if not (self._is_external and path.endswith(_LOGS)) or path in self._created:
             return False
         import multiprocessing

@@ -1,1 +1,1 @@
-"""Adapts a script's process to its working directory, which may be a mount, a folder that is not ours, or one of several."""
+"""Script-side support for a working directory that may be a mount, external, or spread over nodes."""

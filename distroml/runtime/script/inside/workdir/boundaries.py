@@ -22,13 +22,16 @@ MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
 UNWATCHED_S = 2.0
-"""The same while no worker watches the directory, as between two generations."""
+"""The timeout for a declaration while no worker watches the directory, as between two generations."""
 KEEPING_S, KEEPING_POLL_S = 600.0, 0.005
 """How long training waits for a save to be committed."""
 
 
 class Boundaries:
-    """Without a worker that listens, nothing waits for long, and the script never fails for that."""
+    """The script's side of the shared-memory protocol that shows the worker when no save is in progress.
+
+    If no worker is listening, waits time out, and the script does not fail.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory, self._began_in = directory, "."
@@ -45,7 +48,7 @@ class Boundaries:
 
     @property
     def steps(self) -> int:
-        """The optimizer steps of this process in this generation."""
+        """The number of optimizer steps of this process in this generation."""
         return int(self._own_fields()[line.COUNT])
 
     @property
@@ -59,13 +62,13 @@ class Boundaries:
         return self._saves
 
     def begin_journal(self) -> None:
-        """Record writes from now on, if the folder is external. No worker watches such a one, or is waited for."""
+        """Start journaling writes if the working directory is external, in which case no worker scans it."""
         if self.external:
             self._journal = external.Journal(self._directory, self.external["folder"])
             self._journal.install()
 
     def pass_one(self) -> None:
-        """The calling thread has made an optimizer step, so it is not in the middle of a save."""
+        """Record an optimizer step, which shows that this thread is not saving, and pause if the worker asks."""
         if self._journal is not None:
             self._journal.end_save()
         if self._written_ns:
@@ -81,20 +84,23 @@ class Boundaries:
             self._hold(fields)
 
     def writes(self, path: object) -> None:
-        """The calling thread is about to write a file in native code."""
+        """Record that the calling thread is about to write ``path`` from native code."""
         if self._journal is not None:
             self._journal.writes(path)
         if self._threads is not None:
             self._threads.note(path)
 
     def has_written(self, file: Any) -> None:
-        """Date the next step after this file, so that the step shows it to be finished. A buffer in memory does not count."""
+        """Ensure that the next step is timestamped after this write, which marks the file as complete.
+
+        In-memory buffers are ignored.
+        """
         with contextlib.suppress(OSError, TypeError, ValueError):
             os.stat(file.fileno() if hasattr(file, "fileno") else file)
             self._written_ns = time.time_ns()
 
     def declare(self) -> None:
-        """Return when the worker has noted the files as they are."""
+        """Declare a save complete, and wait until the worker has recorded the files."""
         if self._journal is not None:
             self._journal.end_save()
         fields = self._own_fields()
@@ -111,13 +117,13 @@ class Boundaries:
             has_worker = now_s - heard_s < UNWATCHED_S and now_s - began_s < DECLARATION_S
 
     def watch_saves(self, *, watches: bool = True) -> None:
-        """From now on a save of the calling thread lasts until ``end_save`` or ``keep``."""
+        """Turn explicit save tracking on or off. While on, a save lasts until ``end_save`` or ``keep``."""
         if watches or self._threads is not None:
             self._own_fields()
             self._saving_threads().end_trainers_save(watches_on=watches)
 
     def end_save(self) -> None:
-        """The calling thread is between two saves, although no optimizer has made a step since the last."""
+        """Mark the calling thread's save as complete, without waiting for an optimizer step."""
         if self._threads is None or self._threads.trainers_save != []:
             self.watch_saves()
             _await_tick()
@@ -125,18 +131,18 @@ class Boundaries:
                 self._saved_ns = _touch(os.path.join(self._directory, line.SAVED))
 
     def has_saved(self) -> bool:
-        """Whether the thread that trains has written files of state since its last save was over."""
+        """Return whether the training thread has written checkpoint files since its last save ended."""
         return self._threads is not None and bool(self._threads.trainers_save)
 
     def keep(self) -> None:
-        """If this thread has saved, return when the node's files are committed, in this generation or a later one."""
+        """Wait until the node's files are committed, in this or a later generation, if this thread has saved."""
         if not self.has_saved():
             return
         self.end_save()
         self._await(line.KEPT)
 
     def await_agreement(self) -> None:
-        """Return when a restart of all ranks would find what was saved before the last ``end_save``."""
+        """Wait until a restart of all ranks would find what was saved before the last ``end_save``."""
         self._await(line.AGREED)
 
     def _await(self, mark: str) -> None:
@@ -182,10 +188,10 @@ class Boundaries:
     def _tell_saving(self, paths: list[str]) -> None:
         if self._pid == os.getpid():
             room = self._memory[line.FIELDS_BYTES :]
-            told = (
+            data = (
                 b"".join(os.fsencode(path) + b"\0" for path in paths)[-(len(room) - 2) :] + b"\0\0"
             )
-            room[: len(told)] = told
+            room[: len(data)] = data
 
     def _is_watched(self) -> bool:
         import fcntl
@@ -205,7 +211,7 @@ class Boundaries:
         return True
 
     def _own_fields(self) -> memoryview:
-        """A forked process gets its own."""
+        """Return the fields of this process's boundary file, creating it on first use and after a fork."""
         if self._pid != os.getpid():
             import mmap
 
@@ -219,7 +225,7 @@ class Boundaries:
         return self._fields
 
     def working_directory(self) -> str:
-        """By the path that this process knows it by."""
+        """Return the path of the working directory as this process sees it."""
         if self.external:
             return self.external["folder"]
         real = os.path.realpath(os.path.join(self._directory, line.FILES))
@@ -233,7 +239,7 @@ class Boundaries:
 
 
 def _await_tick(written_ns: int = 0) -> None:
-    """Until the clock of files has ticked, what was written by then, or by now, could not be distinguished from what follows."""
+    """Wait for the file clock to pass ``written_ns`` (default: now), so that later writes get a later time."""
     written_ns = written_ns or time.time_ns()
     while 0 <= written_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
         time.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""Follows a script's calls of ``torch.distributed.checkpoint``, through its public names only."""
+"""Tracking of a script's ``torch.distributed.checkpoint`` calls, through public names only."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ _STEPPING = (
     "get_optimizer_state_dict",
     "set_optimizer_state_dict",
 )
-"""These make a step without effect, so that a fresh optimizer creates its state."""
+"""The functions that run a no-op optimizer step to make a fresh optimizer create its state."""
 _POSITIONAL = ("process_group", "coordinator_rank", "no_dist")
-"""What ``save_state_dict`` takes after the state and the writer."""
+"""The positional parameters of ``save_state_dict`` after the state and the writer."""
 
 
 class CheckpointCalls:
-    """Tells the worker when a save begins and ends, and has other nodes' shards go where rank 0 expects them.
+    """Hooks that report distributed checkpoint saves to the worker, and send shards to rank 0's node.
 
     Args:
-        on_save: called by the thread that begins a save; returns its step, if the script's loop counts for itself.
+        on_save: called by the thread that starts a save; returns the step if the script's loop counts steps itself.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class CheckpointCalls:
 
     @property
     def is_in_call(self) -> bool:
-        """Whether the calling thread is within one, where a step is none of the training and ``torch.save`` writes no save."""
+        """Whether this thread is in a checkpoint call, where optimizer steps and ``torch.save`` are ignored."""
         return getattr(self._thread, "depth", 0) > 0
 
     def watch(self, imports: Imports) -> None:
@@ -99,7 +99,7 @@ class CheckpointCalls:
         return metadata
 
     def _async_save(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-        """The thread or process that writes calls ``save``."""
+        """Track an ``async_save`` until its future completes. Its background writer goes through ``save``."""
         with self._saving(_target_of(arguments, named)[1], named) as end:
             response = save(*arguments, **named)
         future = getattr(response, "upload_completion", response)
@@ -110,7 +110,7 @@ class CheckpointCalls:
     def _saving(
         self, folder: str | None, named: dict[str, Any]
     ) -> Iterator[Callable[[bool], None]]:
-        """Begin a save, and yield the function that ends it, with whether it has succeeded."""
+        """Register a save, and yield a callback that ends it and takes whether it succeeded."""
         path = None if self._boundaries.external else self._joint.relative(folder)
         saves = self._boundaries.saves
         saves.catch_up()
@@ -135,7 +135,7 @@ class CheckpointCalls:
             raise
 
     def _is_joint(self, folder: str | None, named: dict[str, Any]) -> bool:
-        """Whether rank 0 coordinates a save into the job's own working directory."""
+        """Return whether this is a multi-rank save, coordinated by rank 0, into the job's own directory."""
         dist: Any = sys.modules["torch.distributed"]
         if self._boundaries.external or self._joint.relative(folder) is None:
             return False
@@ -148,7 +148,7 @@ class CheckpointCalls:
 
     @contextlib.contextmanager
     def _uploading(self, writer: Any) -> Iterator[None]:
-        """Have a writer upload what it has written, after all that a subclass does with those files."""
+        """Make ``writer`` upload its files after ``write_data``, including any subclass's work, has finished."""
         write_data, own = writer.write_data, vars(writer).get("write_data")
 
         def write_and_upload(plan: Any, *arguments: Any, **named: Any) -> Any:
@@ -187,14 +187,14 @@ class CheckpointCalls:
 def _target_of(arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, str | None]:
     """Return the writer that a save was given, and its directory if that is on a local file system."""
     writer = arguments[1] if len(arguments) > 1 else named.get("storage_writer")
-    given = named.get("checkpoint_id") or getattr(writer, "path", None)
-    is_local = isinstance(given, (str, os.PathLike)) and "://" not in str(given)
-    return writer, os.fsdecode(given) if is_local else None  # type: ignore[arg-type]
+    target = named.get("checkpoint_id") or getattr(writer, "path", None)
+    is_local = isinstance(target, (str, os.PathLike)) and "://" not in str(target)
+    return writer, os.fsdecode(target) if is_local else None  # type: ignore[arg-type]
 
 
 def _files_of(folder: str, plan: Any, results: list[Any]) -> list[str]:
     """Return the files that a rank has written. One that has nothing to save writes a file that no result names."""
-    names = {getattr(one.storage_data, "relative_path", "") for one in results}
+    names = {getattr(result.storage_data, "relative_path", "") for result in results}
     files = {os.path.join(folder, name) for name in names}
     if prefix := getattr(plan.storage_data, "prefix", ""):
         files.add(os.path.join(folder, f"{prefix}0{SHARD_SUFFIX}"))

@@ -1,4 +1,4 @@
-"""Tells the worker what a script writes into an external folder, which is too large to scan and may have other writers.
+"""A journal of a script's writes to an external folder, which is too large to scan and may be shared.
 
 ``workspace.external`` is the worker's side.
 """
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 MAX_PATHS = 64
-"""How many files, directories and TensorBoard files the journal has of each; the oldest are forgotten."""
+"""The journal's limit on files, on directories and on TensorBoard files. The oldest are dropped."""
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
@@ -32,9 +32,9 @@ def settings(directory: str) -> dict[str, str]:
 
 
 def own_file(name: str) -> str:
-    """Return the path for a file that we write unasked: in the working directory, unless that is external.
+    """Return the path for a file that DistroML writes: in the working directory, unless that is external.
 
-    There it would be in the user's way, and another run would take it for its own.
+    In an external directory it would be in the user's way, and another run would mistake it for its own.
     """
     directory = os.environ.get(line.DIRECTORY, "")
     is_external = directory and settings(directory)
@@ -42,7 +42,7 @@ def own_file(name: str) -> str:
 
 
 class Journal:
-    """Records the latest writes of this process in a file, before they happen. It never fails the script."""
+    """A write-ahead record of the paths that this process wrote most recently. It never fails the script."""
 
     def __init__(self, directory: str, folder: str) -> None:
         self._folder, self._pid = os.path.join(folder, ""), os.getpid()
@@ -87,21 +87,21 @@ class Journal:
                 self._files.pop(path, None)
         self._store()
 
-    def _makes(self, given: Any) -> None:
-        path = self._absolute(given)
+    def _makes(self, target: Any) -> None:
+        path = self._absolute(target)
         if not self._may_be_save(path) or os.path.lexists(path):
             return
         parent, name = os.path.split(path)
         series = name.translate(_WITHOUT_DIGITS)
         if series != name:
             with contextlib.suppress(OSError, ValueError), os.scandir(parent) as others:
-                is_first = all(one.name.translate(_WITHOUT_DIGITS) != series for one in others)
+                is_first = all(entry.name.translate(_WITHOUT_DIGITS) != series for entry in others)
                 self._add(self._directories, path[len(self._folder) :], is_first)
 
-    def _absolute(self, given: Any) -> str:
-        """Return an empty string for a descriptor or a buffer, and in a forked process such as a data loader's."""
+    def _absolute(self, target: Any) -> str:
+        """Return the absolute path, or "" for a descriptor or buffer, and in a fork such as a loader worker."""
         try:
-            return os.path.abspath(os.fsdecode(given)) if os.getpid() == self._pid else ""
+            return os.path.abspath(os.fsdecode(target)) if os.getpid() == self._pid else ""
         except (TypeError, ValueError, OSError):
             return ""
 
@@ -122,9 +122,9 @@ class Journal:
 
     def _store(self) -> None:
         # No lock: a signal handler may save while its own thread is in here.
-        following = f"{self._path}.{_thread.get_ident()}"
+        temporary = f"{self._path}.{_thread.get_ident()}"
         written = [self._files.copy(), self._directories.copy(), list(self._event_files)]
         with contextlib.suppress(OSError):
-            with open(following, "w") as file:
+            with open(temporary, "w") as file:
                 file.write(json.dumps(written))
-            os.replace(following, self._path)
+            os.replace(temporary, self._path)

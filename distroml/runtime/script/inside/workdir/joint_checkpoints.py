@@ -1,6 +1,6 @@
-"""Keeps each checkpoint that several nodes write together whole on the node of rank 0.
+"""Assembly of each multi-node checkpoint on the node of rank 0.
 
-Other nodes upload their shards before the save completes, and read from there what they lack or have in another version.
+Other nodes upload their shards before the save completes, and read missing or stale files from that node.
 """
 
 from __future__ import annotations
@@ -26,17 +26,19 @@ SHARD_SUFFIX = ".distcp"
 
 
 class JointCheckpoints:
-    """One process's part in them. On a single node, and outside of the working directory, it does nothing.
+    """One process's uploads and downloads for checkpoints that several nodes write together.
+
+    It does nothing on a single node, or outside the working directory.
 
     Args:
-        directory: that of ``line.DIRECTORY``.
-        working_directory: returns its path.
+        directory: the program directory (``line.DIRECTORY``).
+        working_directory: returns the path of the working directory.
     """
 
     def __init__(self, directory: str, working_directory: Callable[[], str]) -> None:
         self._directory, self._working_directory = directory, working_directory
         self._saved: dict[str, bool] = {}
-        """The directories that this process has saved into, and whether rank 0's node lacked each after the last save."""
+        """The directories saved into, each with whether it was missing on rank 0's node after the last save."""
 
     def watch_files(self) -> None:
         """Follow renames of checkpoints, and reads of shards that bypass torch's reader."""
@@ -51,7 +53,7 @@ class JointCheckpoints:
         sys.addaudithook(on_event)
 
     def relative(self, given: Any) -> str | None:
-        """Return a path as it is from the top of the working directory, or None if it is not in there."""
+        """Return a path relative to the working directory, or None if it is outside."""
         try:
             path = os.path.realpath(os.fsdecode(given))
         except (TypeError, ValueError):
@@ -77,9 +79,10 @@ class JointCheckpoints:
                         first.upload(file, path)
 
     def delete_dropped(self) -> None:
-        """Free the disk space of the checkpoints that rank 0 has renamed or deleted. Call it after each save.
+        """Delete the local copies of checkpoints that rank 0 has renamed or deleted. Call it after each save.
 
-        One stays until a second save has found it dropped: a script for separate disks deletes it by itself, and would fail.
+        A copy stays until two saves have found it missing, because a script written for separate disks deletes it too,
+        and would fail.
         """
         nodes = self._nodes()
         if nodes is None or nodes.is_first or os.environ.get("LOCAL_RANK") != "0":
@@ -118,9 +121,11 @@ class JointCheckpoints:
                 first.download(path, self._absolute(path), nodes.scratch)
 
     def _gather(self, source: Any) -> None:
-        """Before rank 0's node renames or copies a checkpoint, fetch what other nodes have put into its directory."""
+        """Fetch other nodes' files in a checkpoint directory, before rank 0's node renames or copies it."""
         path = self.relative(source)
-        if path is None or not any(f"{one}/".startswith(f"{path}/") for one in list(self._saved)):
+        if path is None or not any(
+            f"{folder}/".startswith(f"{path}/") for folder in list(self._saved)
+        ):
             return
         nodes = self._nodes()
         if nodes is None or not nodes.is_first:
@@ -136,7 +141,7 @@ class JointCheckpoints:
         return os.path.join(self._working_directory(), path)
 
     def _nodes(self) -> Nodes | None:
-        """Read the list each time, since a process may outlive its generation."""
+        """Return the job's nodes, or None if it has one. Not cached: a process may outlive its generation."""
         try:
             return Nodes(self._directory)
         except OSError:
@@ -144,7 +149,7 @@ class JointCheckpoints:
 
 
 def _is_current(file: str, remote: RemoteFile, began_ns: int) -> bool:
-    """Whether a local file is the same as the remote one, or belongs to a checkpoint that this node has saved by itself."""
+    """Return whether a local file matches the remote one, or is from a checkpoint this node saved alone."""
     try:
         status = os.stat(file)
     except OSError:
@@ -153,8 +158,8 @@ def _is_current(file: str, remote: RemoteFile, began_ns: int) -> bool:
         return True
     folder = glob.escape(os.path.dirname(file))
     metadata = (
-        one
+        path
         for name in (".metadata", "__*.metadata")
-        for one in glob.glob(os.path.join(folder, name))
+        for path in glob.glob(os.path.join(folder, name))
     )
-    return not remote.is_joint and any(os.stat(one).st_mtime_ns >= began_ns for one in metadata)
+    return not remote.is_joint and any(os.stat(path).st_mtime_ns >= began_ns for path in metadata)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 SILENCE_S = 600.0
-"""How long the other end may say nothing, as while its disk is busy. The loss of its node ends this process much sooner."""
+"""The socket timeout, which allows for a busy disk. Losing the peer's node ends this process much sooner."""
 CHUNK_BYTES = 1024 * 1024
 BUFFER_BYTES = 64 * 1024
 MAX_LINE_BYTES = 16 * 1024 * 1024
@@ -44,7 +44,10 @@ class Nodes:
 
 
 class Connection:
-    """Sends requests to one node. Paths are relative to the working directory, and all methods raise ``OSError``."""
+    """A client of one node's file server.
+
+    Paths are relative to the working directory, and all methods may raise ``OSError``.
+    """
 
     def __init__(self, server: str) -> None:
         self._key, _, self._address = server.partition("@")
@@ -58,7 +61,7 @@ class Connection:
         self._socket.close()
 
     def upload(self, source: str, path: str) -> None:
-        """Return when that node has the file whole, with its time of modification."""
+        """Upload a file with its modification time, and wait until the node has stored it completely."""
         with open(source, "rb") as file:
             status = os.fstat(file.fileno())
             self._send("upload", path=path, size=status.st_size, modified_ns=status.st_mtime_ns)
@@ -72,7 +75,7 @@ class Connection:
         return RemoteFile(self, path, **self._response(path))
 
     def download(self, path: str, target: str, scratch: str) -> None:
-        """Copy a file to ``target``, where it appears whole."""
+        """Download a file and atomically move it to ``target``."""
         source = self.open(path)
         partial = os.path.join(scratch, os.urandom(8).hex())
         try:

@@ -16,25 +16,25 @@ if TYPE_CHECKING:
     from typing import Any
 
 MOUNTED_AT, MOUNTED_FROM = "DISTROML_MOUNTED_AT", "DISTROML_MOUNTED_FROM"
-"""Variables: the run's directory as scripts see it, and its real path."""
+"""The variables with the run's directory as scripts see it, and with its real path."""
 
 
 def install() -> None:
-    """Called once, as the interpreter starts."""
+    """Patch ``os.rename``, ``os.replace`` and ``os.link`` to work across the mount. Called once at startup."""
     seen, real = os.environ.get(MOUNTED_AT), os.environ.get(MOUNTED_FROM)
     if not seen or not real:
         return
     for name in ("rename", "replace", "link"):
         function = getattr(os, name)
         retrying = _Retrying(function, seen, real)
-        for able in (os.supports_dir_fd, os.supports_follow_symlinks):
-            if function in able:
-                able.add(retrying)
+        for supported in (os.supports_dir_fd, os.supports_follow_symlinks):
+            if function in supported:
+                supported.add(retrying)
         setattr(os, name, retrying)
 
 
 class _Retrying:
-    """Like a built-in function, and unlike a Python function, it is not bound as a method in a class."""
+    """A wrapper that retries a cross-device error with real paths. Like a built-in, it is never bound."""
 
     def __init__(self, function: Callable[..., None], seen: str, real: str) -> None:
         functools.update_wrapper(self, function)
@@ -58,13 +58,13 @@ class _Retrying:
             error.filename, error.filename2 = os.fspath(src), os.fspath(dst)
             raise
 
-    def _real_path(self, given: Any, directory: int | None) -> Any:
-        """Its last part is not resolved: that may be a link which is itself to be moved."""
-        path = os.fsdecode(given)
+    def _real_path(self, target: Any, directory: int | None) -> Any:
+        """Translate a path in the mount to its real path. The last part may be a symlink and stays unresolved."""
+        path = os.fsdecode(target)
         if directory is not None:
             path = os.path.join(f"/proc/self/fd/{directory}", path)
         parent = os.path.dirname(path.rstrip(os.sep))
         resolved = os.path.realpath(parent) + os.sep
         if not resolved.startswith(self._seen + os.sep):
-            return given
+            return target
         return self._real + resolved[len(self._seen) :] + path[len(parent) :]

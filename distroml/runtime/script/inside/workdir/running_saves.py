@@ -1,4 +1,4 @@
-"""Tells the worker into which directories this process is saving distributed checkpoints. ``detection.boundaries`` reads that."""
+"""A status file that lists the distributed checkpoints being saved, read by ``detection.boundaries``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
     from typing import Any
 
 STEPS_AFTER_FAILURE = 2
-"""A failed save counts as running until the script has made so many steps: one more may succeed although a peer is dead."""
+"""The number of steps for which a failed save still counts as running.
+
+One step is not enough, because it may succeed although a peer is dead.
+"""
 
 
 class _Checkpoint:
@@ -27,10 +30,10 @@ class _Checkpoint:
 
 
 class RunningSaves:
-    """Any thread may call it.
+    """A thread-safe record of this process's unfinished distributed checkpoints, published to the worker.
 
     Args:
-        own_file: the path of this process's file of boundaries.
+        own_file: the path of this process's boundary file.
     """
 
     def __init__(self, own_file: str) -> None:
@@ -43,16 +46,16 @@ class RunningSaves:
 
     @property
     def paths(self) -> list[str]:
-        """The directories of the unfinished saves, from the top of the working directory."""
+        """The directories of the unfinished saves, relative to the working directory."""
         with self._lock:
-            return sorted({path for one in self._unfinished for path in one.paths})
+            return sorted({path for checkpoint in self._unfinished for path in checkpoint.paths})
 
     def is_under_way(self, folder: str) -> bool:
         with self._lock:
-            return any(folder in one.running for one in self._unfinished)
+            return any(folder in checkpoint.running for checkpoint in self._unfinished)
 
     def begin(self, folder: str, path: str | None, step: int) -> None:
-        """Record a save into ``folder``, which is at ``path`` in the working directory, if it is there."""
+        """Record the start of a save into ``folder``. ``path`` is its working-directory path, or None."""
         with self._lock:
             checkpoint = self._newest
             if checkpoint is None or checkpoint.step != step or not step:
@@ -79,7 +82,7 @@ class RunningSaves:
             self._drop_finished()
 
     def catch_up(self) -> None:
-        """End the saves whose futures are done. A future wakes those that wait for it before it calls back."""
+        """End the saves whose futures are done, since a future wakes its waiters before it runs callbacks."""
         for future in list(self._futures):
             if future.done():
                 self._on_done(future)
@@ -97,10 +100,14 @@ class RunningSaves:
                 end(not future.cancelled() and future.exception() is None)
 
     def _drop_finished(self) -> None:
-        left = [one for one in self._unfinished if one.running or one.steps_to_wait]
-        if len(left) < len(self._unfinished):
-            self._finished += len(self._unfinished) - len(left)
-            self._unfinished = left
+        remaining = [
+            checkpoint
+            for checkpoint in self._unfinished
+            if checkpoint.running or checkpoint.steps_to_wait
+        ]
+        if len(remaining) < len(self._unfinished):
+            self._finished += len(self._unfinished) - len(remaining)
+            self._unfinished = remaining
             self._tell()
 
     def _tell(self) -> None:

@@ -19,7 +19,7 @@ _open: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Epochs:
-    """Yields what ``for epoch in count(): sampler.set_epoch(epoch); yield from loader`` would."""
+    """An endless, resumable sequence of a loader's batches that calls ``set_epoch`` for each epoch."""
 
     def __init__(self, loader: Any) -> None:
         self.loader, self._epoch = loader, 0
@@ -79,7 +79,7 @@ class Epochs:
 
 @functools.cache
 def watch_iterators() -> None:
-    """From now on, note which iterators of loaders are in the middle of an epoch."""
+    """Start tracking which loader iterators are in the middle of an epoch."""
 
     def next_batch(plain: Callable[[Any], Any], iterator: Any) -> Any:
         _open.discard(iterator)
@@ -91,5 +91,5 @@ def watch_iterators() -> None:
 
 
 def open_iterators() -> list[Any]:
-    """Return those, except the ones of ``Epochs``."""
+    """Return the loader iterators that are in the middle of an epoch, except those of ``Epochs``."""
     return list(_open)

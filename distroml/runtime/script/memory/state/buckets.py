@@ -1,7 +1,7 @@
-"""Gives a new DDP wrapper the buckets that the lost one had. On three ranks or more, they decide the order of each sum.
+"""Restoring DDP's bucket layout, which determines the order of summation on three or more ranks.
 
-DDP regroups its buckets after its first backward pass, by the order in which the gradients came. So that order is recorded,
-and shown to a new wrapper in a pass of zeros.
+DDP rebuilds its buckets after the first backward pass, in the order in which the gradients arrived. That order is
+recorded, and replayed to a new wrapper in a backward pass of zeros.
 """
 
 from __future__ import annotations
@@ -13,16 +13,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 
 class Buckets:
-    """Watches one wrapper from before its first step."""
+    """The gradient order of one DDP wrapper, as a stateful object. Create it before the first step."""
 
     def __init__(self, wrapper: DistributedDataParallel) -> None:
         self._wrapper = wrapper
-        self._parameters = [one for one in wrapper.module.parameters() if one.requires_grad]
+        self._parameters = [
+            parameter for parameter in wrapper.module.parameters() if parameter.requires_grad
+        ]
         self._order: dict[int, None] = {}
         regroups = not (wrapper.find_unused_parameters or wrapper.static_graph)
         self._hooks = [
-            one.register_post_accumulate_grad_hook(partial(self._note, at))
-            for at, one in enumerate(self._parameters if regroups else ())
+            parameter.register_post_accumulate_grad_hook(partial(self._note, index))
+            for index, parameter in enumerate(self._parameters if regroups else ())
         ]
 
     def state_dict(self) -> tuple[list[int], bool]:
@@ -31,7 +33,7 @@ class Buckets:
         return list(self._order), self._wrapper.require_forward_param_sync
 
     def load_state_dict(self, state: tuple[list[int], bool]) -> None:
-        """All ranks call this together. It clears the gradients."""
+        """Replay the saved gradient order, and clear the gradients. All ranks must call this together."""
         order, self._wrapper.require_forward_param_sync = state
         if order:
             self._stop_watching()
@@ -39,14 +41,14 @@ class Buckets:
             reducer = self._wrapper.reducer
             with torch.enable_grad():
                 # Autograd begins with what was computed last.
-                terms = [self._parameters[at].sum() * 0 for at in reversed(order)]
+                terms = [self._parameters[index].sum() * 0 for index in reversed(order)]
                 reducer.prepare_for_forward()
                 reducer.prepare_for_backward([])
                 torch.autograd.backward(terms)
             self._wrapper.zero_grad()
 
-    def _note(self, at: int, parameter: torch.Tensor) -> None:
-        self._order[at] = None
+    def _note(self, index: int, parameter: torch.Tensor) -> None:
+        self._order[index] = None
 
     def _stop_watching(self) -> None:
         while self._hooks:

@@ -1,4 +1,4 @@
-"""Finds a script's models and optimizers for ``distroml.steps``, and keeps all else that its steps change."""
+"""Discovery of a script's models, optimizers and other state for ``distroml.steps``."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class ScriptObjects:
-    """Make it as the loop begins, in the script's thread.
+    """The script's models and optimizers, with a ``state_dict`` for everything else that its steps change.
+
+    Create it on the script's thread when the loop starts.
 
     Args:
-        objects: what the script has passed, by name. Models, optimizers and loaders among its variables count too.
+        objects: the objects that the script passed, by name. Models, optimizers and loaders among its variables are
+            included too.
     """
 
     def __init__(self, objects: Mapping[str, Any], epochs: Epochs | None) -> None:
@@ -33,27 +36,27 @@ class ScriptObjects:
         self._callers = Callers()
         named = {
             **self._objects,
-            **{f"{root} {name}": one for root, name, one in self._variables()},
+            **{f"{root} {name}": value for root, name, value in self._variables()},
         }
         self.modules, self.optimizers = _of_type(named, nn.Module), _of_type(named, Optimizer)
         self._engines = shards.engines_among([*self.modules.values()])
         self._stateful = {
-            name: one
-            for name, one in self._objects.items()
-            if has_state_dict(one) and not isinstance(one, nn.Module | Optimizer)
-            if not any(engine.owns(one) for engine in self._engines)
+            name: value
+            for name, value in self._objects.items()
+            if has_state_dict(value) and not isinstance(value, nn.Module | Optimizer)
+            if not any(engine.owns(value) for engine in self._engines)
         }
         self._loaders = PersistentLoaders()
-        for name, one in _of_type(named, DataLoader).items():
-            if name not in self._stateful and not (epochs and one is epochs.loader):
-                self._loaders.add(one, name)
+        for name, loader in _of_type(named, DataLoader).items():
+            if name not in self._stateful and not (epochs and loader is epochs.loader):
+                self._loaders.add(loader, name)
         self._watched = Variables(self._roots, self._apart, self._ignores)
         batches.watch_iterators()
 
     def state_dict(self) -> dict[str, Any]:
         self._watched.scan(is_thorough=True)
         return {
-            "stateful": {name: one.state_dict() for name, one in self._stateful.items()},
+            "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
             "iterators": self._iterators(),
             "epochs": self._epochs and self._epochs.state_dict(),
             "loaders": self._loaders.state_dict(but=()),
@@ -62,8 +65,8 @@ class ScriptObjects:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         self._watched.load_what_fits(saved["variables"])  # fetching batches may read them
-        for name, one in self._stateful.items():
-            one.load_state_dict(saved["stateful"][name])
+        for name, stateful in self._stateful.items():
+            stateful.load_state_dict(saved["stateful"][name])
         roots = self._callers.roots()
         for loader, places in saved["iterators"].items():
             iterator = iter(self._stateful[loader])
@@ -78,41 +81,45 @@ class ScriptObjects:
         """Return the variables that hold the iterator of each loader with a ``state_dict``. Report any other open iterator."""
         loaders = {
             id(iterator): name
-            for name, one in self._stateful.items()
-            if isinstance(one, DataLoader)
-            for iterator in vars(one).values()
+            for name, loader in self._stateful.items()
+            if isinstance(loader, DataLoader)
+            for iterator in vars(loader).values()
             if isinstance(iterator, Iterator)
         }
-        found: dict[str, list[tuple[str, str]]] = {}
-        for root, name, one in self._variables():
-            if id(one) in loaders:
-                found.setdefault(loaders[id(one)], []).append((root, name))
-        is_lost = any(loaders.get(id(one)) not in found for one in batches.open_iterators())
+        holders: dict[str, list[tuple[str, str]]] = {}
+        for root, name, value in self._variables():
+            if id(value) in loaders:
+                holders.setdefault(loaders[id(value)], []).append((root, name))
+        is_lost = any(
+            loaders.get(id(iterator)) not in holders for iterator in batches.open_iterators()
+        )
         log.at_risk(
             "iterators",
             "it reads a DataLoader whose position a snapshot cannot hold" * is_lost,
             "write 'for step, batch in distroml.steps(..., batches=loader)'",
         )
-        return found
+        return holders
 
     def _variables(self) -> Iterator[tuple[str, str, object]]:
-        """Yield each variable of the script's running functions and modules, after the name of its function or module."""
+        """Yield (scope name, variable name, value) for the script's running functions and modules."""
         for root, scope in self._callers.roots().items():
-            for name, one in members.members_of(scope).items():
-                yield root, str(name), one
+            for name, value in members.members_of(scope).items():
+                yield root, str(name), value
 
     def _roots(self) -> dict[str, object]:
         kept = self._stateful.keys() | self.optimizers.keys()
         passed = {
-            name: one
-            for name, one in self._objects.items()
-            if name not in kept and not any(one is part for part in self._of_engines())
+            name: value
+            for name, value in self._objects.items()
+            if name not in kept and not any(value is part for part in self._of_engines())
         }
-        models = {f"model of engine {at}": one.model for at, one in enumerate(self._engines)}
+        models = {
+            f"model of engine {index}": engine.model for index, engine in enumerate(self._engines)
+        }
         return passed | models | self._callers.roots()
 
     def _of_engines(self) -> list[object]:
-        return [part for one in self._engines for part in one.parts]
+        return [part for engine in self._engines for part in engine.parts]
 
     def _apart(self) -> Iterator[object]:
         for module in self.modules.values():
@@ -124,7 +131,7 @@ class ScriptObjects:
         yield from self._of_engines()
 
     def _ignores(self, owner: object, name: str) -> bool:
-        """Leave out what is not read again, and the handles of work that ends with its process."""
+        """Return whether to skip a variable: one that is never read again, or a future tied to this process."""
         if self._callers.is_dead(owner, name):
             return True
         value = dict.get(owner, name) if isinstance(owner, dict) else None
@@ -132,20 +139,20 @@ class ScriptObjects:
 
 
 def _flattened(objects: Mapping[str, Any]) -> dict[str, Any]:
-    """Name the items of lists such as ``optimizer=[first, second]``."""
-    found: dict[str, Any] = {}
-    for name, one in objects.items():
-        if isinstance(one, list | tuple) and one and all(map(has_state_dict, one)):
-            found |= {f"{name}[{at}]": item for at, item in enumerate(one)}
-        elif one is not None:
-            found[name] = one
-    return found
+    """Expand lists such as ``optimizer=[first, second]`` into separately named items, and drop None."""
+    flat: dict[str, Any] = {}
+    for name, value in objects.items():
+        if isinstance(value, list | tuple) and value and all(map(has_state_dict, value)):
+            flat |= {f"{name}[{index}]": item for index, item in enumerate(value)}
+        elif value is not None:
+            flat[name] = value
+    return flat
 
 
 def _of_type(named: Mapping[str, Any], kind: type) -> dict[str, Any]:
-    """Return each such object once, under its first name."""
+    """Return each distinct object of type ``kind``, under its first name."""
     names: dict[int, str] = {}
-    for name, one in named.items():
-        if issubclass(type(one), kind):
-            names.setdefault(id(one), name)
+    for name, value in named.items():
+        if issubclass(type(value), kind):
+            names.setdefault(id(value), name)
     return {name: named[name] for name in names.values()}

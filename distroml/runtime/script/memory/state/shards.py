@@ -1,4 +1,4 @@
-"""Reaches a rank's own shards in the libraries whose ``state_dict`` does not give them: FSDP1 and DeepSpeed."""
+"""Access to a rank's own shards under FSDP1 and DeepSpeed, whose ``state_dict`` does not expose them."""
 
 from __future__ import annotations
 
@@ -17,50 +17,56 @@ _COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_st
 
 def state_dict_of(model: nn.Module) -> dict[str, Any]:
     """Return a model's ``state_dict``, or nothing if that would gather the shards of all ranks."""
-    is_hidden = any(hasattr(one, "ds_tensor") for one in model.parameters()) or any(
-        torch_compat.flat_shard(one) is not None for one in model.modules()
+    is_hidden = any(hasattr(parameter, "ds_tensor") for parameter in model.parameters()) or any(
+        torch_compat.flat_shard(module) is not None for module in model.modules()
     )
     return {} if is_hidden else dict(model.state_dict())
 
 
 def own_parameters(state: ModelState) -> dict[str, Tensor]:
     """Return this rank's part of the parameters, without a copy or a collective."""
-    found = {name: one for name, one in state.parameters.items() if not is_gathered(one)}
-    for name, one in state.parameters.items():
-        if hasattr(one, "ds_tensor"):
-            found[name] = one.ds_tensor
+    parameters = {
+        name: parameter
+        for name, parameter in state.parameters.items()
+        if not is_gathered(parameter)
+    }
+    for name, parameter in state.parameters.items():
+        if hasattr(parameter, "ds_tensor"):
+            parameters[name] = parameter.ds_tensor
     for name, module in state.modules.items():
         if (shard := torch_compat.flat_shard(module)) is not None:
-            found[f"{name} (flattened)"] = shard
-    return found
+            parameters[f"{name} (flattened)"] = shard
+    return parameters
 
 
 def is_gathered(parameter: Tensor) -> bool:
-    """Whether a parameter holds a shard at some times and the whole at others, so that only ``own_parameters`` has its value."""
+    """Return whether a parameter alternates between sharded and gathered; ``own_parameters`` has its value."""
     return hasattr(parameter, "ds_tensor") or torch_compat.is_flattened(parameter)
 
 
 def engines_among(modules: list[nn.Module]) -> list[Engine]:
     kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ())
-    return [Engine(one) for one in modules if isinstance(one, kind)]
+    return [Engine(module) for module in modules if isinstance(module, kind)]
 
 
 class Engine:
-    """What an engine of DeepSpeed has beside its model: its counters, its scheduler, and this rank's partition of the optimizer."""
+    """A DeepSpeed engine's counters, scheduler and local optimizer partition, as a stateful object."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
         self.model, self.optimizer = engine.module, engine.optimizer
         self.parts = [
-            one for one in (engine, engine.optimizer, engine.lr_scheduler) if one is not None
+            part for part in (engine, engine.optimizer, engine.lr_scheduler) if part is not None
         ]
-        """The objects that this one stands for."""
-        self._is_zero = any(one.__name__ == "ZeROOptimizer" for one in type(self.optimizer).__mro__)
+        """The DeepSpeed objects whose state this object saves."""
+        self._is_zero = any(
+            base.__name__ == "ZeROOptimizer" for base in type(self.optimizer).__mro__
+        )
 
     def owns(self, optimizer: object) -> bool:
-        """Whether this object restores that optimizer. It leaves a plain one, which DeepSpeed has not wrapped, to the caller."""
+        """Return whether this engine restores ``optimizer``. One that DeepSpeed has not wrapped is the caller's."""
         return not isinstance(self.optimizer, Optimizer) and any(
-            optimizer is one for one in (self.optimizer, self._engine.basic_optimizer)
+            optimizer is candidate for candidate in (self.optimizer, self._engine.basic_optimizer)
         )
 
     def state_dict(self) -> dict[str, Any]:
@@ -74,7 +80,7 @@ class Engine:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """All ranks call this together, after their weights are restored."""
+        """Restore the engine's state. All ranks must call this together, after their weights are restored."""
         engine = self._engine
         for name, value in state["counters"].items():
             setattr(engine, name, value)

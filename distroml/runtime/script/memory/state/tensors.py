@@ -1,4 +1,4 @@
-"""Turns a rank's state into blobs that are named by their contents, and back."""
+"""Conversion of a rank's state to content-addressed blobs, and back."""
 
 from __future__ import annotations
 
@@ -36,39 +36,39 @@ _Find = Callable[[Digest], Tensor]
 
 
 class Captured(NamedTuple):
-    """A rank's state. The tensors are the script's own, so they must be copied before it goes on."""
+    """A rank's state as blobs. They alias the script's tensors, so copy them before it continues."""
 
     blobs: dict[Digest, Tensor]
-    """The outline comes first."""
+    """The blobs by digest, starting with the outline."""
     frozen: set[Digest]
 
 
 class _Outline(NamedTuple):
-    """Describes a rank's state, and refers to its blobs."""
+    """The manifest of a rank's state, which refers to its other blobs."""
 
     position: bytes
     buckets: list[Any]
     tensors: list[tuple[Digest, torch.dtype, tuple[int, ...]]]
-    """The parameters, then those of the three pickles."""
+    """The digest, dtype and shape of the parameters, then of the tensors in the three pickles."""
     parameters: list[str]
     models: bytes
     optimizers: bytes
     others: bytes
     trained_count: int
-    """So many tensors belong to the models and optimizers."""
+    """The number of leading ``tensors`` that belong to the models and optimizers."""
 
 
 def position_in(outline: Digest, find: _Find) -> Any:
-    """Return what ``capture`` was given, which a loop may need before it has any state to restore."""
+    """Return the ``position`` passed to ``capture``, which a loop may need before it can restore state."""
     return pickling.loads(_outline(outline, find).position)
 
 
 class State:
-    """All that the steps of a loop change. Make it before the first step.
+    """Everything that a loop's steps change, convertible to and from blobs. Create it before the first step.
 
     Args:
-        optimizers: those of torch, or wrappers that have one as ``optimizer``.
-        others: all else. It is restored after the models and optimizers, and before the random generators.
+        optimizers: torch optimizers, or wrappers that expose one as ``optimizer``.
+        others: all remaining state. It is restored after the models and optimizers, and before the random generators.
     """
 
     def __init__(
@@ -78,36 +78,41 @@ class State:
         others: Stateful | Accessors,
     ) -> None:
         self._modules, self._others = _outermost(modules), others
-        submodules = [one for module in self._modules.values() for one in module.modules()]
+        submodules = [child for module in self._modules.values() for child in module.modules()]
         self._engines = shards.engines_among(submodules)
         self._optimizers = [
-            one
-            for one in optimizers_within(optimizers.values())
-            if not any(engine.owns(one) for engine in self._engines)
+            optimizer
+            for optimizer in optimizers_within(optimizers.values())
+            if not any(engine.owns(optimizer) for engine in self._engines)
         ]
-        wrappers = [one for one in submodules if isinstance(one, DistributedDataParallel)]
-        self._buckets = [Buckets(one) for one in wrappers]
+        wrappers = [module for module in submodules if isinstance(module, DistributedDataParallel)]
+        self._buckets = [Buckets(wrapper) for wrapper in wrappers]
         self._randomness = Randomness({})
 
     @property
     def optimizers(self) -> list[Optimizer]:
-        """Those of torch that make the updates."""
-        found = [*self._optimizers, *(innermost(one.optimizer) for one in self._engines)]
-        return [one for one in dict.fromkeys(found) if isinstance(one, Optimizer)]
+        """The torch optimizers that perform the updates, including those inside DeepSpeed engines."""
+        candidates = [*self._optimizers, *(innermost(engine.optimizer) for engine in self._engines)]
+        return [
+            optimizer for optimizer in dict.fromkeys(candidates) if isinstance(optimizer, Optimizer)
+        ]
 
     def capture(self, position: object = None) -> Captured:
-        """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
+        """Return the current state and ``position`` as blobs, without copying the tensors.
+
+        If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
+        """
         state, dicts = self._read()
         apart, models, optimizers = self._take_apart(state, dicts)
         trained_count = len(apart.tensors)
         others = apart.dumps(self._other_parts(state))
-        for one in apart.tensors:
-            pickling.check_storable(one)
+        for tensor in apart.tensors:
+            pickling.check_storable(tensor)
         named = [*zip(digests_of(apart.tensors), apart.tensors, strict=True)]
         outline = _Outline(
             pickling.dumps(position),
-            [one.state_dict() for one in self._buckets],
-            [(digest, one.dtype, tuple(one.shape)) for digest, one in named],
+            [buckets.state_dict() for buckets in self._buckets],
+            [(digest, tensor.dtype, tuple(tensor.shape)) for digest, tensor in named],
             [*state.parameters],
             models,
             optimizers,
@@ -115,14 +120,23 @@ class State:
             trained_count,
         )
         data = torch.frombuffer(bytearray(pickle.dumps((*outline,))), dtype=torch.uint8)
-        blobs = {digest: one for digest, one in named if one.numel()}
-        every = (one for module in self._modules.values() for one in module.parameters())
-        constant = {local_of(one).data_ptr() for one in every if not one.requires_grad}
-        frozen = {digest for digest, one in blobs.items() if one.data_ptr() in constant}
+        blobs = {digest: tensor for digest, tensor in named if tensor.numel()}
+        parameters = (
+            parameter for module in self._modules.values() for parameter in module.parameters()
+        )
+        constant = {
+            local_of(parameter).data_ptr()
+            for parameter in parameters
+            if not parameter.requires_grad
+        }
+        frozen = {digest for digest, tensor in blobs.items() if tensor.data_ptr() in constant}
         return Captured({digests_of([data])[0]: data, **blobs}, frozen)
 
     def restore(self, digest: Digest, find: _Find) -> None:
-        """Give the script's objects the captured state. Raises as ``capture``, and may leave them half restored."""
+        """Load the state whose outline is ``digest`` into the script's objects.
+
+        It raises like ``capture``, and may then leave the objects partly restored.
+        """
         outline = _outline(digest, find)
         # First, since it has collectives, and what follows may fail on one rank alone.
         for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
@@ -151,7 +165,7 @@ class State:
     def _read(self) -> tuple[ModelState, dict[str, dict[str, Any]]]:
         """Return this rank's part of the models, and the ``state_dict`` of each."""
         # First, since it makes FSDP2 put its shards back where a forward pass has left whole weights.
-        dicts = {name: shards.state_dict_of(one) for name, one in self._modules.items()}
+        dicts = {name: shards.state_dict_of(module) for name, module in self._modules.items()}
         state = ModelState(self._modules, self._optimizers)
         state.parameters = shards.own_parameters(state)
         return state, dicts
@@ -159,38 +173,43 @@ class State:
     def _take_apart(
         self, state: ModelState, dicts: dict[str, dict[str, Any]]
     ) -> tuple[pickling.Apart, bytes, bytes]:
-        """Return the tensors of the models and optimizers, and a pickle of what else each of the two has."""
+        """Return the tensors of the models and optimizers, and one pickle each for their remaining state."""
         apart = pickling.Apart([*map(local_of, state.parameters.values())], _meshes_of(state))
         listed = {
-            one.data_ptr() for one in (*apart.tensors, *map(local_of, state.buffers.values()))
+            tensor.data_ptr() for tensor in (*apart.tensors, *map(local_of, state.buffers.values()))
         }
         extras = {
             name: {
-                key: one
-                for key, one in values.items()
-                if not (isinstance(one, Tensor) and local_of(one).data_ptr() in listed)
+                key: value
+                for key, value in values.items()
+                if not (isinstance(value, Tensor) and local_of(value).data_ptr() in listed)
             }
             for name, values in dicts.items()
         }
-        models = extras, self._groups(state), [one.grad for one in self._optimized()]
+        models = extras, self._groups(state), [parameter.grad for parameter in self._optimized()]
         return apart, apart.dumps(models), apart.dumps(states_of(self._optimizers))
 
     def _groups(self, state: ModelState) -> list[list[list[str | None]]]:
         """Return the names of the parameters in each group of each optimizer."""
-        names = {id(one): name for name, one in state.parameters.items()}
+        names = {id(parameter): name for name, parameter in state.parameters.items()}
         return [
-            [[names.get(id(one)) for one in group["params"]] for group in optimizer.param_groups]
+            [
+                [names.get(id(parameter)) for parameter in group["params"]]
+                for group in optimizer.param_groups
+            ]
             for optimizer in self._optimizers
         ]
 
     def _regroup(self, state: ModelState, saved: list[list[list[str]]]) -> None:
-        """Give the optimizers the groups that the script had added in its steps. Their options come with their state."""
+        """Recreate the parameter groups that the script added in training. Their options are loaded later."""
         for optimizer, live, groups in zip(
             self._optimizers, self._groups(state), saved, strict=True
         ):
             for names in groups[len(live) :]:
                 if len(optimizer.param_groups) < len(groups):  # a wrapper may share the list
-                    optimizer.add_param_group({"params": [state.parameters[one] for one in names]})
+                    optimizer.add_param_group(
+                        {"params": [state.parameters[name] for name in names]}
+                    )
 
     def _check_restored(self, expected: set[Digest]) -> None:
         """Catch a ``load_state_dict`` that ignores or changes what it is given."""
@@ -199,15 +218,15 @@ class State:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
     def _optimized(self) -> list[nn.Parameter]:
-        found = dict.fromkeys(parameters_of(*self._optimizers))
-        return [one for one in found if not shards.is_gathered(one)]
+        parameters = dict.fromkeys(parameters_of(*self._optimizers))
+        return [parameter for parameter in parameters if not shards.is_gathered(parameter)]
 
     def _other_parts(self, state: ModelState) -> dict[str, Any]:
         return {
             "buffers": state.buffers,
             "persistent": state.persistent_buffers(),
             "flags": state.flags(),
-            "engines": [one.state_dict() for one in self._engines],
+            "engines": [engine.state_dict() for engine in self._engines],
             "others": self._others.state_dict(),
             "generators": self._randomness.state_dict(),
         }
@@ -218,7 +237,7 @@ class State:
         for engine, values in zip(self._engines, saved["engines"], strict=True):
             engine.load_state_dict(values)
         self._others.load_state_dict(saved["others"])
-        # Only now, since the script's variables refer to the buffers that all starts have by their number.
+        # Add new buffers only now, because the script's variables refer to the initial buffers by index.
         state.add_buffers(saved["buffers"], saved["persistent"])
         self._randomness.load_state_dict(saved["generators"])  # last, since loading draws numbers
 
@@ -229,11 +248,14 @@ def _outline(digest: Digest, find: _Find) -> _Outline:
 
 def _outermost(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
     inner = {
-        id(one) for module in modules.values() for one in module.modules() if one is not module
+        id(child)
+        for module in modules.values()
+        for child in module.modules()
+        if child is not module
     }
-    return {name: one for name, one in modules.items() if id(one) not in inner}
+    return {name: module for name, module in modules.items() if id(module) not in inner}
 
 
 def _meshes_of(state: ModelState) -> list[Any]:
     tensors = *state.parameters.values(), *state.buffers.values()
-    return list(dict.fromkeys(one.device_mesh for one in tensors if is_sharded(one)))
+    return list(dict.fromkeys(tensor.device_mesh for tensor in tensors if is_sharded(tensor)))

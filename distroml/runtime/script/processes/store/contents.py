@@ -15,7 +15,10 @@ class Client(Protocol):
 
 
 class Contents:
-    """Each query is a method of the same name, which returns the reply if one is due at once."""
+    """The state of a ``TCPStore``: its values, queues and waiting clients.
+
+    Each query has a handler of the same name, which returns the reply if one is due immediately.
+    """
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}

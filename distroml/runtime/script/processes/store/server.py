@@ -17,7 +17,7 @@ CLOSE_TIMEOUT_S: Final = 5.0
 
 
 class StoreServer:
-    """Serves an empty store at ``listener``, which it takes over, until ``close``."""
+    """A ``TCPStore`` server that runs on a background thread. It takes ownership of ``listener``."""
 
     def __init__(self, listener: socket.socket) -> None:
         self.port: int = listener.getsockname()[1]

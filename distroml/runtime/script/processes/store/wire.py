@@ -20,7 +20,7 @@ _INTEGER: Final = struct.Struct("=q")
 
 
 class Query(IntEnum):
-    """The numbers are those of torch 2.2 and later, which only ever added to them."""
+    """The request types of ``TCPStore``, numbered as in torch 2.2. Later releases have only added to them."""
 
     VALIDATE = 0
     SET = 1
@@ -55,7 +55,7 @@ class _Incomplete(Exception):
 
 
 class RequestReader:
-    """Splits what one client sends into requests."""
+    """An incremental parser of one client's requests."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 MAX_STEP = 2**53
-"""A larger number is not taken for a step: readers of JSON would round it."""
+"""The largest number accepted as a step. JSON readers would round larger ones."""
 
 
 class Reading(NamedTuple):
     """Values that a script reported together."""
 
     step: int | None
-    """As the script counts; None where it does not say."""
+    """The step that the script reported, or None if it named none."""
     values: dict[str, float]

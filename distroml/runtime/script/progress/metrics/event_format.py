@@ -24,7 +24,7 @@ _FIELD_OF_DTYPE: Final[dict[object, int]] = {1: 5, 2: 6}
 
 
 class Damaged(Exception):
-    """Bytes are not what a writer of event files leaves."""
+    """The data is not a valid TensorBoard event record."""
 
 
 class Event(NamedTuple):
@@ -34,10 +34,10 @@ class Event(NamedTuple):
 
 
 def body_size(header: bytes) -> int:
-    """How many bytes of a record follow its header.
+    """Return the number of bytes of a record that follow its header.
 
     Raises:
-        Damaged: the checksum does not fit.
+        Damaged: the checksum does not match.
     """
     length, expected = HEADER.unpack(header)
     if checksum(header[: -FOOTER.size]) != expected:
@@ -46,10 +46,10 @@ def body_size(header: bytes) -> int:
 
 
 def decode_event(body: bytes) -> Event | None:
-    """The event after a header; None for one without scalars, such as an image.
+    """Parse a record's body into an event, or return None if it has no scalars, as with an image.
 
     Raises:
-        Damaged: it cannot be decoded, or the checksum does not fit.
+        Damaged: it cannot be parsed, or the checksum does not match.
     """
     data = body[: -FOOTER.size]
     event = dict(_fields(data))
@@ -73,7 +73,10 @@ def _scalars(summary: int | bytes) -> Iterator[tuple[str, float]]:
 
 
 def _scalar_tensor(encoded: int | bytes) -> float | None:
-    """TensorFlow 2 writes scalars as tensors without dimensions, and so does torch with ``new_style``."""
+    """Return the value of a zero-dimensional float tensor, or None for any other tensor.
+
+    TensorFlow 2 writes scalars in this form, and so does torch with ``new_style``.
+    """
     tensor = dict(_fields(encoded))
     field = _FIELD_OF_DTYPE.get(tensor.get(_TENSOR_DTYPE))
     if field is None or tensor.get(_TENSOR_SHAPE):
@@ -88,34 +91,34 @@ def _float(encoded: int | bytes | None) -> float | None:
 
 
 def _fields(message: int | bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Number and content of each field of a protobuf message."""
+    """Yield the number and content of each field of a protobuf message."""
     if isinstance(message, int):
         raise Damaged("expected a message, found a number")
-    at = 0
-    while at < len(message):
-        key, at = _varint(message, at)
+    offset = 0
+    while offset < len(message):
+        key, offset = _varint(message, offset)
         field, wire_type = divmod(key, 8)
         if wire_type == _VARINT:
-            number, at = _varint(message, at)
+            number, offset = _varint(message, offset)
             yield field, number
             continue
         if wire_type == _DELIMITED:
-            size, at = _varint(message, at)
+            size, offset = _varint(message, offset)
         elif wire_type in (_FIXED32, _FIXED64):
             size = 4 if wire_type == _FIXED32 else 8
         else:
             raise Damaged(f"there is no wire type {wire_type}")
-        if at + size > len(message):
+        if offset + size > len(message):
             raise Damaged("a field is longer than its message")
-        yield field, message[at : at + size]
-        at += size
+        yield field, message[offset : offset + size]
+        offset += size
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number that begins at ``at``, and where it ends."""
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Parse the varint at ``offset``, and return its value and end offset."""
     number = 0
-    for index, byte in enumerate(data[at : at + _MAX_VARINT_BYTES]):
+    for index, byte in enumerate(data[offset : offset + _MAX_VARINT_BYTES]):
         number |= (byte & 0x7F) << (7 * index)
         if byte < 0x80:
-            return number, at + index + 1
+            return number, offset + index + 1
     raise Damaged("a varint is not terminated")

@@ -58,24 +58,24 @@ _NOT_METRIC: Final = re.compile(
 class _Value(NamedTuple):
     number: float
     assigned: bool
-    """After ``=`` or ``:``; a number after a space may be part of a sentence."""
+    """Whether the number follows ``=`` or ``:``. A number after a space may be part of a sentence."""
     of_total: bool
-    """As in ``10/500``."""
+    """Whether the number is followed by a total, as in ``10/500``."""
 
 
 def parse_line(line: str) -> Reading | None:
-    """The metrics in a line, with names in lower case; None where it has none."""
+    """Return the metrics in a printed line, with lowercase names, or None if it has none."""
     text = _COLOUR.sub("", line).lower()
     if _CONFIGURATION.search(text) or _SOURCE_CODE.match(text):
         return None
     if bar := _BAR.match(text):
         text = text[bar.end() :]
-    found = dict(islice(_pairs(text), MAX_METRIC_NAMES))
-    step = _step(found)
-    has_result = any(map(_is_result, found))
+    pairs = dict(islice(_pairs(text), MAX_METRIC_NAMES))
+    step = _step(pairs)
+    has_result = any(map(_is_result, pairs))
     values = {
         name: value.number
-        for name, value in found.items()
+        for name, value in pairs.items()
         if name not in _STEP_NAMES and not _NOT_METRIC.fullmatch(name)
         if name == "epoch" or ((has_result or value.assigned) and not value.of_total)
     }
@@ -89,7 +89,7 @@ def parse_line(line: str) -> Reading | None:
 
 
 def trainer_step(line: str, following: str) -> int | None:
-    """Hugging Face's Trainer prints a dict without the step, and then draws its bar again, which has it."""
+    """Return the step of a Hugging Face Trainer log line, taken from the progress bar that follows it."""
     bar = _PLAIN_BAR.match(following)
     return int(bar[1]) if bar and line.startswith("{") and "'epoch': " in line else None
 
@@ -110,12 +110,12 @@ def _is_result(name: str) -> bool:
     return any(map(_RESULT.fullmatch, words)) and not any(map(_SETTING.fullmatch, words))
 
 
-def _step(found: dict[str, _Value]) -> int | None:
-    name = next((name for name in _STEP_NAMES if name in found), None)
+def _step(pairs: dict[str, _Value]) -> int | None:
+    name = next((name for name in _STEP_NAMES if name in pairs), None)
     if name is None:
         return None
-    number, _, of_total = found[name]
-    if "epoch" in found and name != "global_step" and (of_total or name != "step"):
+    number, _, of_total = pairs[name]
+    if "epoch" in pairs and name != "global_step" and (of_total or name != "step"):
         return None  # "Epoch 2, Step 10/500" and "Epoch 2 | Iter 10" count within the epoch
     return int(number) if number.is_integer() and 0 <= number <= MAX_STEP else None
 

@@ -11,15 +11,15 @@ from distroml.runtime.script.progress.metrics import Reading
 from distroml.runtime.script.progress.metrics.line_forms import parse_line, trainer_step
 
 MAX_READ_BYTES = 64 * 1024
-"""Most that one call takes, so that a chatty script does not keep its worker from noticing a failure."""
+"""The read limit per call, so that a chatty script cannot keep its worker from noticing a failure."""
 MAX_BEHIND_BYTES = 1024 * 1024
-"""A reader that is further behind skips to the newest lines."""
+"""The backlog above which the reader skips to the newest lines."""
 MAX_LINE_BYTES = 4096
-"""A longer line is passed over."""
+"""The length above which a line is ignored."""
 
 
 class LineReader:
-    """Reads what is appended to a log after ``offset``."""
+    """A reader of the metrics that are printed to a log file after ``offset``."""
 
     def __init__(self, log_path: Path | str, offset: int) -> None:
         self._path = Path(log_path)
@@ -29,7 +29,7 @@ class LineReader:
         self._steps_are_per_epoch = False
 
     def read(self, *, final: bool = False) -> list[Reading]:
-        """Metrics of the lines that were completed since the last call; with ``final`` of all that are left."""
+        """Return the metrics in newly completed lines or, with ``final``, in all remaining output."""
         try:
             data = self._next_bytes(MAX_BEHIND_BYTES if final else MAX_READ_BYTES)
         except OSError:

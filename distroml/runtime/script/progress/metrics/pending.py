@@ -6,9 +6,9 @@ from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 
 
 class PendingValues:
-    """Gathers the values of a step in one record, as far as they fit and each metric's points keep their order.
+    """A buffer that packs metric values into few records per step, preserving each metric's order.
 
-    The history needs that order to tell a point that came late from the step at which a script resumed.
+    The history needs that order to distinguish a late point from the step at which a script resumed.
     """
 
     def __init__(self) -> None:

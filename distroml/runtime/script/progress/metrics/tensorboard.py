@@ -24,22 +24,22 @@ from distroml.runtime.script.progress.metrics.pending import PendingValues
 MAX_ENTRIES = 500
 """Directory entries that one call examines; the search of a larger folder continues in the next."""
 MAX_RECORDS = 1000
-"""Records that one call reads."""
+"""The maximum number of records that one call reads."""
 FINAL_FACTOR = 100
-"""Multiplier of these limits for the final call."""
+"""The factor by which the final call may exceed ``MAX_ENTRIES`` and ``MAX_RECORDS``."""
 MAX_RECORD_BYTES = 16 * 1024
-"""A larger record holds an image or a graph, and is passed over unread."""
+"""The size above which a record is skipped unread, because it holds an image or a graph."""
 MAX_FILES = 128
 MAX_TAGS = 1024
 MTIME_SLACK_S = 2.0
-"""File systems round the time of a change."""
+"""The tolerance for modification times, which file systems round."""
 
 
 class EventReader:
-    """Reads the scalars that are written below ``folder`` from now on. Making one does not touch the disk.
+    """A reader of the TensorBoard scalars written below ``folder`` from now on. Creating it does no I/O.
 
     Args:
-        known: gives the files to read, or None to have the folder searched.
+        known: returns the files to read, or None to search the folder.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class EventReader:
         self._search = _entries(self._folder)
         self._offsets: dict[Path, int] = {}
         self._first_directory: dict[str, Path] = {}
-        """Where each tag was seen first."""
+        """The directory in which each tag was first seen."""
 
     def read(self, *, final: bool = False) -> list[Reading]:
         """Return the new scalars in the order in which each file has them; ``final`` once the script has ended."""
@@ -63,7 +63,7 @@ class EventReader:
             if event is not None and event.wall_time >= self._since:
                 for name, value in self._named(event, directory):
                     pending.add(event.step, name, value)
-        return [Reading(one.step, one.values) for one in pending.records(0.0)]
+        return [Reading(record.step, record.values) for record in pending.records(0.0)]
 
     def _find_files(self, limit: int) -> None:
         if (known := self._known()) is not None:
@@ -89,7 +89,10 @@ class EventReader:
                     yield path.parent, event
 
     def _named(self, event: Event, directory: Path) -> Iterator[tuple[str, float]]:
-        """Keras and ``add_scalars`` write one tag into several directories, a curve in each: these must not be mixed."""
+        """Yield an event's scalars by name, prefixing the directory if the tag was first seen in another.
+
+        Keras and ``add_scalars`` write one tag to several directories, as separate curves that must not be mixed.
+        """
         for tag, number in event.scalars.items():
             if tag in self._first_directory or len(self._first_directory) < MAX_TAGS:
                 is_first = self._first_directory.setdefault(tag, directory) == directory
@@ -98,7 +101,7 @@ class EventReader:
 
 
 def _records(path: Path, offset: int) -> Iterator[tuple[int, Event | None]]:
-    """The end and the event of each complete record after ``offset``."""
+    """Yield the end offset and the event of each complete record after ``offset``."""
     size = path.stat().st_size
     if size <= offset:
         return
@@ -118,7 +121,7 @@ def _records(path: Path, offset: int) -> Iterator[tuple[int, Event | None]]:
 
 
 def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
-    """All that is below a folder, the upper levels first. Links are not followed: they lead to data sets."""
+    """Yield all entries below a folder, breadth first. Symlinks are not followed, as they lead to datasets."""
     directories = deque([str(folder)])
     while directories:
         with contextlib.suppress(OSError), os.scandir(directories.popleft()) as entries:

@@ -1,4 +1,4 @@
-"""A loop of the script's own on Accelerate. One line changes: ``for epoch in distroml.epochs(n)``.
+"""Recovery in place for custom Accelerate loops that use ``for epoch in distroml.epochs(n)``.
 
 Nothing here imports Accelerate or torch before the script has, since that line also runs outside of jobs.
 """

@@ -1,4 +1,4 @@
-"""The script's ``Accelerator``: what it may use, and what it must not do twice when a step is repeated."""
+"""Hooks into ``Accelerator`` that detect unsupported features and avoid duplicate effects in a replay."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ def install() -> None:
 
 
 class _Support:
-    """Each method but ``follow`` is the hook of one of ``Accelerator``."""
+    """The hooks for the methods of ``Accelerator``, and ``follow``, which implements ``distroml.epochs``."""
 
     def __init__(self) -> None:
         self.unfit: str | None = None
-        """What this release lacks. It counts only for a loop of the script's own, not for a Trainer's."""
+        """The reason why this Accelerate release is unsupported, if any. It affects custom loops, not Trainer."""
         self._accelerators: WeakSet[Any] = WeakSet()
         self._has_loop = False
 
@@ -70,7 +70,7 @@ class _Support:
         return numbers  # noqa: RET504 (the guard may swallow an error)
 
     def _follow(self, numbers: range, frame: Any) -> Any:
-        prepared = [one for one in self._accelerators if one._models]
+        prepared = [accelerator for accelerator in self._accelerators if accelerator._models]
         if self._has_loop:
             steps.fall_back("it calls distroml.epochs a second time")
         elif len(prepared) != 1:
@@ -90,20 +90,23 @@ class _Support:
         call()
 
     def log(self, call: Call) -> None:
-        """Keep what the lost process has logged from the trackers, but for those whose files may have been put back."""
+        """Skip tracker calls that the lost process already made, except for trackers with rewound files."""
         if not (self._has_loop and (steps.is_replaying() or steps.resume_point())):
             call()
         elif steps.has_rewound_logs():
             accelerator = call.instance
             trackers = accelerator.trackers
-            accelerator.trackers = [one for one in trackers if _may_write_a_log(one)]
+            accelerator.trackers = [tracker for tracker in trackers if _may_write_a_log(tracker)]
             try:
                 call()
             finally:
                 accelerator.trackers = trackers
 
     def save_state(self, call: Call) -> Any:
-        """With ``automatic_checkpoint_naming``, a repeated save would be refused since its folder exists, and delete one more."""
+        """Make ``save_state`` repeatable with ``automatic_checkpoint_naming``.
+
+        Otherwise a replayed save would delete one checkpoint too many, and fail because its folder exists.
+        """
         accelerator = call.instance
         project = accelerator.project_configuration
         if not (self._has_loop and project.automatic_checkpoint_naming and steps.is_active()):
@@ -113,12 +116,12 @@ class _Support:
             f"checkpoint_{project.iteration}",
         )
         earlier = steps.decide(os.listdir(parent) if os.path.isdir(parent) else [])
-        if name in earlier or not all(_NUMBERED.fullmatch(one) for one in earlier):
+        if name in earlier or not all(_NUMBERED.fullmatch(entry) for entry in earlier):
             return call()
         if project.total_limit is not None and accelerator.is_main_process:
-            earlier.sort(key=lambda one: int(one.rpartition("_")[2]))
-            for one in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
-                shutil.rmtree(os.path.join(parent, one), ignore_errors=True)
+            earlier.sort(key=lambda entry: int(entry.rpartition("_")[2]))
+            for entry in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
+                shutil.rmtree(os.path.join(parent, entry), ignore_errors=True)
         project.automatic_checkpoint_naming = False
         try:
             folder = call(output_dir=os.path.join(parent, name))
@@ -129,16 +132,16 @@ class _Support:
 
 
 def _may_write_a_log(tracker: object) -> bool:
-    """Accelerate's other trackers report to a service, which has kept what it was sent."""
-    kind = type(tracker)
-    is_local = kind.__name__ in ("TensorBoardTracker", "DVCLiveTracker")
-    if kind.__name__ == "MLflowTracker":
+    """Return whether a tracker may write local files, rather than report to a service that retains the data."""
+    tracker_type = type(tracker)
+    is_local = tracker_type.__name__ in ("TensorBoardTracker", "DVCLiveTracker")
+    if tracker_type.__name__ == "MLflowTracker":
         is_local = "://" not in sys.modules["mlflow"].get_tracking_uri().removeprefix("file://")
-    return is_local or kind.__module__ != "accelerate.tracking"
+    return is_local or tracker_type.__module__ != "accelerate.tracking"
 
 
 def _is_within_trainer() -> bool:
-    """Hugging Face's Trainer has an Accelerator, and its own support."""
+    """Return whether the call comes from Hugging Face's Trainer, which has its own integration."""
     frame: Any = sys._getframe()
     while frame is not None and frame.f_globals.get("__name__") != "transformers.trainer":
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""What stands between a ``for`` statement and its loader, and counts: a new process begins in the middle."""
+"""Handling of counting iterators around a loader, such as ``enumerate``, when resuming mid-epoch."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ MAX_NESTING = 8
 
 
 class Skipped:
-    """How many batches were left out so far."""
+    """The process-wide count of skipped batches."""
 
     count = 0
 
 
 class _Enumerate(enumerate[Any]):
-    """Also counts the batches that were left out while it waited for an item."""
+    """An ``enumerate`` whose index includes the batches that were skipped while it fetched an item."""
 
     ahead = 0
 
@@ -32,7 +32,7 @@ class _Enumerate(enumerate[Any]):
 
 @contextmanager
 def enumerate_counts_skipped() -> Iterator[None]:
-    """For each ``enumerate`` that is made meanwhile."""
+    """Make every ``enumerate`` created in the block count skipped batches."""
     plain = builtins.enumerate
     setattr(builtins, "enumerate", _Enumerate)  # noqa: B010
     try:
@@ -42,16 +42,16 @@ def enumerate_counts_skipped() -> Iterator[None]:
 
 
 def iterators_that_wait(package: str = __package__) -> set[str]:
-    """Name Python's own iterators, such as ``zip`` and ``islice``, that wait for the calling generator of ``package``.
+    """Return the names of the built-in iterators, such as ``zip``, around a running generator of ``package``.
 
-    They have no frames, so they are searched among all objects. That takes some 0.1 s.
+    They have no stack frames, so this searches all objects, which takes about 0.1 s.
     """
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if _is_adapter(kind)}
     return {
-        type(one).__name__.strip("_").lower()
-        for one in objects
-        if type(one) in kinds and _waits(one, (*PROGRESS_BARS, package), MAX_NESTING)
+        type(obj).__name__.strip("_").lower()
+        for obj in objects
+        if type(obj) in kinds and _waits(obj, (*PROGRESS_BARS, package), MAX_NESTING)
     }
 
 
@@ -59,12 +59,12 @@ def _is_adapter(kind: type) -> bool:
     return issubclass(kind, zip | map | filter | enumerate) or kind.__module__ == "itertools"
 
 
-def _waits(one: object, packages: tuple[str, ...], depth: int) -> bool:
-    if type(one) is GeneratorType:
-        module = one.gi_frame.f_globals.get("__name__", "") if one.gi_frame else ""
-        return one.gi_running and module.startswith(packages)
-    is_followed = depth > 0 and (type(one) is tuple or _is_adapter(type(one)))
-    return is_followed and any(_waits(part, packages, depth - 1) for part in gc.get_referents(one))
+def _waits(obj: object, packages: tuple[str, ...], depth: int) -> bool:
+    if type(obj) is GeneratorType:
+        module = obj.gi_frame.f_globals.get("__name__", "") if obj.gi_frame else ""
+        return obj.gi_running and module.startswith(packages)
+    is_followed = depth > 0 and (type(obj) is tuple or _is_adapter(type(obj)))
+    return is_followed and any(_waits(part, packages, depth - 1) for part in gc.get_referents(obj))
 
 
 PROGRESS_BARS = ("tqdm", "rich")

@@ -1,4 +1,4 @@
-"""``distroml.epochs``."""
+"""``distroml.epochs``, the epoch range that lets an Accelerate loop recover in place."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 
 follow: Callable[[range, FrameType], Iterable[int]] | None = None
-"""Set once a script that recovers in place has imported Accelerate."""
+"""The callback that wraps the range, set once a script that recovers in place imports Accelerate."""
 
 
 def epochs(start: int, stop: int | None = None, /) -> Iterable[int]:
-    """The epochs of a loop on Accelerate: ``range(stop)`` or ``range(start, stop)``.
+    """Return the epoch numbers for an Accelerate loop, like ``range(stop)`` or ``range(start, stop)``.
 
-    In a job with ``--in-place``, the process that replaces a lost one begins at the batch where that one was. Anywhere
-    else this is the ``range`` itself.
+    In a job with ``--in-place``, a process that replaces a lost one resumes at the epoch and batch that the lost
+    process had reached. Anywhere else, the result is a plain ``range``.
     """
     numbers = range(start) if stop is None else range(start, stop)
     return numbers if follow is None else follow(numbers, sys._getframe(1))

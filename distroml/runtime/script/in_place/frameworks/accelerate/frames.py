@@ -1,4 +1,4 @@
-"""Tells what a running function of the script is waiting for."""
+"""Inspection of the bytecode instruction that a stack frame is executing."""
 
 from __future__ import annotations
 
@@ -8,10 +8,14 @@ from types import CodeType, FrameType
 
 
 def is_at_for(frame: FrameType) -> bool:
-    """Whether a ``for`` statement waits for its next item."""
+    """Return whether ``frame`` is in a ``for`` statement that is fetching its next item."""
     return _operation_at(frame.f_code, frame.f_lasti) == "FOR_ITER"
 
 
 @functools.cache
 def _operation_at(code: CodeType, offset: int) -> str:
-    return [one.opname for one in dis.get_instructions(code) if one.offset <= offset][-1]
+    return [
+        instruction.opname
+        for instruction in dis.get_instructions(code)
+        if instruction.offset <= offset
+    ][-1]

@@ -1,6 +1,6 @@
-"""The loop over epochs, and the top of a step in the first prepared loader that each epoch iterates.
+"""The epoch loop for Accelerate, which marks step boundaries in each epoch's first prepared loader.
 
-A new process begins with the epoch of the step, and runs its lines up to that loader, which then leaves batches out.
+A newcomer starts in the epoch of its resume point and runs the loop body up to that loader, which then skips batches.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Position(NamedTuple):
     epoch: int
     batch: int
     batches: int | None
-    """Of the loader, which has fewer after ``skip_first_batches``; None for a stream."""
+    """The loader's length, which ``skip_first_batches`` reduces, or None for a stream."""
 
 
 class Loop:
-    """What ``distroml.epochs`` returns where the script recovers in place."""
+    """The iterable that ``distroml.epochs`` returns when the script recovers in place."""
 
     def __init__(self, accelerator: Any, numbers: range, frame: FrameType) -> None:
         self._accelerator, self._numbers, self._frame = accelerator, numbers, frame
@@ -57,7 +57,7 @@ class Loop:
         self._persistent = PersistentLoaders()
         self._pass: PreparedEpoch | None = None
         self._batches: Batches | None = None
-        """Keeps the loader tracked between two epochs."""
+        """A strong reference that keeps the loader tracked between epochs."""
         self._checked: set[tuple[object, ...]] = set()
         self._on_its_way = ExitStack()
         self._own = LoopState(accelerator, frame, steps.Accessors(self._place, self._go_to))
@@ -121,17 +121,17 @@ class Loop:
             self._own.frames, self._pass = [self._frame], None
 
     def _follow(self, loader: Any, batches: Any) -> Any:
-        """Return the same batches, with the top of a step before each if that is covered."""
+        """Wrap ``batches`` to mark step boundaries, or fall back if the loop or loader is unsupported."""
         if reason := self._why_not_followed(loader):
             steps.fall_back(reason)
             return batches
-        self._pass = this = PreparedEpoch(loader, batches)
-        self._batches = this.batches
+        self._pass = epoch = PreparedEpoch(loader, batches)
+        self._batches = epoch.batches
         return self._train(
-            this, None if isinstance(loader.dataset, IterableDataset) else len(loader)
+            epoch, None if isinstance(loader.dataset, IterableDataset) else len(loader)
         )
 
-    def _train(self, this: PreparedEpoch, count: int | None) -> Iterator[Any]:
+    def _train(self, epoch: PreparedEpoch, count: int | None) -> Iterator[Any]:
         taken, is_idle = 0, True
         while True:
             if point := steps.resume_point():
@@ -139,12 +139,12 @@ class Loop:
                 self._step, taken = point.step, point.position.batch
                 counting.Skipped.count += taken
                 steps.top_of_step(self._step, self._state, Position(self._epoch, taken, count))
-            elif count != 0 and not this.has_ended and steps.is_between_steps():
+            elif count != 0 and not epoch.has_ended and steps.is_between_steps():
                 steps.check_for_saves()
                 steps.top_of_step(self._step, self._state, Position(self._epoch, taken, count))
             step = self._step
             try:
-                batch = next(this.iterator)
+                batch = next(epoch.iterator)
             except StopIteration:
                 break
             taken += 1
@@ -156,12 +156,12 @@ class Loop:
             )
 
     def _why_not_followed(self, loader: Any) -> str | None:
-        """Notes the script's frames on the way."""
+        """Return why the loop over ``loader`` is unsupported, or None. Also record the script's frames."""
         frames = _frames_up_to(self._frame)
         if (
             not frames
             or not is_at_for(frames[-1])
-            or any(one.f_code.co_flags & inspect.CO_GENERATOR for one in frames)
+            or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames)
         ):
             return "its batches do not come from a plain 'for batch in loader:', with enumerate and tqdm at most"
         self._own.frames = frames
@@ -184,7 +184,10 @@ class Loop:
 
 
 def _frames_up_to(outermost: FrameType) -> list[FrameType]:
-    """The callers from that one inwards, without ours and those of progress bars; none if it is not among them."""
+    """Return the script's stack frames from ``outermost`` inwards, or [] if it is not on the stack.
+
+    Frames of DistroML, torch and progress bars are omitted.
+    """
     frames: list[FrameType] = []
     frame: FrameType | None = sys._getframe()
     while frame is not None:

@@ -1,4 +1,4 @@
-"""What a rank of a loop on Accelerate has beside weights and optimizers."""
+"""The rank-specific state of an Accelerate loop, other than weights and optimizers."""
 
 from __future__ import annotations
 
@@ -20,18 +20,24 @@ _OF_THE_PROCESS = frozenset(("_dataloader_references_ref", "trackers"))
 
 
 class LoopState:
-    """``place`` has the state of the training loader's pass, and goes there when it is loaded."""
+    """The loader positions and script variables of one rank of an Accelerate loop.
+
+    Args:
+        place: saves and restores the loaders' positions through ``state_dict`` and ``load_state_dict``.
+    """
 
     def __init__(self, accelerator: Any, frame: FrameType, place: Any) -> None:
         self._accelerator, self._place = accelerator, place
         self.frames = [frame]
-        """The script's own, from the loop over epochs to the loop over batches."""
+        """The script's stack frames, from the epoch loop to the batch loop."""
         self._callers = Callers()
         self._variables = Variables(self._roots, self._apart, self._ignores, self._passes)
 
     def models(self) -> list[nn.Module]:
         wrapped = self._accelerator._models
-        return [self._accelerator.unwrap_model(one, keep_torch_compile=False) for one in wrapped]
+        return [
+            self._accelerator.unwrap_model(model, keep_torch_compile=False) for model in wrapped
+        ]
 
     def scan(self, *, is_thorough: bool) -> steps.Changes:
         return self._variables.scan(is_thorough=is_thorough)
@@ -39,7 +45,7 @@ class LoopState:
     def state_dict(self) -> dict[str, Any]:
         return {
             "iterations": self._passes(),
-            "overflows": [one._is_overflow for one in self._accelerator._optimizers],
+            "overflows": [optimizer._is_overflow for optimizer in self._accelerator._optimizers],
             "place": self._place.state_dict(),
             "variables": self._variables.state_dict(),
         }
@@ -63,7 +69,9 @@ class LoopState:
                 steps.restart(str(error))
 
     def _roots(self) -> dict[str, object]:
-        roots: dict[str, object] = {f"model[{at}]": one for at, one in enumerate(self.models())}
+        roots: dict[str, object] = {
+            f"model[{index}]": model for index, model in enumerate(self.models())
+        }
         roots["accelerator"] = self._accelerator
         roots["gradient_state"] = self._accelerator.gradient_state
         return roots | self._callers.roots(self.frames)
@@ -82,4 +90,4 @@ class LoopState:
         return is_accelerates and name in _OF_THE_PROCESS
 
     def _passes(self) -> list[int | None]:
-        return [getattr(one, "iteration", None) for one in self._accelerator._dataloaders]
+        return [getattr(loader, "iteration", None) for loader in self._accelerator._dataloaders]

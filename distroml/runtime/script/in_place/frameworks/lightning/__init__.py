@@ -1,6 +1,7 @@
-"""Lightning's ``Trainer`` with DDP or a sharded strategy, as ``lightning.pytorch`` or ``pytorch_lightning``; the script is unchanged.
+"""Recovery for unmodified scripts that use Lightning's ``Trainer`` with DDP or a sharded strategy.
 
-Nothing here imports Lightning: each function is given the package that the script uses.
+Nothing here imports Lightning. Each function receives the name of the package that the script uses,
+``lightning.pytorch`` or ``pytorch_lightning``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A new process finds files that were not there when the lost one looked."""
+"""Lightning hooks for checkpoint and config files that a newcomer finds but the lost process did not."""
 
 from __future__ import annotations
 
@@ -41,13 +41,16 @@ def _set_up(call: Call) -> None:
             if is_a(callback, "SaveConfigCallback") and steps.resume_point() is not None:
                 wrap(callback.parser, "save", overwriting)
                 stack.callback(vars(callback.parser).pop, "save", None)
-                if steps.restarts_from_memory():  # all ranks leave it out
+                if steps.restarts_from_memory():  # all ranks skip the broadcast
                     stack.enter_context(replaced(callback, "overwrite", True))
         call()
 
 
 def _resume_start(call: Call) -> None:
-    """Its state comes from the survivors. A checkpoint is older, and would switch Lightning to its own way of resuming."""
+    """Keep a newcomer from loading a checkpoint, because its state comes from memory.
+
+    The checkpoint is older, and would activate Lightning's own resume logic.
+    """
     if steps.resume_point() is not None and call.instance.trainer.state.fn == "fit":
         call(checkpoint_path=None)
     else:
@@ -55,7 +58,7 @@ def _resume_start(call: Call) -> None:
 
 
 def _file_exists(call: Call) -> object:
-    """A repeated save keeps its name, where Lightning would add ``-v1``."""
+    """Give a replayed existence check its original result, so that Lightning does not append ``-v1``."""
     if not steps.is_active():
         return call()
     exists = call["trainer"].is_global_zero and call.instance._fs.exists(call["filepath"])

@@ -1,4 +1,4 @@
-"""What a Trainer may use and still recover in place."""
+"""Checks for Lightning features that recovery in place does not support."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _TUNERS = frozenset(("BatchSizeFinder", "LearningRateFinder"))
 
 
 def why_not_trainer(trainer: Any) -> str | None:
-    """Known before the ranks meet."""
+    """Return why the trainer's configuration is unsupported, or None. This works before the rendezvous."""
     strategy = trainer.strategy
     if not (is_a(strategy, "DDPStrategy") or sharding_of(trainer)):
         return f"its strategy is {type(strategy).__name__}; use ddp, fsdp or deepspeed"
@@ -26,12 +26,12 @@ def why_not_trainer(trainer: Any) -> str | None:
 
 
 def sharding_of(trainer: Any) -> str | None:
-    """Name the trainer's strategy if it splits the model over the ranks."""
+    """Return the name of the trainer's strategy if it shards the model, or None."""
     return next((name for name in _SHARDED if is_a(trainer.strategy, name)), None)
 
 
 def why_not_data(fetcher: Any) -> str | None:
-    """Known once the training's loaders are made."""
+    """Return why the training loaders are unsupported, or None. The loaders must already exist."""
     combined = fetcher.combined_loader
     if is_a(fetcher, "_DataLoaderIterDataFetcher"):
         return "its training_step fetches batches itself (dataloader_iter)"
@@ -39,20 +39,20 @@ def why_not_data(fetcher: Any) -> str | None:
         if reason := why_not_trackable(loader):
             return reason
     if combined._mode != "min_size" and len(combined.flattened) > 1:
-        lengths = {length_of(one) for one in combined.flattened}
+        lengths = {length_of(loader) for loader in combined.flattened}
         if len(lengths) > 1 or None in lengths:
             return f"it combines loaders of different lengths ({combined._mode}); use the mode min_size"
     return None
 
 
 def length_of(loader: Any) -> int | None:
-    """Return the number of its batches, or None for a stream that does not know it."""
+    """Return the number of batches of ``loader``, or None for a stream of unknown length."""
     try:
         return len(loader)
     except (TypeError, NotImplementedError):
         return None
 
 
-def is_a(thing: object, class_name: str) -> bool:
-    """``isinstance`` for a class of either package."""
-    return any(one.__name__ == class_name for one in type(thing).__mro__)
+def is_a(obj: object, class_name: str) -> bool:
+    """Check ``isinstance`` by class name, which works for both Lightning packages."""
+    return any(base.__name__ == class_name for base in type(obj).__mro__)

@@ -1,4 +1,4 @@
-"""The loaders of a ``fit``: when they were made, and where the training's loaders stand."""
+"""Tracking of the data loaders of a Lightning ``fit``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from distroml.runtime.script.snapshots.randomness import Randomness
 
 
 class Data:
-    """``made`` is told the name of a loop that has new loaders."""
+    """A tracker of how the loaders of a ``fit`` were created, and of their positions.
+
+    Args:
+        made: called with the name of a loop whenever that loop gets new loaders.
+    """
 
     def __init__(self, package: str, trainer: Any, made: Callable[[str], None]) -> None:
         self._trainer, self._made = trainer, made
@@ -29,8 +33,10 @@ class Data:
         }
         self._randomness = Randomness({})
         self._makings: dict[str, steps.ByteLog] = {}
-        """For each loop: the epoch in which its loaders were made; the generators, since ``train_dataloader()`` may draw a split;
-        and what a checkpoint had for the loaders."""
+        """The epoch, RNG states and checkpointed loader states with which each loop's loaders were created.
+
+        The RNG states matter because ``train_dataloader()`` may draw a random split.
+        """
         self._taken_over: Any = None
         self._batches: list[Batches] = []
         self._persistent = PersistentLoaders()
@@ -40,23 +46,23 @@ class Data:
         return [] if combined is None else list(combined.flattened)
 
     def set_up(self, setup_data: Callable[[], object], loop: Any) -> None:
-        """In place of a loop's ``setup_data``, which makes loaders only if they are due."""
+        """Run a loop's ``setup_data``, and record the starting conditions if it creates new loaders."""
         name = "training" if loop is self._trainer.fit_loop else "validation"
         before = loop._combined_loader
         generators = values.encode(self._randomness, "generators")
         states = getattr(loop, "_combined_loader_states_to_load", [])
-        making = pickling.dumps((self._trainer.current_epoch, generators, states))
+        conditions = pickling.dumps((self._trainer.current_epoch, generators, states))
         setup_data()
         if loop._combined_loader is before:
             return
-        self._makings[name] = steps.ByteLog(f"the first state of the {name} loaders", [making])
+        self._makings[name] = steps.ByteLog(f"the first state of the {name} loaders", [conditions])
         self._made(name)
         if name == "validation":
-            for at, one in enumerate(self.loaders(name)):
-                self._persistent.add(one, f"{name} {at}")
+            for index, loader in enumerate(self.loaders(name)):
+                self._persistent.add(loader, f"{name} {index}")
 
     def begin(self, fetcher: Any) -> None:
-        """Before ``iter(fetcher)``."""
+        """Start tracking an epoch of the training loaders. Call this before ``iter(fetcher)``."""
         if fetcher is not self._trainer.fit_loop._data_fetcher:
             return
         if fetcher.combined_loader is not self._taken_over:
@@ -67,7 +73,7 @@ class Data:
             loaders = self.loaders("training")
             # Lightning fetches ahead only to find the end of a stream.
             ahead = fetcher.prefetch_batches if None in map(length_of, loaders) else 0
-            self._batches = [track(one, "training", ahead) for one in loaders]
+            self._batches = [track(loader, "training", ahead) for loader in loaders]
         for batches in self._batches:
             if steps.resume_point() is None:
                 batches.begin()
@@ -78,7 +84,7 @@ class Data:
         fetcher = self._trainer.fit_loop._data_fetcher
         return {
             "makings": self._makings,
-            "batches": [one.state_dict() for one in self._batches],
+            "batches": [batches.state_dict() for batches in self._batches],
             "others": self._persistent.state_dict(but=self._batches),
             "held": len(fetcher.batches),
             # The two differ in an epoch that was resumed from a checkpoint.
@@ -87,12 +93,12 @@ class Data:
         }
 
     def make_loaders(self, state: dict[str, Any]) -> None:
-        """Have the loaders that the lost process had. It changes the global generators."""
+        """Recreate the loaders of the lost process. This changes the global RNG states."""
         progress, stage = self._trainer.fit_loop.epoch_progress.current, self._trainer.state.stage
         epoch, fetcher = progress.completed, self._trainer.fit_loop._data_fetcher
-        for name, making in state["makings"].items():
-            if name not in self._makings or self._makings[name].digest != making.digest:
-                progress.completed, generators, states = pickling.loads(making.parts[0])
+        for name, conditions in state["makings"].items():
+            if name not in self._makings or self._makings[name].digest != conditions.digest:
+                progress.completed, generators, states = pickling.loads(conditions.parts[0])
                 values.restore(self._randomness, "generators", generators, torch.device("cpu"))
                 if name == "validation":
                     self._trainer.validating = True
@@ -109,7 +115,7 @@ class Data:
         self._trainer.fit_loop._data_fetcher = fetcher
 
     def go_to(self, state: dict[str, Any]) -> None:
-        """Stand where the lost process stood. It changes the global generators."""
+        """Advance the loaders to the lost process's position. This changes the global RNG states."""
         fetcher, held = self._trainer.fit_loop._data_fetcher, state["held"]
         self._persistent.load_state_dict(state["others"])
         for batches, saved in zip(self._batches, state["batches"], strict=True):

@@ -1,7 +1,8 @@
-"""The top of a step in Lightning's loop, and the way of a new process there.
+"""Hooks that mark step boundaries in Lightning's loop and bring a newcomer to its resume point.
 
-A new process sets up as the others did, leaves out the sanity check, and begins the epoch of the step with that epoch's hooks.
-Lightning takes all this for a first start: its own way of resuming repeats or drops batches and validations.
+A newcomer runs the normal setup, skips the sanity check, and starts the epoch of its resume point with that epoch's
+hooks. To Lightning this looks like a first start, because its own resume logic repeats or drops batches and
+validations.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from distroml.runtime.script.in_place.frameworks.shared.saves import held_back
 
 
 class Position(NamedTuple):
-    """Lightning counts epochs twice, and the counts may differ after it has resumed from a checkpoint."""
+    """A position in Lightning's loop. Its two epoch counters may differ after resuming from a checkpoint."""
 
     epochs_completed: int
     epochs_processed: int
@@ -55,13 +56,13 @@ def hooks(package: str) -> dict[Need, Hook]:
 
 
 class _Fit:
-    """The script's one ``fit``. Each method is the hook of one of Lightning's."""
+    """The hooks for the script's single ``fit`` call. Each method wraps one method of Lightning."""
 
     def __init__(self, package: str) -> None:
         self._package = package
         self._has_begun = False
         self._own: FitState | None = None
-        """While it lasts and recovers in place."""
+        """The rank-specific state, set while ``fit`` is running with recovery enabled."""
         self._state: steps.State | None = None
         self._on_its_way = ExitStack()
 
@@ -83,7 +84,7 @@ class _Fit:
                 self._on_its_way.close()
 
     def after_meeting(self, call: Call) -> None:
-        """The first that asks for the loggers' folder."""
+        """Agree on the loggers' versions before the profiler setup, which is the first to use their folder."""
         if steps.is_active():
             agree_on_versions(call.instance)
         call()

@@ -1,4 +1,7 @@
-"""What ``self.log`` has summed up so far. Lightning makes the keeper of a name in its first call, and saves none."""
+"""Saving and restoring the values that ``self.log`` has accumulated.
+
+Lightning creates a metric's accumulator on first use, and does not checkpoint it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _SUMS = (
 
 
 def needs(package: str) -> list[Need]:
-    """Return the classes that a new process builds its results from."""
+    """Return the Lightning internals that a newcomer needs to rebuild the accumulators."""
     return [
         Need(f"{package}.{_RESULT}:_Sync", ("fn", "_should", "rank_zero_only", "_op")),
         Need(f"{package}.{_RESULT}:_ResultMetric.__init__", ("metadata", "is_tensor")),
@@ -30,14 +33,14 @@ def needs(package: str) -> list[Need]:
 
 
 class Logged:
-    """The results of one of the Trainer's loops."""
+    """The accumulated ``self.log`` results of one Trainer loop, as a stateful object."""
 
     def __init__(self, package: str, trainer: Any, loop: Any) -> None:
         self._result = resolve_name(f"{package}.{_RESULT}")
         self._trainer, self._results = trainer, loop._results
 
     def state_dict(self) -> dict[str, Any]:
-        keepers = {key: self._described(one) for key, one in self._results.items()}
+        keepers = {key: self._described(keeper) for key, keeper in self._results.items()}
         return {"keepers": keepers, "loader": self._results.dataloader_idx}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -56,9 +59,9 @@ class Logged:
         sums = {name: vars(keeper)[name] for name in _SUMS if name in vars(keeper)}
         if not keeper.is_tensor:
             sums.pop("value", None)  # a Metric, which is a part of the module
-        for name, one in sums.items():
-            if getattr(one, "requires_grad", False):
-                sums[name] = one.detach()
+        for name, value in sums.items():
+            if getattr(value, "requires_grad", False):
+                sums[name] = value.detach()
         options = {"_should": sync.should, "rank_zero_only": sync.rank_zero_only, "_op": sync.op}
         return meta, options, keeper.is_tensor, sums
 

@@ -1,4 +1,4 @@
-"""A new rank 0 goes on in the lost one's ``version_N``, and ``metrics.csv`` gets each row once."""
+"""Logger hooks that let a new rank 0 continue in the same ``version_N`` without duplicate CSV rows."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from distroml.runtime.script.in_place.frameworks.shared.hooking import (
 from distroml.runtime.script.in_place.frameworks.shared.probing import Need
 
 _rows: WeakKeyDictionary[object, int] = WeakKeyDictionary()
-"""By writer, from its first save on: how many its file has."""
+"""The number of rows in each writer's file, tracked from its first save."""
 _with_later_rows: WeakSet[object] = WeakSet()
-"""Their files may have rows of the steps that this process repeats."""
+"""The writers whose files may already contain rows of the steps that this process replays."""
 
 
 def hooks(fabric: str) -> dict[Need, Hook]:
     writer, file = f"{fabric}.loggers.csv_logs:_ExperimentWriter", ("_fs", "metrics_file_path")
     return {
-        # It deletes the file, perhaps before a process knows that it is a new one. The first save does that instead.
+        # This method deletes the file, possibly before the process knows that it is a newcomer. The first save does
+        # that instead.
         Need(f"{writer}._check_log_dir_exists", names=(*file, "rm_file")): lambda call: None,
         Need(f"{writer}._rewrite_with_new_header", names=file): lambda call: _rewrite(
             call.instance
@@ -35,35 +36,41 @@ def hooks(fabric: str) -> dict[Need, Hook]:
 
 
 def agree_on_versions(trainer: Any) -> None:
-    """Each process would count the folders that exist."""
+    """Give all loggers rank 0's original version, which each process would derive from existing folders."""
     numbered = [
-        one for one in trainer.loggers if is_a(one, "CSVLogger") or is_a(one, "TensorBoardLogger")
+        logger
+        for logger in trainer.loggers
+        if is_a(logger, "CSVLogger") or is_a(logger, "TensorBoardLogger")
     ]
-    versions = steps.decide([one.version for one in numbered] if trainer.is_global_zero else [])
+    versions = steps.decide(
+        [logger.version for logger in numbered] if trainer.is_global_zero else []
+    )
     for logger, version in zip(numbered, versions, strict=True):
         if logger._version != version:
             logger._version, logger._experiment = version, None
 
 
 class Tables:
-    """How far the Trainer's CSV loggers have written."""
+    """The row counts and unsaved rows of the Trainer's CSV loggers, as a stateful object."""
 
     def __init__(self, trainer: Any) -> None:
         self._loggers = [
-            one for one in trainer.loggers if is_a(one, "CSVLogger") and trainer.is_global_zero
+            logger
+            for logger in trainer.loggers
+            if is_a(logger, "CSVLogger") and trainer.is_global_zero
         ]
 
     def state_dict(self) -> dict[int, tuple[int | None, list[str], list[Any]]]:
-        writers = {place: one._experiment for place, one in enumerate(self._loggers)}
+        writers = {index: logger._experiment for index, logger in enumerate(self._loggers)}
         return {
-            place: (_rows.get(one), one.metrics_keys, one.metrics)
-            for place, one in writers.items()
-            if one is not None
+            index: (_rows.get(writer), writer.metrics_keys, writer.metrics)
+            for index, writer in writers.items()
+            if writer is not None
         }
 
     def load_state_dict(self, state: dict[int, tuple[int | None, list[str], list[Any]]]) -> None:
-        for place, (rows, keys, unsaved) in state.items():
-            writer = self._loggers[place].experiment
+        for index, (rows, keys, unsaved) in state.items():
+            writer = self._loggers[index].experiment
             writer.metrics_keys, writer.metrics = keys, unsaved
             if rows is not None:
                 _rows[writer] = rows
@@ -87,7 +94,7 @@ def _save(call: Call) -> None:
 
 
 def _rewrite(writer: Any, limit: int | None = None) -> None:
-    """Keep the first rows, under the writer's present columns. A death meanwhile leaves the file whole."""
+    """Atomically rewrite the CSV file with the writer's current columns and at most ``limit`` rows."""
     files, path = writer._fs, writer.metrics_file_path
     rows = []
     if files.isfile(path):

@@ -1,4 +1,4 @@
-"""What a rank of a ``fit`` has beside weights and optimizers."""
+"""The rank-specific state of a Lightning ``fit``, other than weights and optimizers."""
 
 from __future__ import annotations
 
@@ -33,17 +33,20 @@ _LEFT_OUT_OF = {
     "_combined_loader_states_to_load": "_Loop",
     "_results": "_Loop",
 }
-"""By the name of an attribute, the class of Lightning that has it."""
+"""The attributes that are not transferred to a newcomer, each with the Lightning class that has it."""
 
 
 class FitState:
-    """Make it before a checkpoint is loaded, which a new process does not do."""
+    """The loaders, logged metrics and script variables of one rank of a Lightning ``fit``.
+
+    Create it before a checkpoint is loaded, because a newcomer loads none.
+    """
 
     def __init__(self, package: str, trainer: Any) -> None:
         self._trainer = trainer
         self.data = Data(package, trainer, made=lambda name: self._variables.begin_with(name))
-        for one in (trainer.lightning_module, trainer.datamodule):
-            getattr(one, "hparams", None)  # made when first read, such as in a save
+        for module in (trainer.lightning_module, trainer.datamodule):
+            getattr(module, "hparams", None)  # made when first read, such as in a save
         epoch_loop = trainer.fit_loop.epoch_loop
         self._parts: dict[str, Any] = {
             "training": Logged(package, trainer, epoch_loop),
@@ -51,7 +54,9 @@ class FitState:
             "precision": trainer.precision_plugin,
             "tables": Tables(trainer),
             **{
-                f"timer {at}": one for at, one in enumerate(trainer.callbacks) if is_a(one, "Timer")
+                f"timer {index}": callback
+                for index, callback in enumerate(trainer.callbacks)
+                if is_a(callback, "Timer")
             },
         }
         self._callers = Callers()
@@ -63,7 +68,7 @@ class FitState:
         return self._variables.scan(is_thorough=is_thorough)
 
     def state_dict(self) -> dict[str, Any]:
-        parts = {name: one.state_dict() for name, one in self._parts.items()}
+        parts = {name: part.state_dict() for name, part in self._parts.items()}
         return {"data": self.data.state_dict(), "variables": self._variables.state_dict(), **parts}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -77,8 +82,8 @@ class FitState:
                 self._variables.load_state_dict(state["variables"])
             except NotCarried as error:
                 steps.restart(str(error))
-        for name, one in self._parts.items():
-            one.load_state_dict(state[name])
+        for name, part in self._parts.items():
+            part.load_state_dict(state[name])
 
     def _roots(self) -> dict[str, object]:
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
@@ -86,9 +91,9 @@ class FitState:
             type(trainer.lightning_module).__name__: trainer.lightning_module,
             "datamodule": trainer.datamodule,
             **{
-                f"{type(one).__name__}[{at}]": one
-                for at, one in enumerate(trainer.callbacks)
-                if _has_state(one)
+                f"{type(callback).__name__}[{index}]": callback
+                for index, callback in enumerate(trainer.callbacks)
+                if _has_state(callback)
             },
             "trainer": trainer,
             "schedulers": dict(enumerate(trainer.lr_scheduler_configs)),
@@ -102,7 +107,7 @@ class FitState:
             **{name: dict(enumerate(self.data.loaders(name))) for name in self.data.loops},
             **self._callers.roots(),
         }
-        return {name: one for name, one in roots.items() if one is not None}
+        return {name: root for name, root in roots.items() if root is not None}
 
     def _ignores(self, owner: object, name: str) -> bool:
         return _is_left_out(owner, name) or self._callers.is_dead(owner, name)
@@ -116,11 +121,11 @@ class FitState:
         yield from trainer.loggers
         yield trainer.precision_plugin
         yield from (trainer.validate_loop, trainer.test_loop, trainer.predict_loop)
-        yield from (one for one in trainer.callbacks if not _has_state(one))
+        yield from (callback for callback in trainer.callbacks if not _has_state(callback))
 
 
 def _has_state(callback: object) -> bool:
-    """Those that only show progress or read clocks begin anew."""
+    """Return whether a callback's attributes are transferred. Those of progress bars and timers are not."""
     return not any(is_a(callback, name) for name in ("ProgressBar", "Timer", "ThroughputMonitor"))
 
 

@@ -1,1 +1,1 @@
-"""What the support of several frameworks needs: loaders that repeat themselves, and the state that plain objects keep."""
+"""Code shared by the framework integrations: hooks, replayable loaders, and script variables."""

@@ -1,4 +1,4 @@
-"""Where optimizers take turns, as in a GAN, one's gradients are still there during the other's exchange."""
+"""Gradients that outlive a step, as when the optimizers of a GAN take turns."""
 
 from __future__ import annotations
 
@@ -8,16 +8,23 @@ from torch import Tensor, nn
 
 
 class LeftGradients:
-    """Those that the script has not cleared at the top of a step. They were exchanged, so a survivor has the same."""
+    """The gradients that are still set at a step boundary, as a stateful object.
+
+    They have been all-reduced, so every survivor has the same values.
+    """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
-        self._parameters = [one for model in models for one in model.parameters()]
+        self._parameters = [parameter for model in models for parameter in model.parameters()]
 
     def state_dict(self) -> dict[int, Tensor]:
         return {
-            at: one.grad.clone() for at, one in enumerate(self._parameters) if one.grad is not None
+            index: parameter.grad.clone()
+            for index, parameter in enumerate(self._parameters)
+            if parameter.grad is not None
         }
 
     def load_state_dict(self, state: dict[int, Tensor]) -> None:
-        for at, one in enumerate(self._parameters):
-            one.grad = state[at].to(one.device, copy=True) if at in state else None
+        for index, parameter in enumerate(self._parameters):
+            parameter.grad = (
+                state[index].to(parameter.device, copy=True) if index in state else None
+            )

@@ -1,7 +1,7 @@
-"""Puts hooks around a framework's functions, in a way that cannot fail a script on a release that they do not know.
+"""Hooks around framework functions that cannot break a script on an unknown release.
 
-The function gets the arguments that it was called with, and its caller gets its result, whatever these are. If a hook trips
-over a change in the framework, the script goes on without recovery in place.
+Arguments and results pass through, whatever they are. If a hook fails because the framework has changed, the script
+continues without recovery in place.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from distroml.runtime.script.in_place.frameworks.shared.probing import Need, rel
 from distroml.runtime.script.inside.imports import wrap
 
 _MISMATCHES = (AttributeError, ImportError, LookupError, TypeError, ValueError)
-"""How a changed framework shows. Failures of collectives and disks are not among them, and reach the script."""
+"""The exceptions that suggest a changed framework. Collective and disk errors still reach the script."""
 _signature = functools.cache(inspect.signature)
 
 
@@ -30,7 +30,7 @@ class Call:
         self._function, self._arguments, self._named = function, arguments, named
         self.has_begun = self.has_returned = False
         self.result: Any = None
-        """What the caller gets, once the function has returned."""
+        """The function's return value, which is passed on to the caller."""
 
     @property
     def instance(self) -> Any:
@@ -59,17 +59,20 @@ class Call:
 
 
 Hook = Callable[[Call], Any]
-"""What it returns counts only if it has not run the function."""
+"""A wrapper around a framework call. Its return value is used only if it did not run the function."""
 
 
 def install_hooks(hooks: Mapping[Need, Hook]) -> None:
-    """Put each hook around its function. Probe for them first."""
+    """Wrap each function with its hook. Check with ``why_unfit`` first that the functions exist."""
     for need, hook in hooks.items():
         wrap(*need.place(), functools.partial(_run, need.target, hook))
 
 
 def fall_back_in(target: str, reason: str) -> None:
-    """Fall back once this function is called, if it exists. An import is no reason yet: the script may train with another framework."""
+    """Disable recovery in place when the function ``target`` is called, if it exists.
+
+    An import alone is not enough, because the script may train with another framework.
+    """
 
     def fall_back(call: Call) -> None:
         steps.fall_back(reason)
@@ -81,7 +84,10 @@ def fall_back_in(target: str, reason: str) -> None:
 
 @contextmanager
 def guarded(target: str) -> Iterator[None]:
-    """Fall back and leave the block if it trips over a change in ``target``. The block must not run the script's own work."""
+    """Suppress errors caused by a change in ``target``, and disable recovery in place instead.
+
+    The block must not run the script's own code.
+    """
     try:
         yield
     except _MISMATCHES as error:

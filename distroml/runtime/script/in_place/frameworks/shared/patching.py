@@ -1,4 +1,4 @@
-"""Replaces an attribute of a framework's object for a while."""
+"""Temporary replacement of an attribute."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def replaced(owner: object, name: str, value: object) -> Iterator[None]:
-    """Give an attribute another value within a block. One that was inherited is inherited again afterwards."""
+    """Set an attribute for the duration of the block. An inherited attribute is inherited again afterwards."""
     before, was_own = getattr(owner, name), name in vars(owner)
     setattr(owner, name, value)
     try:

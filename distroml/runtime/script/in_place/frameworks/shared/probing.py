@@ -12,25 +12,25 @@ MAX_NAMED = 5
 
 
 class Need(NamedTuple):
-    """A function or class of a framework. A release may add to its parameters, and reorder them."""
+    """A framework function or class that an integration requires. Extra or reordered parameters are fine."""
 
     target: str
-    """As in ``package.module:Class.method``."""
+    """The qualified name, in the form ``package.module:Class.method``."""
     parameters: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
-    """Local variables and attributes that its code must use."""
+    """The local variables and attributes that the target's code must use."""
 
     def find(self) -> Any:
         return resolve_name(self.target)
 
     def place(self) -> tuple[object, str]:
-        """Return the class or module that has it, and its name there."""
+        """Return the class or module that contains the target, and the target's attribute name."""
         module, _, path = self.target.partition(":")
         owner, _, name = path.rpartition(".")
         return resolve_name(f"{module}:{owner}"), name
 
     def missing(self) -> list[str]:
-        """Return what the installed release lacks of it, as phrases for the job's log."""
+        """Return the parts of this requirement that the installed release is missing, as phrases for the log."""
         name = self.target.partition(":")[2]
         try:
             function = self.find()
@@ -40,13 +40,17 @@ class Need(NamedTuple):
         code = getattr(inspect.unwrap(function), "__code__", None)
         used = (*code.co_varnames, *code.co_cellvars, *code.co_names) if code else ()
         return [
-            *(f"the parameter {one} of {name}" for one in self.parameters if one not in parameters),
-            *(f"the variable {one} in {name}" for one in self.names if one not in used),
+            *(
+                f"the parameter {item} of {name}"
+                for item in self.parameters
+                if item not in parameters
+            ),
+            *(f"the variable {local} in {name}" for local in self.names if local not in used),
         ]
 
 
 def why_unfit(needs: Iterable[Need]) -> str | None:
-    """Say what a framework lacks of these, or return None if it has all."""
+    """Return a message that lists the unmet requirements, or None if all are met."""
     missing = {phrase: need for need in needs for phrase in need.missing()}
     if not missing:
         return None
@@ -58,7 +62,8 @@ def why_unfit(needs: Iterable[Need]) -> str | None:
 def release_of(target: str) -> str:
     """Return the name and version of the package that a dotted name belongs to.
 
-    The imported package is asked, since a source folder has no metadata, and that on the path may be another copy's.
+    The version comes from the imported module, because a source folder has no metadata, and metadata on the path may
+    belong to another copy.
     """
     package = target.replace(":", ".").partition(".")[0]
     return f"{package} {getattr(sys.modules.get(package), '__version__', '')}".rstrip()

@@ -1,4 +1,4 @@
-"""On its way to the step, a new process passes lines that save, while its weights are still the initial ones."""
+"""Suppression of saves while a newcomer, still with its initial weights, runs up to its resume point."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from distroml.runtime.script.inside.imports import wrap
 
 @contextmanager
 def held_back(*methods: tuple[type, str]) -> Iterator[None]:
-    """Meanwhile these methods do nothing, nor does ``torch.save`` to a path: the lost process has written those files."""
+    """Turn ``methods``, and ``torch.save`` to a path, into no-ops within the block.
+
+    The lost process has already written those files.
+    """
     replaced = [(owner, name, getattr(owner, name)) for owner, name in (*methods, (torch, "save"))]
     for owner, name in methods:
         wrap(owner, name, lambda *arguments, **named: None)

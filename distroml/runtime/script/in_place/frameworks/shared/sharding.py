@@ -1,4 +1,4 @@
-"""Tells whether Accelerate is going to shard a model, for its own loops and for Trainer."""
+"""Detection of whether Accelerate will shard a model, in custom loops and in Trainer."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 SHARDING: Final = {"fsdp": "FSDP", "deepspeed": "DeepSpeed"}
-"""The libraries whose trainings restart from memory, by the word for each in options and variables."""
+"""The sharding libraries, which restart from memory, by their key in options and environment variables."""
 
 
 def is_chosen(key: str, options: Mapping[str, Any]) -> bool:
-    """Say whether ``accelerate launch`` has chosen a library, or the options of an ``Accelerator`` or a Trainer have."""
+    """Return whether ``accelerate launch`` or the Accelerator or Trainer ``options`` enable library ``key``."""
     is_launched = os.environ.get(f"ACCELERATE_USE_{key.upper()}", "").lower() == "true"
     return is_launched or any(options.get(f"{key}{end}") for end in ("", "_plugin", "_plugins"))
 

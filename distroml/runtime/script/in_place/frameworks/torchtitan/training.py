@@ -1,4 +1,4 @@
-"""Passes the top of a step wherever torchtitan asks whether to continue, and gives a restart its state in place of a checkpoint."""
+"""Hooks that mark step boundaries in torchtitan, and restore a memory snapshot instead of a checkpoint."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def install() -> None:
 
 
 def _meet(call: Call) -> None:
-    """Find the trainer among the callers: with ``-m torchtitan.train``, its class is in no module that could be hooked."""
+    """Find the trainer on the stack of ``init_distributed``, and wrap its ``train`` method.
+
+    With ``-m torchtitan.train``, its class is in no module that could be hooked.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and not hasattr(frame.f_locals.get("self"), "should_continue_training"):
         frame = frame.f_back
@@ -39,7 +42,7 @@ def _meet(call: Call) -> None:
 
 
 class _Training:
-    """One call of ``train``. Each method that takes a function is put around that one."""
+    """The hooks for one call of torchtitan's ``train``. Each receives the function that it wraps."""
 
     _state: steps.State
 
@@ -91,5 +94,5 @@ class _Training:
 
     def _resume_loader(self, state: dict[str, Any]) -> None:
         self._trainer.dataloader.load_state_dict(state)
-        # This makes its iterator, which draws a random number, before the generators are restored.
+        # Create the loader's iterator now, which draws a random number, before the RNG states are restored.
         self._trainer.dataloader.state_dict()

@@ -1,4 +1,7 @@
-"""Notices sharding in ``TrainingArguments``, in which the ranks meet. A script may make them before it imports the Trainer."""
+"""Detection of sharding in ``TrainingArguments``, whose constructor initializes the process group.
+
+A script may create them before it imports the Trainer.
+"""
 
 from __future__ import annotations
 

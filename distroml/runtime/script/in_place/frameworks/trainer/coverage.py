@@ -1,4 +1,7 @@
-"""Which trainers can recover in place. Each ``why_not`` gives the reason against it, as a clause for the job's log, or None."""
+"""Checks for Hugging Face Trainer features that recovery in place does not support.
+
+Each ``why_not`` function returns the reason as a clause for the job's log, or None.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ LOOP = (
     "get_batch_samples",
     "get_resumed_dataloader",
 )
-"""The methods that make up the loop, in the releases that have them. Steering relies on what they do."""
+"""The methods that make up the loop, in the releases that have them. Resuming relies on their behavior."""
 _FORWARDING = (
     ("llamafactory.train.dpo.trainer", "get_batch_samples"),
     ("llamafactory.train.kto.trainer", "get_batch_samples"),
@@ -36,7 +39,7 @@ _ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
 
 
 def why_not_arguments(args: Any) -> str | None:
-    """Known before the ranks meet."""
+    """Return why the training arguments are unsupported, or None. This works before the rendezvous."""
     reasons = {
         "auto_find_batch_size": "auto_find_batch_size is not covered",
         "precompute_ref_log_probs": "precompute_ref_log_probs is not covered: its cache changes what the ranks exchange",
@@ -45,7 +48,7 @@ def why_not_arguments(args: Any) -> str | None:
 
 
 def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> str | None:
-    """Known as ``train`` is called.
+    """Return why the trainer is unsupported, or None. This is checked when ``train`` is called.
 
     Args:
         loop: by name, the methods that the loop must consist of.
@@ -62,10 +65,10 @@ def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> 
 
 
 def _why_not_generating(trainer: Any) -> str | None:
-    """Check a trainer of TRL that generates text. A new process must generate the lost rank's completions again.
+    """Return why a TRL trainer that generates text is unsupported, or None.
 
-    It can if they follow from the weights and torch's generators. Completions that are kept for later steps are attributes of
-    the trainer, and are carried like any other.
+    A newcomer must regenerate the lost rank's completions, which works if they depend only on the weights and torch's
+    RNGs. Completions stored for later steps are attributes of the trainer, and are transferred like any other.
     """
     of_trl = [cls for cls in type(trainer).__mro__ if cls.__module__.startswith("trl.")]
     if not of_trl or not hasattr(trainer.args, "use_vllm"):  # those that generate have this option
@@ -81,8 +84,11 @@ def _why_not_generating(trainer: Any) -> str | None:
 
 
 def why_not_wrapped(model: nn.Module) -> str | None:
-    """Accelerate takes a model that was evaluated for prepared, and then leaves out DDP without a word."""
-    if any(isinstance(one, DistributedDataParallel) for one in model.modules()):
+    """Return a warning if the model is not wrapped in DDP, or None.
+
+    Accelerate treats a model that has been evaluated as already prepared, and then silently omits DDP.
+    """
+    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         return None
     return (
         "its model is not wrapped in DDP, so EACH RANK TRAINS ALONE, as it would under torchrun. "
@@ -91,7 +97,7 @@ def why_not_wrapped(model: nn.Module) -> str | None:
 
 
 def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
-    """Known just before the first step."""
+    """Return why the prepared optimizer or loader is unsupported, or None."""
     if reason := why_not_resumable(loader):
         return reason
     if not hasattr(loader, "base_dataloader"):
@@ -106,7 +112,10 @@ def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
 
 
 def sharding_of(trainer: Any) -> str | None:
-    """Name what splits the trainer's model over its ranks. That can also come from Accelerate's variables, or with the model."""
+    """Return the name of the technique that shards the trainer's model, or None.
+
+    Sharding can also be enabled by Accelerate's environment variables, or by the model itself.
+    """
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         return "FSDP" if trainer.is_fsdp_enabled else "DeepSpeed"
     # Each of these came with the release that could split a model in that way.

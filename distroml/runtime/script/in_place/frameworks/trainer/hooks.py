@@ -1,4 +1,4 @@
-"""Puts a ``Training`` around the Trainer's methods, where that is covered."""
+"""The hooks that attach a ``Training`` to a supported Hugging Face Trainer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _KINDS: tuple[type[Training], ...] = (SplitMethodsTraining, SingleMethodTraining
 
 
 class Hooks:
-    """One for each process."""
+    """The process-wide hooks into the Hugging Face Trainer, which delegate to the current ``Training``."""
 
     def __init__(self) -> None:
         # If neither fits, the log should name what the closer one lacks.
@@ -37,7 +37,7 @@ class Hooks:
         self._has_trained = False
         self._methods: dict[str, object] = {}
         self._persistent: persistent.PersistentLoaders | None = None
-        """It outlasts the training, for the evaluations that follow."""
+        """The tracker of stateful loaders, which outlives the training for the evaluations that follow."""
 
     def install(self) -> None:
         hooks: dict[Need, Hook] = {
@@ -67,7 +67,10 @@ class Hooks:
         return getattr(training, method)(call)
 
     def _post_init(self, call: Call) -> None:
-        """The ranks meet in it. Falling back before leaves them with torch's own process group."""
+        """Check the training arguments before ``__post_init__`` initializes the process group.
+
+        Falling back at this point leaves the ranks with torch's own group.
+        """
         if reason := coverage.why_not_arguments(call.instance):
             steps.fall_back(reason)
         call()
@@ -83,7 +86,7 @@ class Hooks:
         if steps.resume_point() is None:
             call()
         else:
-            call(resume_from_checkpoint=None)  # what is on disk is older than what it is given
+            call(resume_from_checkpoint=None)  # the checkpoint is older than the state in memory
 
     def _loop(self, call: Call) -> None:
         outer, self._training = self._training, None
@@ -99,10 +102,10 @@ class Hooks:
             self._training = outer
 
     def _evaluation_loop(self, call: Call) -> None:
-        for name, kept in getattr(call.instance, "_eval_dataloaders", {}).items():
-            if kept is call["dataloader"] and self._persistent is not None:
+        for name, loader in getattr(call.instance, "_eval_dataloaders", {}).items():
+            if loader is call["dataloader"] and self._persistent is not None:
                 try:
-                    self._persistent.add(kept, f"evaluation {name}")
+                    self._persistent.add(loader, f"evaluation {name}")
                 except NotRepeatable as error:
                     steps.restart(str(error))
         call()

@@ -1,6 +1,7 @@
-"""What a newcomer writes of a checkpoint as it repeats a step: the files that the lost rank did not finish.
+"""Replay of a Trainer checkpoint, in which a newcomer writes only what the lost rank did not finish.
 
-Writing the others again would cost time, expose a finished checkpoint to another failure, and bring back one that was rotated out.
+Rewriting the other files would cost time, expose a finished checkpoint to another failure, and bring back one that was
+rotated out.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def needs() -> list[Need]:
 
 
 def _rotation() -> Need:
-    """Return what deletes old checkpoints, which was a method until Transformers 5.1."""
+    """Return the function that deletes old checkpoints, which was a method until Transformers 5.1."""
     method = Need("transformers.trainer:Trainer._rotate_checkpoints", ("use_mtime",))
     function = Need("transformers.trainer:rotate_checkpoints", ("use_mtime",))
     return function if method.missing() else method
@@ -39,9 +40,14 @@ def _rotation() -> Need:
 
 @contextlib.contextmanager
 def repeating(trainer: Any) -> Iterator[None]:
-    """Around ``_save_checkpoint``, whose collectives and changes of state must take place in any case."""
+    """Skip the writes and deletions of a replayed ``_save_checkpoint`` that have already happened.
+
+    The method itself must still run, for its collectives and state changes.
+    """
     step, args = trainer.state.global_step, trainer.args
-    folder, following = (Path(args.output_dir, f"checkpoint-{one}") for one in (step, step + 1))
+    folder, following = (
+        Path(args.output_dir, f"checkpoint-{number}") for number in (step, step + 1)
+    )
     last = "trainer_state.json" if args.should_save else f"rng_state_{args.process_index}.pth"
     is_superseded = following.exists()
     # With a limit of one, the end of training deletes all but the best. The rank that does so will do it again.

@@ -1,7 +1,8 @@
-"""Follows the Trainer of Transformers 4.57 to 5.2, whose loop is one method that keeps its state in local variables.
+"""Support for Transformers 4.57 to 5.2, whose Trainer loop is one method with its state in locals.
 
-A newcomer begins its epoch as the lost rank did, passes the finished steps with no batches, and then gets those variables. It
-does not use this loop's way of resuming, which loses the sum of the losses and miscounts the steps that are left in the epoch.
+A newcomer starts its epoch as the lost rank did, runs through the finished steps with no batches, and then receives
+those variables. It avoids the loop's own resume logic, which loses the running loss and miscounts the steps that remain
+in the epoch.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _CARRIED = ("step", "tr_loss", "grad_norm", "learning_rate")
 
 
 class SingleMethodTraining(Training):
-    """Reads the loop's variables as it calls its callbacks. Only a newcomer writes any."""
+    """A ``Training`` that reads the loop's local variables during callbacks. Only a newcomer writes them."""
 
     LOOP = Need(f"{TRAINER}._inner_training_loop", names=("model", *OF_AN_EPOCH, *_CARRIED))
     HOOKS = Training.HOOKS | {

@@ -1,6 +1,7 @@
-"""Follows the Trainer of Transformers 5.3 and later, which has a method for each part of its loop.
+"""Support for Transformers 5.3 and later, whose Trainer has a method for each part of its loop.
 
-A newcomer takes the way of a Trainer that resumes, but reads no checkpoint: it begins in the lost rank's epoch, with its batch.
+A newcomer follows the Trainer's resume path without reading a checkpoint, and starts at the lost rank's epoch and
+batch.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from distroml.runtime.script.in_place.frameworks.trainer.training import (
 
 
 class SplitMethodsTraining(Training):
-    """Steers a newcomer through the arguments and results of those methods."""
+    """A ``Training`` that positions a newcomer by changing the arguments and results of the loop's methods."""
 
     LOOP = Need(f"{TRAINER}._inner_training_loop")
     HOOKS = Training.HOOKS | {
@@ -27,8 +28,8 @@ class SplitMethodsTraining(Training):
     }
 
     def init_training_state(self, call: Call) -> None:
-        """Give a newcomer its first epoch, and the batches to skip in it."""
-        _epoch, _skipped = call()  # another result shows now, and not only in a recovery
+        """Override the first epoch and the number of batches to skip for a newcomer."""
+        _epoch, _skipped = call()  # detect a changed return type now, not in a recovery
         if self._goal is not None:
             self._steer()
             call.result = self._goal.position.epoch, self._goal.position.taken
@@ -44,5 +45,5 @@ class SplitMethodsTraining(Training):
                 call()
             else:
                 call(resume_from_checkpoint=self._position.checkpoint or NO_CHECKPOINT)
-        finally:  # its workers end with its iterator
+        finally:  # releasing the iterator stops the loader's workers
             self._epoch = None

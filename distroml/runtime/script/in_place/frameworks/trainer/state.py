@@ -1,4 +1,4 @@
-"""What a Trainer holds between two steps, beside its model and optimizer."""
+"""The state of a Hugging Face Trainer between steps, other than its model and optimizer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _PROGRESS_BARS = ("ProgressCallback", "RichProgressCallback")
 
 
 class Held:
-    """Make it as the loop begins, before that reads a checkpoint: what changes from then on is carried to a newcomer."""
+    """The callbacks, script variables and loader positions of one Trainer, as a stateful object.
+
+    Create it when the loop starts, before a checkpoint is read. All later changes are transferred to a newcomer.
+    """
 
     def __init__(self, trainer: Any, place: steps.Accessors) -> None:
         self._trainer, self._place = trainer, place
@@ -37,7 +40,7 @@ class Held:
         )
 
     def state(self) -> steps.State:
-        """Once optimizer and scheduler exist."""
+        """Return the trainer's complete ``steps.State``. The optimizer and scheduler must already exist."""
         trainer = self._trainer
         own = {
             "scheduler": trainer.lr_scheduler,
@@ -49,7 +52,7 @@ class Held:
         return steps.State(
             [trainer.model, trainer.ref_model] if follows else [trainer.model],
             [trainer.optimizer],
-            own={name: one for name, one in own.items() if one is not None},
+            own={name: part for name, part in own.items() if part is not None},
             # In most releases, a stream that ends within a step leaves its gradients to the next epoch.
             shared={"history": self.history.shared, "gradients": LeftGradients([trainer.model])},
             wrappers=[trainer.model_wrapped],
@@ -91,21 +94,25 @@ class Held:
         """Return the model's methods that were copied to its DDP wrapper, as Sentence Transformers does in the first step."""
         return [
             name
-            for name, one in vars(self._trainer.model_wrapped).items()
-            if type(one) is MethodType and one.__self__ is self._trainer.model
+            for name, value in vars(self._trainer.model_wrapped).items()
+            if type(value) is MethodType and value.__self__ is self._trainer.model
         ]
 
     def _callbacks(self) -> dict[str, Any]:
         seen: Counter[str] = Counter()
-        named = {}
-        for one in self._trainer.callback_handler.callbacks:
-            name = type(one).__name__
-            named[f"{name} {seen[name] + 1}" if seen[name] else name] = one
+        by_name = {}
+        for callback in self._trainer.callback_handler.callbacks:
+            name = type(callback).__name__
+            by_name[f"{name} {seen[name] + 1}" if seen[name] else name] = callback
             seen[name] += 1
-        return named
+        return by_name
 
     def _roots(self) -> dict[str, object]:
-        callbacks = {name: one for name, one in self._callbacks().items() if not _only_reports(one)}
+        callbacks = {
+            name: callback
+            for name, callback in self._callbacks().items()
+            if not _only_reports(callback)
+        }
         return {"trainer": self._trainer, **callbacks, **self._callers.roots()}
 
     def _apart(self) -> list[object]:
@@ -128,6 +135,6 @@ class Held:
 
 
 def _only_reports(callback: object) -> bool:
-    """What such a callback holds belongs to its process, and a new one has set up its own."""
+    """Return whether a callback is a logger or progress bar, whose state belongs to its process."""
     kind = type(callback)
     return kind.__module__.startswith(_LOGGERS) or kind.__name__ in _PROGRESS_BARS

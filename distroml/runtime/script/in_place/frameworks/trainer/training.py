@@ -1,6 +1,7 @@
-"""One call of ``train``: where in its data each step begins, and how a newcomer gets there.
+"""Tracking of one ``Trainer.train`` call: each step's data position, and how a newcomer reaches it.
 
-The Trainer's loop has had two forms. This is what they share; ``single_method`` and ``split_methods`` have the rest.
+The Trainer's loop has had two forms. This module has the common code; ``single_method`` and ``split_methods`` have the
+rest.
 """
 
 from __future__ import annotations
@@ -34,25 +35,25 @@ OF_AN_EPOCH = (
 )
 """The Trainer's variables that tell where an epoch begins."""
 NO_CHECKPOINT = "(memory)"
-"""The Trainer skips batches only if it is given a checkpoint's name."""
+"""A dummy checkpoint name. The Trainer skips batches only if it is given one."""
 REPEATED_STEPS = 2
-"""The most that a newcomer repeats."""
+"""The maximum number of steps that a newcomer replays."""
 
 
 class Position(NamedTuple):
-    """Where a step begins; the same on all ranks."""
+    """The data position at the start of a step, identical on all ranks."""
 
     epoch: int
     taken: int = 0
-    """Batches of this epoch."""
+    """The number of batches consumed in this epoch, including skipped ones."""
     skipped: int = 0
-    """Those of them that the Trainer left out as it resumed from a checkpoint."""
+    """The number of batches that the Trainer skipped when it resumed from a checkpoint."""
     checkpoint: str | None = None
-    """That checkpoint, until the Trainer has read its generators, which it does within its first step."""
+    """The checkpoint being resumed, until the Trainer has read its RNG states during the first step."""
 
 
 class Training:
-    """Follows one trainer's loop, and passes the top of each step."""
+    """The base class for the hooks that track one Trainer's loop and mark its step boundaries."""
 
     LOOP: ClassVar[Need]
     """The method that runs the loop."""
@@ -66,7 +67,7 @@ class Training:
 
     _loader: Any
     _batches: Batches
-    """Keeps the loader tracked between two epochs."""
+    """A strong reference that keeps the loader tracked between epochs."""
     _position: Position
 
     def __init__(self, trainer: Any, persistent: PersistentLoaders) -> None:
@@ -78,14 +79,17 @@ class Training:
         self._state: steps.State | None = None
         self._epoch: PreparedEpoch | None = None
         self._until_top = contextlib.ExitStack()
-        """Puts back the arguments that were changed for steering."""
+        """The stack that restores the arguments overridden while a newcomer skips to its resume point."""
 
     def owns(self, instance: object) -> bool:
-        """Say whether this is its trainer or that one's callback handler; a callback may run another trainer."""
+        """Return whether ``instance`` is this trainer or its callback handler. A callback may run another."""
         return instance is self.trainer or instance is self.trainer.callback_handler
 
     def skip(self, call: Call) -> object:
-        """Give a newcomer the loader that the lost rank had. It is brought to its batch at the top of the step."""
+        """Wrap ``skip_first_batches`` so that a newcomer gets the same loader as the lost rank.
+
+        The loader is advanced to its batch later, at the step boundary.
+        """
         if self._goal is None:
             self._loader = call()
         elif skipped := self._position.skipped:
@@ -97,7 +101,7 @@ class Training:
             call()
 
     def get_batch_samples(self, call: Call) -> object:
-        """Pass the top of a step, and count the batches that it takes."""
+        """Mark a step boundary, then fetch and count the step's batches."""
         step, is_first = self.trainer.state.global_step, self._state is None
         self._state = self._state or self._make_state()
         if self._epoch is None:
@@ -108,7 +112,7 @@ class Training:
             steps.top_of_step(self._goal.step, self._state, self._position)
             self._goal = None
             self._held.history.restore()
-        # The Trainer keeps asking a stream that has ended, as often as the run has steps.
+        # The Trainer keeps polling an exhausted stream, once for each step of the run.
         elif not self._epoch.has_ended:
             if is_first or step % SHARE_EVERY == 0:
                 self._held.history.share()
@@ -132,7 +136,7 @@ class Training:
         call()
 
     def _check(self, model: torch.nn.Module, loader: object) -> None:
-        """Fall back unless the prepared model, optimizer and loader are covered."""
+        """Fall back unless the prepared model, optimizer and loader are supported."""
         optimizer = self.trainer.optimizer
         alone = None if steps.restarts_from_memory() else coverage.why_not_wrapped(model)
         if reason := alone or coverage.why_not_prepared(optimizer, loader):

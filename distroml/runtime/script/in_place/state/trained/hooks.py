@@ -1,4 +1,4 @@
-"""Hooks into an optimizer: around the update itself, and before any other use of its state."""
+"""Optimizer hooks that run around the update itself, and before any other use of the optimizer's state."""
 
 from __future__ import annotations
 
@@ -13,19 +13,23 @@ from distroml.runtime.training import torch_compat
 from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 _watching: dict[int, UpdateHooks] = {}
-"""By the ``id`` of each optimizer whose state is being watched."""
+"""The hooks of the optimizers whose state is being watched, by the optimizer's ``id``."""
 
 
 def why_not_skippable(optimizers: Sequence[Optimizer]) -> str:
-    """Return why a new process could not take the result of an update in place of making it; empty if it could.
+    """Return why a newcomer could not adopt a survivor's update instead of computing it; empty if it could.
 
-    Torch's optimizers change only parameters and ``state``, and do nothing without gradients. Of others that is not known.
+    Torch's optimizers change only parameters and ``state``, and do nothing without gradients. Other optimizers may do
+    more.
     """
     if len(optimizers) != 1:
         return f"it has {len(optimizers)} optimizers"
-    kind = type(optimizers[0])
-    if getattr(torch.optim, kind.__name__, None) is not kind or kind is LBFGS:
-        return f"its optimizer is {kind.__name__}"
+    optimizer_type = type(optimizers[0])
+    if (
+        getattr(torch.optim, optimizer_type.__name__, None) is not optimizer_type
+        or optimizer_type is LBFGS
+    ):
+        return f"its optimizer is {optimizer_type.__name__}"
     return ""
 
 
@@ -36,7 +40,10 @@ class Listener(Protocol):
 
 
 class UpdateHooks:
-    """Calls a listener around each update, inside of all other hooks and after the closure. A compiled step does not call it."""
+    """Hooks that call a listener around each optimizer update, inside all other hooks and after the closure.
+
+    A compiled step does not call the listener.
+    """
 
     def __init__(self, optimizer: Optimizer, listener: Listener) -> None:
         self._optimizer, self._listener = optimizer, listener
@@ -46,7 +53,7 @@ class UpdateHooks:
         self._state: object = None
 
     def move_inwards(self) -> None:
-        """Get between the update and any hooks that were registered since."""
+        """Reorder the optimizer's hooks so that these run closest to the update."""
         torch_compat.step_pre_hooks(self._optimizer).move_to_end(self._pre_hook.id)
         torch_compat.step_post_hooks(self._optimizer).move_to_end(self._post_hook.id, last=False)
 
@@ -58,14 +65,14 @@ class UpdateHooks:
 
     def watch_state(self) -> None:
         """Report the script's first use of ``optimizer.state`` between now and the update."""
-        kind: Any = type(self._optimizer)
-        if "state" not in vars(kind):
-            kind.state = _StateAttribute()
+        optimizer_type: Any = type(self._optimizer)
+        if "state" not in vars(optimizer_type):
+            optimizer_type.state = _StateAttribute()
         _watching[id(self._optimizer)] = self
         self._state = vars(self._optimizer).pop("state")
 
     def unwatch_state(self, *, is_used: bool = False) -> None:
-        """Give the optimizer its attribute back, unless the script has assigned another, which counts as a use."""
+        """Restore ``optimizer.state``, unless the script has assigned a new value, which counts as a use."""
         if id(self._optimizer) not in _watching:
             return
         is_replaced = vars(self._optimizer).setdefault("state", self._state) is not self._state
@@ -102,10 +109,10 @@ class UpdateHooks:
 
 
 class _StateAttribute:
-    """Stands in for ``state`` while an optimizer is watched. Python consults it only for instances that lack the attribute."""
+    """A descriptor that intercepts ``state`` on a watched optimizer, whose instance attribute is removed."""
 
     def __get__(self, optimizer: Optimizer | None, owner: type | None = None) -> Any:
         if optimizer is None or (hooks := _watching.get(id(optimizer))) is None:
-            raise AttributeError("state")  # a wrapper's ``__getattr__`` is asked next
+            raise AttributeError("state")  # Python tries a wrapper's ``__getattr__`` next
         hooks.unwatch_state(is_used=True)
         return vars(optimizer)["state"]

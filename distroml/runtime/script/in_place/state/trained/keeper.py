@@ -1,7 +1,7 @@
-"""Keeps the trained weights and the optimizers' state of the last two tops, and decides whether to copy them.
+"""Storage of the trained weights and optimizer state of the last two step boundaries.
 
-A small state is copied at each top. So is a large one until its first update, as a trial: if nothing else has changed it in that step,
-later snapshots are live.
+A small state is copied at each boundary. A large state is copied until its first update, as a trial: if nothing else
+changed it in that step, later memory snapshots are live, which means that they refer to the script's own tensors.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ from distroml.runtime.script.snapshots.memory import Memory
 from distroml.runtime.script.snapshots.optimizers import restore_optimizers, states_of
 
 MAX_COPIED_BYTES = 16 * 2**20
-"""Up to this size of the trained weights, copying the whole state costs about as much as watching it."""
+"""The size of the trained weights up to which copying the state costs about as much as watching it."""
 
 
 class Checks(NamedTuple):
-    """What ranks compare of their weights and optimizers, as in a ``Note``. It does not depend on whether a rank's snapshots are live."""
+    """The checksums of weights and optimizer state for a ``Note``, identical for live and copied snapshots."""
 
     sample: int
     checksum: int | None
 
 
 class Keeper:
-    """Holds a ``Trained`` for each top that is kept. A recovery calls ``get`` from its own thread."""
+    """The store of one ``Trained`` per retained step boundary. A recovery calls ``get`` from another thread."""
 
     def __init__(self, optimizers: Sequence[Optimizer], recovery: Recovery) -> None:
         self._optimizers, self._recovery = optimizers, recovery
         self.why_copied: str | None = None
-        """Why a large state is copied from now on. It is empty if snapshots are live, and None until a trial has shown which."""
+        """The reason why a large state must be copied; empty if snapshots are live, None until a trial decides."""
         self._memories = [Memory(), Memory()]
         self._kept: dict[int, Trained] = {}
         self._live: LiveSnapshots | None = None
         self._received: tuple[Trained, int] | None = None
-        """In a new process, until its first ``take``: an update to adopt, and the lost rank's sample."""
+        """The update that a newcomer will adopt and the lost rank's sample checksum, until the first ``take``."""
 
     def take(
         self, top: int, weights: dict[str, Tensor], *, thorough: bool, variable_bytes: int
     ) -> Checks:
-        """Keep the state at a new top.
+        """Store the state at the new step boundary ``top``, and return its checksums.
 
         Args:
             variable_bytes: the size of the script's large variables and buffers, which snapshots copy too.
@@ -67,28 +67,28 @@ class Keeper:
         return self._take_large(top, weights, thorough=thorough)
 
     def get(self, top: int) -> Trained | None:
-        """Return the state of a top, unless the script has changed a live one."""
+        """Return the state at step boundary ``top``, or None if it was dropped or the script has modified it."""
         if top not in self._kept or (self._live is not None and not self._live.is_usable(top)):
             return None
         return self._kept[top]._replace(why_copied=self.why_copied)
 
     def restore(self, trained: Trained, lost_sample: int) -> None:
-        """Give the optimizers of a new process their state. They take over the memory in which it has arrived."""
+        """Load the received state into a newcomer's optimizers, which take ownership of its memory."""
         slots = pickling.Apart(trained.slots, copies=False)
         restore_optimizers(self._optimizers, lambda: slots.loads(trained.optimizers))
         self.why_copied = trained.why_copied
         self._received = None if trained.updated is None else (trained, lost_sample)
 
     def conclude(self, reason: str) -> None:
-        """Copy the state from the next top on, for this reason. An empty one says that the trial has passed."""
+        """Record why the state must be copied from now on. An empty reason means that the trial has passed."""
         self.why_copied = self.why_copied or reason
 
     def drop_before(self, top: int) -> None:
-        for older in [kept for kept in self._kept if kept < top]:
+        for older in [boundary for boundary in self._kept if boundary < top]:
             del self._kept[older]
 
     def end_step(self) -> None:
-        """Call this at a top, before anything there reads the optimizers."""
+        """Finish watching the current step. Call this at a step boundary, before anything reads the optimizers."""
         if self._live is not None:
             self._live.end_step()
 
@@ -97,7 +97,7 @@ class Keeper:
             self._live.end_training()
 
     def close(self) -> None:
-        """Keep nothing any more."""
+        """Free all stored state and stop watching the optimizer."""
         self._kept.clear()
         self._memories.clear()
         if self._live is not None:
@@ -110,13 +110,13 @@ class Keeper:
         received, self._received = self._received, None
         if self.why_copied != "" and received is None:
             self._copy(top, weights)
-        found = self._live.fingerprints(weights, is_trial=False)
+        fingerprints = self._live.fingerprints(weights, is_trial=False)
         if received is not None:
             self._live.begin_step(top, weights, adopted=received[0])
-            # Its optimizer is an update ahead, so only the weights can be compared at this top.
-            return Checks(found.weights.sample << 32 | received[1] % 2**32, None)
-        whole = checksum_of([*weights.values(), *slots_of(optimizer)]) if thorough else None
-        checks = Checks(found.weights.sample << 32 | found.slots.sample, whole)
+            # A newcomer's optimizer is one update ahead, so only the weights can be compared here.
+            return Checks(fingerprints.weights.sample << 32 | received[1] % 2**32, None)
+        checksum = checksum_of([*weights.values(), *slots_of(optimizer)]) if thorough else None
+        checks = Checks(fingerprints.weights.sample << 32 | fingerprints.slots.sample, checksum)
         if self.why_copied is None:
             self._live.begin_step(top, weights)
         elif not self.why_copied:

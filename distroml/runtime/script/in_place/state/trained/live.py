@@ -1,8 +1,9 @@
-"""Live snapshots, which refer to the script's own tensors. Only the weights are copied, before the update overwrites them.
+"""Live memory snapshots, which refer to the script's own tensors instead of copying them.
 
-A new process repeats the forward and backward pass with that copy. It then takes the result of the update from a survivor instead of
-making it, so it never needs the optimizer's earlier state. This holds only while nothing but one update in each step changes the tensors.
-Whatever announces itself, such as a second update, turns the snapshots into copies in time. Other changes make them unusable.
+Only the weights are copied, before the update overwrites them. A newcomer replays the forward and backward pass with
+that copy. It then adopts the result of the update from a survivor, so it never needs the optimizer's earlier state.
+This works only while one update per step is all that changes the tensors. A change that can be intercepted, such as a
+second update, turns the snapshots into copies in time. Other changes make them unusable.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from distroml.runtime.script.snapshots.memory import host_copies
 from distroml.runtime.script.snapshots.optimizers import states_of
 
 UPDATE_TIMEOUT_S = 60.0
-"""How long a recovery waits for an update that is under way. One that has raised an error never ends."""
+"""The longest time that a recovery waits for a running update. An update that raised never finishes."""
 CHANGED_OUTSIDE = "its weights or its optimizer's state change outside of the optimizer's step"
 CHANGES_GRADIENTS = "its optimizer's step changes the gradients"
 
 
 class Recovery(Protocol):
-    """What is needed of the rank's ``Member``."""
+    """The part of the ``Member`` interface that live snapshots use."""
 
     def steady(self) -> AbstractContextManager[object]: ...
     def restart(self, reason: str) -> NoReturn: ...
@@ -61,24 +62,26 @@ class _Step:
     top: int
     weights: dict[str, Tensor]
     groups: list[dict[str, Any]]
-    """The optimizer's settings at the top, which a scheduler may change before the update."""
+    """The optimizer's settings at the start of the step. A scheduler may change them before the update."""
     old_weights: OldWeights | None
-    """None in a trial, and in a step whose update is adopted."""
+    """The copy of the weights before the update, or None in a trial and if the update is adopted."""
     adopted: Trained | None
-    """A survivor's result of the update, until this process has come to that."""
+    """A survivor's result of the update, held until this process reaches the update."""
     is_trial: bool
     is_updated: bool = False
     gradients: Fingerprint | None = None
 
 
 class LiveSnapshots:
-    """Follows the steps of one optimizer, and keeps the live items of ``kept`` true or removes them.
+    """A watcher of one optimizer that keeps the live snapshots in ``kept`` valid, or removes them.
 
-    A recovery calls ``is_usable`` from its own thread, and no update begins until it is over. All else is for the script's thread.
+    A recovery calls ``is_usable`` from its own thread, and no update starts until the recovery is over. All other
+    methods run on the script's thread.
 
     Args:
-        kept: the snapshots by their top.
-        conclude: gets the reason why snapshots must be copies from now on, or an empty one after a successful trial.
+        kept: the snapshots by step boundary.
+        conclude: receives the reason why snapshots must be copies from now on, or an empty string after a successful
+            trial.
     """
 
     def __init__(
@@ -94,11 +97,11 @@ class LiveSnapshots:
         self._live: set[int] = set()
         self._step: _Step | None = None
         self._expected: Fingerprints | None = None
-        """Of the tensors at the top of the step, or after its update."""
+        """The fingerprints of the tensors at the start of the step, or after its update."""
         self._deferred: list[Callable[[], bool]] = []
-        """Comparisons that are left for the next top, so that the host does not wait for its device within a step."""
+        """Comparisons deferred to the next step boundary, to avoid a device synchronization within the step."""
         self._is_settled = threading.Event()
-        """Cleared during an update."""
+        """An event that is set unless an update is running."""
         self._is_settled.set()
         self._updated_on_device: torch.Event | None = None
 
@@ -111,7 +114,7 @@ class LiveSnapshots:
         return top not in self._live or self._is_intact()
 
     def fingerprints(self, weights: dict[str, Tensor], *, is_trial: bool) -> Fingerprints:
-        """Return those of the present state. After ``end_step``, they are usually known already."""
+        """Return the fingerprints of the current state, which are usually cached after ``end_step``."""
         known, slots = self._expected, slots_of(self._optimizer)
         if known and known.weights.covers(weights.values()) and known.slots.covers(slots):
             return known
@@ -124,7 +127,10 @@ class LiveSnapshots:
         old_weights: OldWeights | None = None,
         adopted: Trained | None = None,
     ) -> None:
-        """Keep a live snapshot of this top. Without ``old_weights`` or an ``adopted`` update, only watch the step as a trial."""
+        """Store a live snapshot for step boundary ``top``, and start watching the step.
+
+        Without ``old_weights`` or an ``adopted`` update, only watch the step as a trial.
+        """
         is_trial = old_weights is None and adopted is None
         self._expected = self.fingerprints(weights, is_trial=is_trial)
         (state,) = states_of([self._optimizer])
@@ -137,7 +143,7 @@ class LiveSnapshots:
             self._hooks.watch_state()
 
     def end_step(self) -> None:
-        """Check that nothing but the update has changed the state since the last top."""
+        """Check that nothing but the update has changed the state since the last step boundary."""
         step = self._step
         self._stop_step("it has left out an update that the lost rank made")
         if step is not None and step.is_trial and self._expected is not None:
@@ -146,7 +152,10 @@ class LiveSnapshots:
                 self._conclude("")
 
     def end_training(self) -> None:
-        """Copy the weights, since scripts now load the best ones or merge adapters. What is on a device is left for the script to free."""
+        """Copy the live weights, because scripts may now load their best weights or merge LoRA adapters.
+
+        References to device memory are released, so that the script can free it.
+        """
         if not self._live:
             self.close()
             return
@@ -184,8 +193,8 @@ class LiveSnapshots:
                 self.detach(reason)
                 return
             assert step is not None
-            found = expected.weights.retake()
-            self._deferred.append(lambda: expected.weights.matches(found))
+            current = expected.weights.retake()
+            self._deferred.append(lambda: expected.weights.matches(current))
             if step.old_weights is not None:
                 copies = step.old_weights.finish()
                 # A device copies during the step, in which a script may add noise to its weights and take it away again.
@@ -196,7 +205,7 @@ class LiveSnapshots:
                 self._hooks.skip_update()
             else:
                 gradients = (weight.grad for weight in step.weights.values())
-                step.gradients = Fingerprint(each for each in gradients if each is not None)
+                step.gradients = Fingerprint(grad for grad in gradients if grad is not None)
             step.is_updated = True
             self._is_settled.clear()
 
@@ -246,12 +255,14 @@ class LiveSnapshots:
             return False
         return is_same and self._is_settled.is_set() and all(check() for check in self._deferred)
 
-    def _stop_step(self, why: str) -> None:
+    def _stop_step(self, reason: str) -> None:
         """Stop following the step, and remove the live snapshots if their tensors have changed."""
         self._hooks.unwatch_state()
         step, self._step = self._step, None
         if step is not None and step.adopted is not None:
-            self._recovery.restart(f"the new process cannot take a survivor's update, since {why}")
+            self._recovery.restart(
+                f"the new process cannot take a survivor's update, since {reason}"
+            )
         if step is not None and step.old_weights is not None:
             step.old_weights.wait()
         if not self._is_intact():

@@ -1,4 +1,4 @@
-"""The one copy that a live snapshot needs in each step: that of the weights, before the update overwrites them."""
+"""The copy of the weights that a live snapshot needs in each step, taken before the update."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from distroml.runtime.script.snapshots.memory import Memory
 
 
 class OldWeights:
-    """Copies the weights of one device into host memory, between the top of a step and its update.
+    """A host copy of one device's weights, taken between the start of a step and its update.
 
-    An accelerator begins at once, on a stream of its own, so that the copy overlaps with the forward and backward pass. The last
-    step's copy is still needed then, so two ``memories`` take turns. The host waits until the update, and needs only one.
+    On an accelerator the copy starts immediately on a separate stream, and overlaps with the forward and backward pass.
+    The previous step's copy is still needed then, so two ``memories`` alternate. On the CPU the copy is deferred until
+    the update, and one is enough.
     """
 
     def __init__(self, weights: dict[str, Tensor], memories: list[Memory]) -> None:

@@ -1,4 +1,4 @@
-"""The form in which trained weights and the state of optimizers are kept and sent."""
+"""The format in which trained weights and optimizer state are stored and sent."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 
 class Trained(NamedTuple):
-    """The weights at the top of a step, and the state of their optimizers."""
+    """The weights at the start of a step, and the state of their optimizers."""
 
     weights: dict[str, Tensor]
     optimizers: bytes
     """A pickle that refers to ``slots`` by their index."""
     slots: list[Tensor]
     updated: dict[str, Tensor] | None = None
-    """The weights after the step's update. If they are given, the slots are those after it too."""
+    """The weights after the step's update. If they are set, ``slots`` are from after the update too."""
     why_copied: str | None = None
     """The sender's ``Keeper.why_copied``, which saves a new process the trial."""
 
     @classmethod
     def of(cls, weights: dict[str, Tensor], states: list[dict[str, Any]]) -> Trained:
-        """Return one that shares memory with these weights and with these ``state_dict`` of optimizers."""
+        """Return an instance that shares memory with ``weights`` and the optimizer state dicts ``states``."""
         slots = pickling.Apart([])
         return cls(weights, slots.dumps(states), slots.tensors)
 

@@ -1,4 +1,4 @@
-"""What all kinds of loaders have in common: passes are recorded as the script makes them, and replayed in a new process."""
+"""The base class for tracking a loader: its passes are recorded, and replayed in a newcomer."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from distroml.runtime.script.in_place.frameworks.shared.loaders.values import (
 from distroml.runtime.training.state.values.variables.search import spelled
 
 MAX_REPLAY_S = 1800.0
-"""Half of the hour that a new process has to catch up."""
+"""The longest acceptable time for replaying a loader, well within a newcomer's time to catch up."""
 MEASURE_EVERY_S = 10.0
 
 Risk = tuple[str, str]
-"""Why a new process could not be brought to a loader's position, and what to change."""
+"""A pair (reason, advice) that explains why a newcomer could not reach a loader's position."""
 
 _TOO_MANY_DRAWS = (
     "draws from a random generator that the training also uses, too often to keep all of its states",
@@ -54,30 +54,30 @@ class NotRepeatable(DistroMLError):
 
 @dataclasses.dataclass
 class Progress:
-    """How far a loader has come. Passes are numbered from 0."""
+    """The position of a loader. Passes are numbered from 0."""
 
     number: int = -1
-    """Of the last pass that has begun."""
+    """The number of the latest pass that has started."""
     first: int = 0
     """The pass with which a replay begins."""
     count: int = 0
-    """Batches of the last pass."""
+    """The number of batches fetched in the latest pass."""
     checksum: int = 0
     has_ended: bool = False
     is_due: bool = False
-    """An epoch has begun, and its pass has not."""
+    """Whether an epoch has started but ``iter(loader)`` has not been called yet."""
     loading_s: float = 0.0
-    """How long it took to load all that a replay would."""
+    """The time spent on loading the batches that a replay would have to load again."""
     gap: Risk | None = None
-    """Why the record is incomplete."""
+    """The reason why the record is incomplete, or None."""
 
 
 class Batches(ABC):
-    """Tracks the position of one loader.
+    """A tracker of one loader's position, which can restore that position in another process.
 
     Args:
-        name: says in messages which loader it is.
-        iterate: the loader's own ``__iter__``.
+        name: identifies the loader in messages.
+        iterate: the loader's original ``__iter__``.
     """
 
     _has_own_variables = False
@@ -87,7 +87,7 @@ class Batches(ABC):
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.name, self._iterate = name, iterate
         self.ahead = 0
-        """The most batches that the framework has fetched and not yet used at the top of a step."""
+        """The maximum number of batches that the framework has prefetched at a step boundary."""
         self._workers: int = vars(loader).get("num_workers") or 0
         self._is_persistent = has_persistent_workers(loader)
         self._inputs = Inputs(roots_of(loader, with_attributes=self._has_own_variables))
@@ -96,7 +96,7 @@ class Batches(ABC):
         self._replayed: Values = {}
         """The inputs as a replay of the record would leave them."""
         self._instead: Callable[[], Iterator[Any]] | None = None
-        """Stands in for the next ``iter(loader)`` of a new process."""
+        """A replacement for a newcomer's next ``iter(loader)``."""
         self._pids: set[int] = set()
         self._measured_at_s, self._workers_s = time.monotonic(), 0.0
         weakref.finalize(loader, log.at_risk, f"loader {id(self)}", "").atexit = False
@@ -111,12 +111,14 @@ class Batches(ABC):
         self._add(self.progress.number + 1, BEGIN, self._read(with_containers=True))
 
     def iterate(self) -> Iterator[Any]:
-        """Stand in for ``iter(loader)``."""
+        """Implement ``iter(loader)``, recording the start of the pass if it is tracked."""
         instead, self._instead = self._instead, None
         if instead is not None:
             return instead()
         if not (self.progress.is_due or self._is_persistent):
-            return self._iterate(self.loader())  # such as a callback's; no step begins within it
+            return self._iterate(
+                self.loader()
+            )  # e.g. a callback's pass, which has no step boundaries
         self._end_pass()
         self._search()
         self._before_pass()
@@ -131,7 +133,7 @@ class Batches(ABC):
         return _Iterator(self, self._start())
 
     def next_batch(self, iterator: Iterator[Any]) -> Any:
-        """Stand in for ``next(iterator)``."""
+        """Fetch the next batch from ``iterator``, and update the position."""
         progress, began_s = self.progress, time.monotonic()
         try:
             batch = self._next(iterator)
@@ -149,7 +151,7 @@ class Batches(ABC):
         return batch
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position at the top of a step, and report if a new process could not get there."""
+        """Return the position at a step boundary, and report a risk if a newcomer could not reach it."""
         inputs = self._read(with_global=False)
         reason, advice = self._risk() or ("", "")
         log.at_risk(f"loader {id(self)}", reason and f"its {self.name} loader {reason}", advice)
@@ -198,9 +200,9 @@ class Batches(ABC):
 
     @contextmanager
     def _recording(self, moment: int, only: Callable[[Values], Values] = dict) -> Iterator[Values]:
-        """Record those inputs of a block that other code has changed since the last one; generators only if the block uses them.
+        """Record the inputs that other code has changed since the last block; RNGs only if this block uses them.
 
-        Yields a dict that has all inputs once the block has ended.
+        The yielded dict contains all inputs once the block has finished.
         """
         before = only(self._read())
         after: Values = {}
@@ -210,7 +212,7 @@ class Batches(ABC):
             after |= self._read()
             used = without_unused_generators(before, after)
             known = self._replayed
-            new = {path: one for path, one in used.items() if known.get(path, known) != one}
+            new = {path: value for path, value in used.items() if known.get(path, known) != value}
             self._add(self.progress.number, moment, new)
             known.update((path, after[path]) for path in used.keys() & after.keys())
 
@@ -243,11 +245,11 @@ class Batches(ABC):
         self._instead = lambda: iter(())
 
     def resume(self, saved: dict[str, Any], held: int = 0, first: Sequence[Any] = ()) -> None:
-        """Have the next ``iter(loader)`` continue the pass of a ``state_dict``, as ``restore`` describes.
+        """Make the next ``iter(loader)`` call ``restore`` and continue the pass of the state dict ``saved``.
 
         Args:
-            held: it gives so many of the last batches again, which the framework had fetched ahead.
-            first: it gives these before.
+            held: the number of final batches to yield again, because the framework had prefetched them.
+            first: extra batches to yield before those.
         """
 
         def resumed() -> Iterator[Any]:
@@ -257,13 +259,13 @@ class Batches(ABC):
         self._instead = resumed
 
     def restore(self, saved: dict[str, Any]) -> tuple[Iterator[Any], list[Any]]:
-        """Bring the loader to the position of a ``state_dict``. This changes the global generators.
+        """Advance the loader to the position in the state dict ``saved``. This changes the global RNG states.
 
         Returns:
-            The iterator of the last pass, and the last batches that it gave.
+            The iterator of the last pass, and the last batches that it yielded.
 
         Raises:
-            NotRepeatable: says why.
+            NotRepeatable: the position cannot be reproduced.
         """
         was_used = self.progress.number >= 0
         self.progress, self._record = Progress(**saved["progress"]), Record(saved["record"])
@@ -281,7 +283,7 @@ class Batches(ABC):
         last: deque[Any] = deque(maxlen=self.ahead)
         if progress.first <= progress.number:
             passes[progress.number].setdefault(FACTS, {}).update(self._facts())
-            begun = [passes[one] for one in sorted(passes) if one <= progress.number]
+            begun = [passes[number] for number in sorted(passes) if number <= progress.number]
             self._check_data_of_workers(begun[0])
             iterator = self._replay(begun, last)
         self._inputs.assign(passes[progress.number + 1].get(BEGIN, {}) | saved["inputs"])
@@ -291,11 +293,14 @@ class Batches(ABC):
         return iterator, list(last)
 
     def _check_data_of_workers(self, first: Moments) -> None:
-        """Workers keep the data that they were started with, so a change since then must be one that the record undoes."""
-        if then := first.get(FORKED):
+        """Raise ``NotRepeatable`` if new loader workers would start with different data than the lost ones.
+
+        Workers keep the data that they were started with, so the record must undo any later change.
+        """
+        if original := first.get(FORKED):
             self._inputs.assign(first[ITER])
-            for path, now in self._inputs.fingerprints().items():
-                if then.get(path, now) != now:
+            for path, digest in self._inputs.fingerprints().items():
+                if original.get(path, digest) != digest:
                     raise NotRepeatable(
                         f"'{spelled(path)}' has changed since the workers of its {self.name} loader got their copies of "
                         "it; change it between epochs, and without persistent_workers"
@@ -304,20 +309,20 @@ class Batches(ABC):
     # --- by kind -----------------------------------------------------------------------------------------------
 
     def _outlives_pass(self) -> bool:
-        """Say whether the next pass depends on the last one in ways that the record's values do not show."""
+        """Return whether the next pass depends on the last one in ways that the record does not capture."""
         return self._is_persistent
 
     def _make_room(self) -> bool:
-        """Shorten a full record, and say whether that was possible."""
+        """Shorten a full record, and return whether that was possible."""
         return False
 
     def _open(self) -> Iterator[Any]:
-        """Make the loader's own iterator."""
+        """Create the loader's original iterator."""
         return self._iterate(self.loader())
 
     @abstractmethod
     def _before_pass(self) -> None:
-        """Forget what only the last pass needed."""
+        """Discard the state that only the previous pass needed."""
 
     @abstractmethod
     def _next(self, iterator: Iterator[Any]) -> Any:
@@ -329,15 +334,15 @@ class Batches(ABC):
 
     @abstractmethod
     def _details(self) -> Any:
-        """Return this kind's part of the position."""
+        """Return the subclass's part of the state dict."""
 
     @abstractmethod
     def _load_details(self, details: Any) -> None:
-        """Take this kind's part of the position."""
+        """Load the subclass's part of the state dict."""
 
 
 class _Iterator:
-    """Passes for the loader's own iterator, also in ``isinstance``."""
+    """A tracking proxy for the loader's iterator, which also passes its ``isinstance`` checks."""
 
     def __init__(self, batches: Batches, inner: Any, first: Iterable[Any] = ()) -> None:
         self._batches, self._inner, self._first = batches, inner, deque(first)
@@ -366,12 +371,12 @@ class _Iterator:
 
 
 def has_persistent_workers(loader: object) -> bool:
-    """Say whether a loader's processes, and so their state, last from one pass to the next."""
+    """Return whether a loader's worker processes, and thus their state, persist between passes."""
     return bool(getattr(loader, "__dict__", {}).get("persistent_workers"))
 
 
 def _children() -> set[int]:
-    return {one.pid for one in multiprocessing.active_children() if one.pid}
+    return {child.pid for child in multiprocessing.active_children() if child.pid}
 
 
 def _longest_cpu_time_s(pids: Iterable[int]) -> float:

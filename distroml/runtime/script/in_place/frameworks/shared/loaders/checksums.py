@@ -18,7 +18,7 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 from distroml.runtime.training.state.values.variables import native
 
 MAX_CRC_BYTES = 2**20
-"""A larger tensor is summed instead, which runs at the speed of memory."""
+"""The tensor size above which a plain sum, which runs at memory speed, replaces the CRC."""
 
 
 def extend(checksum: int, batch: object) -> int:

@@ -34,33 +34,36 @@ from distroml.runtime.script.in_place.frameworks.shared.loaders.workers import T
 from distroml.runtime.training.torch_compat import INDEX_SAMPLER, LOADER_ITERATOR
 
 MAX_UNREAD = 256
-"""Batches that a worker has loaded in vain, over many passes that ended before any batch of that worker was used."""
+"""The limit on the unused batches of one loader worker, accumulated over passes that ended early."""
 
 _END: Any = object()
 
 
 @dataclasses.dataclass
 class _Loading:
-    """What loading the last batches again needs."""
+    """The state needed to load the most recent batches again."""
 
     workers: list[WorkerState]
-    """Before the ``recent`` batches."""
+    """The state of each loader worker before the ``recent`` batches."""
     recent: list[Any] = dataclasses.field(default_factory=list)
-    """For each batch that the framework may hold: the inputs before it was loaded, or its worker's generators afterwards."""
+    """One item per batch that the framework may hold: the inputs before loading, or the worker's RNGs after."""
     changed: str = ""
-    """As in ``Loaded``."""
+    """The name of a variable that loading changes in the workers, or an empty string."""
     count: int = 0
-    """Batches since the workers were started."""
+    """The number of batches since the workers were started."""
 
     @property
     def needs_all_batches(self) -> bool:
-        """Whether workers keep more than generators, or have yet to show that with a second batch."""
+        """Whether a replay must load every batch, because workers have or may have state other than RNGs.
+
+        Such state shows only once each worker has loaded a second batch.
+        """
         return bool(self.changed) or self.count < 2 * len(self.workers)
 
 
 @dataclasses.dataclass
 class _Replay:
-    """Tells the sampler's stand-in how a pass is repeated."""
+    """The instructions by which the sampler proxy replays a pass."""
 
     moments: Moments
     skip: int
@@ -68,13 +71,16 @@ class _Replay:
 
 
 class IndexedBatches(Batches):
-    """Tracks a loader through its sampler. Torch gives batch ``n`` of a pass to worker ``n % num_workers``."""
+    """A tracker for a map-style loader, which works through the loader's sampler.
+
+    Torch assigns batch ``n`` of a pass to worker ``n % num_workers``.
+    """
 
     def __init__(self, loader: Any, name: str, iterate: Callable[[Any], Iterator[Any]]) -> None:
         super().__init__(loader, name, iterate)
         self._loading = _Loading([WorkerState()] * self._workers)
         self._sent: deque[Any] = deque()
-        """The indices that workers have been given, and whose batches the script has yet to get."""
+        """The indices sent to workers whose batches the script has not received yet."""
         self._replaying: _Replay | None = None
         self._before: Values = {}
         self.is_opening = False
@@ -83,7 +89,7 @@ class IndexedBatches(Batches):
             setattr(started, INDEX_SAMPLER, Sampler(self, getattr(loader, INDEX_SAMPLER)))
 
     def tasks(self, indices: Iterator[Any]) -> Iterator[Any]:
-        """Give the loader the indices of a pass's batches."""
+        """Yield the indices of each batch of a pass, recording or replaying the sampler's inputs."""
         self.progress.checksum = 0
         self._sent.clear()
         if self._replaying is not None:
@@ -148,11 +154,11 @@ class IndexedBatches(Batches):
             self._loading = _Loading([WorkerState()] * self._workers, changed=loading.changed)
             return
         self._keep_recent(0, progress.count)
-        if any(one.generators for one in loading.workers):
+        if any(worker.generators for worker in loading.workers):
             for number, indices in enumerate(self._sent, progress.count):
-                one = loading.workers[number % self._workers]
-                unread = (*one.unread, indices)[: MAX_UNREAD + 1]
-                loading.workers[number % self._workers] = one._replace(unread=unread)
+                worker = loading.workers[number % self._workers]
+                unread = (*worker.unread, indices)[: MAX_UNREAD + 1]
+                loading.workers[number % self._workers] = worker._replace(unread=unread)
         if not loading.needs_all_batches:
             # Of the earlier passes only the start of the workers still matters.
             start = (progress.first, ITER), (progress.first, FORKED)
@@ -167,7 +173,7 @@ class IndexedBatches(Batches):
                 f"than {MAX_REPLAY_S / 60:.0f} minutes",
                 "let a batch depend only on its indices and on random generators, and have 'cache' in the name of a cache",
             )
-        if any(len(one.unread) > MAX_UNREAD for one in self._loading.workers):
+        if any(len(worker.unread) > MAX_UNREAD for worker in self._loading.workers):
             return "has persistent workers whose random batches are never used", "use fewer workers"
         return super()._risk()
 
@@ -204,7 +210,7 @@ class IndexedBatches(Batches):
         facts = moments[FACTS]
         # Empty tasks take the turns of the workers before the one that had the first batch.
         states = [*workers, *[WorkerState()] * (skip % max(1, self._workers))]
-        self._replaying = _Replay(moments, skip, [Task(state=one) for one in states])
+        self._replaying = _Replay(moments, skip, [Task(state=state) for state in states])
         self._inputs.assign(moments[ITER])
         iterator = self._start()
         for _ in states:
@@ -226,7 +232,7 @@ class IndexedBatches(Batches):
 
 
 class Sampler:
-    """Stands in for a loader's sampler within its iterator."""
+    """A proxy for a loader's sampler that routes the indices through ``IndexedBatches``."""
 
     def __init__(self, batches: IndexedBatches, inner: Any) -> None:
         self._batches, self._inner = batches, inner

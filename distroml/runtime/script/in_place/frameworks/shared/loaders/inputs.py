@@ -1,4 +1,4 @@
-"""What a loader's batches depend on, beside the data: random generators, and the variables of its dataset, sampler and collator."""
+"""The inputs of a loader other than data: RNGs, and variables of its dataset, sampler and collator."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from distroml.runtime.training.state.values.variables.search import (
 from distroml.runtime.training.torch_compat import LOADER_ITERATOR
 
 MAX_ENTERED_LENGTH = 64
-"""A longer container holds samples rather than transforms."""
+"""The length limit for searched containers. Longer ones hold samples rather than transforms."""
 MAX_FINGERPRINTED_BYTES = 256 * 2**20
-"""Hashing a larger array would delay each epoch noticeably."""
+"""The size limit for fingerprinted arrays. Hashing larger ones would delay each epoch noticeably."""
 KEPT_ITERATOR = {LOADER_ITERATOR: None, "_initial_iter_for_state_dict": False}
 """The attributes with which a loader keeps an iterator for its next pass, and their values while it has none.
 
@@ -44,7 +44,7 @@ Torch does so for persistent workers, and TorchData if ``state_dict`` is called 
 
 _PARTS, _LOADER, _GLOBAL = "#parts", "loader", "#global"
 _LOADED_STATE = _LOADER, "next_iter_state"
-"""What TorchData's loader was given from a checkpoint. A new process finds another checkpoint, or none."""
+"""The path of the state that TorchData's loader got from a checkpoint, which differs in a newcomer."""
 _DEVICE = _GLOBAL, "device"
 _NO_PART_OF_LOADING = frozenset(
     (
@@ -67,25 +67,27 @@ class Generators:
         }
 
     def search(self) -> None:
-        """Find those that were made since the last search."""
+        """Find the generators created since the last search."""
         limits = Limits(20_000, 10_000, MAX_ENTERED_LENGTH, _may_have_generators, _is_ignored)
-        found = variables(self._roots, limits)
-        self._found |= {one.path: one for one in found if _is_generator(one.value)}
+        reachable = variables(self._roots, limits)
+        self._found |= {
+            variable.path: variable for variable in reachable if _is_generator(variable.value)
+        }
 
     def read(self, *, with_global: bool = True) -> Values:
-        """Return their states."""
-        present = {path: _present(one) for path, one in self._found.items()}
+        """Return the state of each generator by its path."""
+        present = {path: _present(variable) for path, variable in self._found.items()}
         states: Values = {
-            path: GeneratorState(native.generator_state(one))
-            for path, one in (present | self._global if with_global else present).items()
-            if _is_generator(one)
+            path: GeneratorState(native.generator_state(value))
+            for path, value in (present | self._global if with_global else present).items()
+            if _is_generator(value)
         }
         if with_global and (accelerator := accelerator_in_use()):
             states[_DEVICE] = GeneratorState(accelerator.get_rng_state().numpy())
         return states
 
     def assign(self, path: Path, state: bytes) -> bool:
-        """Give one its state, and say whether this process has it."""
+        """Set the state of the generator at ``path``, and return whether it exists in this process."""
         if path == _DEVICE and (accelerator := accelerator_in_use()):
             accelerator.set_rng_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         elif path in self._global:
@@ -109,7 +111,7 @@ class Inputs:
         self._roots, self.generators = roots, Generators(roots)
         self._owners: dict[Path, Any] = {}
         self._members: dict[Path, dict[Any, Any]] = {}
-        """Of each owner, as last seen."""
+        """The members of each owner at the last comparison."""
         self._copies: dict[Path, tuple[Any, Any]] = {}
         """Containers and arrays, each with a copy of what it first held."""
         self._changing: set[Path] = {_LOADED_STATE}
@@ -118,31 +120,35 @@ class Inputs:
 
     @property
     def has_open_iterator(self) -> bool:
-        """Whether a stream keeps an iterator or a file in an attribute, from which the next pass may go on."""
+        """Whether a stream holds an iterator or file in an attribute, from which the next pass may continue."""
         return any(
-            "__next__" in info_of(type(one)).defines
+            "__next__" in info_of(type(value)).defines
             for path, owner in self._owners.items()
             if path == (_LOADER,) or _is_iterable_record(owner)
-            for key, one in members.members_of(owner).items()
+            for key, value in members.members_of(owner).items()
             if not _is_ignored(owner, key)
         )
 
     def search(self) -> None:
         """Find the objects that were added or replaced, and the containers that have changed."""
-        found = variables(self._roots, Limits(4000, 500, MAX_ENTERED_LENGTH, _is_part, _is_foreign))
-        self._owners = {path: one for path, one in found.owners.items() if _has_names(one)}
+        reachable = variables(
+            self._roots, Limits(4000, 500, MAX_ENTERED_LENGTH, _is_part, _is_foreign)
+        )
+        self._owners = {
+            path: owner for path, owner in reachable.owners.items() if _has_names(owner)
+        }
         self._compare_members()
-        for one in found:
-            if one.path in self._changing or one.path[:-1] not in self._owners:
+        for variable in reachable:
+            if variable.path in self._changing or variable.path[:-1] not in self._owners:
                 continue
-            if one.path in self._copies:
-                if values.differs_from_copy(*self._copies[one.path]):
-                    self._note_change(one.path, one.value)
-            elif (copy := values.shallow_copy(one.value)) is not None:
-                self._copies[one.path] = one.value, copy
+            if variable.path in self._copies:
+                if values.differs_from_copy(*self._copies[variable.path]):
+                    self._note_change(variable.path, variable.value)
+            elif (copy := values.shallow_copy(variable.value)) is not None:
+                self._copies[variable.path] = variable.value, copy
 
     def restart(self) -> None:
-        """Search anew, and take the present values for the first ones."""
+        """Search again, and use the current values as the baseline."""
         self._members, self._copies, self._earlier = {}, {}, {}
         self.generators.search()
         self.search()
@@ -150,16 +156,16 @@ class Inputs:
     def read(self, *, with_containers: bool = False, with_global: bool = True) -> Values:
         """Return the states of the generators, and the values of the variables that change."""
         self._compare_members()
-        found: Values = {}
+        current: Values = {}
         for path in self._changing:
             if (held := self._members.get(path[:-1])) is not None:
                 value = held.get(path[-1], ABSENT)
                 if values.is_scalar(value):
-                    found[path] = values.portable(path[-1], value)
+                    current[path] = values.portable(path[-1], value)
                 elif with_containers:
                     is_first = path in self._copies and self._copies[path][0] is value
-                    found |= self._contents(path, value, is_in_place=is_first)
-        return found | self.generators.read(with_global=with_global)
+                    current |= self._contents(path, value, is_in_place=is_first)
+        return current | self.generators.read(with_global=with_global)
 
     def fingerprints(self) -> dict[Path, bytes]:
         """Return digests of the containers, arrays and tables of the dataset and the collator."""
@@ -178,9 +184,9 @@ class Inputs:
         earlier, self._earlier = self._earlier, {}
         return earlier
 
-    def assign(self, given: Values) -> None:
-        """Give generators and variables what another process has read."""
-        for path, value in given.items():
+    def assign(self, inputs: Values) -> None:
+        """Set generators and variables to the values that another process has read."""
+        for path, value in inputs.items():
             if type(value) is GeneratorState:
                 self.generators.assign(path, value)
             elif path[:-1] in self._owners:
@@ -190,7 +196,7 @@ class Inputs:
     @contextmanager
     def constants_preserved(self) -> Iterator[None]:
         """Undo the assignments of a block to variables that have never changed otherwise."""
-        before = {path: members.members_of(one) for path, one in self._owners.items()}
+        before = {path: members.members_of(owner) for path, owner in self._owners.items()}
         try:
             yield
         finally:
@@ -201,7 +207,7 @@ class Inputs:
 
     def _compare_members(self) -> None:
         before = self._members
-        self._members = {path: members.members_of(one) for path, one in self._owners.items()}
+        self._members = {path: members.members_of(owner) for path, owner in self._owners.items()}
         for path, held in self._members.items():
             for key in _changed_keys(self._owners[path], before.get(path, held), held):
                 if (*path, key) not in self._changing:
@@ -223,45 +229,52 @@ class Inputs:
 
 
 class WorkerVariables:
-    """Notices whether loading a batch changes more of a worker than its generators and caches."""
+    """A detector of changes that loading makes in a loader worker, other than to RNGs and caches."""
 
     def __init__(self, roots: dict[str, object]) -> None:
-        found = variables(roots, Limits(4000, 1000, MAX_ENTERED_LENGTH, _is_part, _is_ignored))
+        reachable = variables(roots, Limits(4000, 1000, MAX_ENTERED_LENGTH, _is_part, _is_ignored))
         self._owners = [
-            (path, one, members.members_of(one))
-            for path, one in found.owners.items()
-            if info_of(type(one)).base not in (list, tuple)
+            (path, owner, members.members_of(owner))
+            for path, owner in reachable.owners.items()
+            if info_of(type(owner)).base not in (list, tuple)
         ]
-        growing = (one for one in found if _extent(one.value) is not None)
-        self._extents = [(one, _extent(one.value)) for one in growing]
+        growing = (variable for variable in reachable if _extent(variable.value) is not None)
+        self._extents = [(variable, _extent(variable.value)) for variable in growing]
 
     def first_change(self) -> str:
-        """Name a variable that has changed; empty if none has."""
+        """Return the name of a variable that has changed, or an empty string."""
         for path, owner, before in self._owners:
             for key in _changed_keys(owner, before, members.members_of(owner)):
                 # Other objects are what a batch has left behind, such as an open shard.
                 if type(before.get(key)) in (bool, int, float) or native.is_dense(before.get(key)):
                     return spelled((*path, key))
-        return next((one.name for one, first in self._extents if _extent(one.value) != first), "")
+        return next(
+            (
+                variable.name
+                for variable, first in self._extents
+                if _extent(variable.value) != first
+            ),
+            "",
+        )
 
 
 def roots_of(loader: Any, *, with_attributes: bool = False) -> dict[str, object]:
-    """Return where the searches of a loader, or of a worker's fetcher, begin."""
-    named = vars(loader)
-    collator = named.get("collate_fn")
+    """Return the root objects for searching a loader or a worker's fetcher."""
+    attributes = vars(loader)
+    collator = attributes.get("collate_fn")
     if "transformers.RemoveColumnsCollator" in info_of(type(collator)).ancestors:
         collator = vars(collator)["data_collator"]
-    parts = {"dataset": named.get("dataset"), "collator": collator}
-    parts |= {name: named.get(name) for name in ("sampler", "batch_sampler", "generator")}
-    return {_PARTS: parts, _LOADER: named} if with_attributes else {_PARTS: parts}
+    parts = {"dataset": attributes.get("dataset"), "collator": collator}
+    parts |= {name: attributes.get(name) for name in ("sampler", "batch_sampler", "generator")}
+    return {_PARTS: parts, _LOADER: attributes} if with_attributes else {_PARTS: parts}
 
 
-def of_samplers(given: Values) -> Values:
-    """Leave out the variables of the dataset and the collator, but not their generators."""
+def of_samplers(inputs: Values) -> Values:
+    """Return the inputs without the variables of the dataset and collator, but with their generators."""
     return {
-        path: one
-        for path, one in given.items()
-        if type(one) is GeneratorState or path[1] not in ("dataset", "collator")
+        path: value
+        for path, value in inputs.items()
+        if type(value) is GeneratorState or path[1] not in ("dataset", "collator")
     }
 
 
@@ -278,12 +291,14 @@ def _changed_keys(owner: object, before: dict[Any, Any], now: dict[Any, Any]) ->
     ]
 
 
-def _is_same(one: object, other: object) -> bool:
-    return one is other or (type(one) is type(other) and values.is_scalar(one) and one == other)
+def _is_same(value: object, other: object) -> bool:
+    return value is other or (
+        type(value) is type(other) and values.is_scalar(value) and value == other
+    )
 
 
 def _extent(value: Any) -> object:
-    """Return what changes as a container or a counter is added to; None for other values."""
+    """Return a marker that changes when a container or counter grows, or None for other values."""
     if type(value) in (list, deque) and value:
         return len(value), id(value[-1])
     if info_of(type(value)).kind == "container":
@@ -292,7 +307,10 @@ def _extent(value: Any) -> object:
 
 
 def _unless_data(value: Any) -> int | None:
-    """Have ``encode`` leave out all objects but plain data. Arrow's tables cannot change."""
+    """Return None for plain data, which ``encode`` then includes, and a dummy reference for anything else.
+
+    Arrow tables are excluded because they are immutable.
+    """
     if native.is_dense(value) and value.nbytes > MAX_FINGERPRINTED_BYTES:
         return 0
     info = info_of(type(value))
@@ -320,7 +338,7 @@ def _has_names(owner: object) -> bool:
 
 
 def _is_ignored(owner: object, name: object) -> bool:
-    """Say whether it names a cache, or an inner position that follows from reading."""
+    """Return whether an attribute is a cache, or an internal position that results from reading."""
     if type(name) is not str:
         return False
     is_position = name == "_state_dict" and info_of(type(owner)).package == "datasets"
@@ -328,12 +346,12 @@ def _is_ignored(owner: object, name: object) -> bool:
 
 
 def _is_foreign(owner: object, name: str) -> bool:
-    """Say whether it is ignored or a global, which the training may change at any time."""
+    """Return whether a variable is ignored or a global, which the training may change at any time."""
     return (type(owner) is dict and "__name__" in owner) or _is_ignored(owner, name)
 
 
 def _is_part(variable: Variable) -> bool:
-    """Say whether an object may take part in loading. Collators often refer to the model, or to the trainer."""
+    """Return whether an object may take part in loading. Collators often refer to the model or trainer."""
     info = info_of(type(variable.value))
     if info.is_layer and _has_parameters(variable.value):
         return False
@@ -343,7 +361,7 @@ def _is_part(variable: Variable) -> bool:
 def _has_parameters(layer: Any) -> bool:
     parameters, _, layers = members.tables_of(layer)
     return bool(parameters) or any(
-        _has_parameters(one) for one in layers.values() if one is not None
+        _has_parameters(child) for child in layers.values() if child is not None
     )
 
 

@@ -1,6 +1,7 @@
-"""Loaders that keep state between two passes, as those of evaluations may: in persistent workers, or by their own ``__iter__``.
+"""Tracking of loaders that carry state between passes, in persistent workers or a custom ``__iter__``.
 
-Any other loader that is not in the middle of an epoch takes its seeds from generators that a new process gets anyway.
+Evaluation loaders may do that. Any other loader that is not mid-epoch takes its seeds from generators that a newcomer
+receives anyway.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ _made: weakref.WeakValueDictionary[int, DataLoader[Any]] = weakref.WeakValueDict
 
 @functools.cache
 def install() -> None:
-    """Note the order in which such loaders are made, which names them alike in each process."""
+    """Number stateful loaders in order of creation, which identifies them consistently in every process."""
 
     numbers = itertools.count()
 
     def note(check: Callable[[Any], None], loader: Any) -> None:
-        if _keeps_state(loader) and not any(one is loader for one in list(_made.values())):
+        if _keeps_state(loader) and not any(known is loader for known in list(_made.values())):
             _made[next(numbers)] = loader
         check(loader)
 
@@ -45,32 +46,32 @@ def install() -> None:
 
 
 class PersistentLoaders:
-    """Tracks those that exist as training begins, and those that the framework adds."""
+    """A tracker for the stateful loaders that exist when training starts or that the framework adds."""
 
     def __init__(self) -> None:
         self._batches: dict[str, Batches] = {}
         self._saved: dict[str, Any] = {}
-        """The positions of those that the lost process had, and this one has yet to make."""
+        """The positions of the lost process's loaders that this process has not created yet."""
         for number, loader in list(_made.items()):
             self.add(loader, f"made {number}")
 
     def add(self, loader: Any, key: str) -> None:
         """Track a loader from its next pass on, if it keeps state. Raises what ``Batches.restore`` does."""
         inner = unwrapped(loader)
-        is_known = any(one.loader() is inner for one in self._batches.values())
+        is_known = any(batches.loader() is inner for batches in self._batches.values())
         if not is_known and _keeps_state(inner) and not why_not_trackable(inner):
             self._batches[key] = track(inner, "evaluation")
             self._batches[key].begin()
             self._restore()
 
     def state_dict(self, but: Container[Batches]) -> dict[str, Any]:
-        """Return the positions of those that have been used, but for the training's loaders."""
+        """Return the positions of the loaders that have been used, except those in ``but``."""
         positions = dict(self._saved)
-        for key, one in self._batches.items():
-            if one.progress.number >= 0 and one.loader() is not None and one not in but:
-                if not one.progress.is_due:  # so that a replay leaves out the pass that is over
-                    one.begin()
-                positions[key] = one.state_dict()
+        for key, batches in self._batches.items():
+            if batches.progress.number >= 0 and batches.loader() is not None and batches not in but:
+                if not batches.progress.is_due:  # so that a replay leaves out the pass that is over
+                    batches.begin()
+                positions[key] = batches.state_dict()
         return positions
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

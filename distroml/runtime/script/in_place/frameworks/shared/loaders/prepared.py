@@ -1,7 +1,7 @@
-"""Continues an epoch of a loader from ``accelerator.prepare``, as Trainer and loops on Accelerate have.
+"""Resuming an epoch of a loader from ``accelerator.prepare``, for Trainer and custom Accelerate loops.
 
-Accelerate's iterator is a generator that stays one batch ahead. A new process starts it with a dummy batch, which it discards, and
-without the collectives that the survivors are long past.
+Accelerate's iterator is a generator that stays one batch ahead. A newcomer primes it with a dummy batch, which it
+discards, and skips the collectives that the survivors have long since completed.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _OF_DISPATCHERS = (
 
 
 def why_not_resumable(loader: object) -> str | None:
-    """Say why a new process could not continue an epoch of this prepared loader; None if it can."""
+    """Return why a newcomer could not resume an epoch of this loader, or None if it can."""
     return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if _dispatches(loader) else ())
 
 
 class PreparedEpoch:
-    """One epoch of a ``DataLoaderShard``, or of a ``DataLoaderDispatcher``, with which rank 0 loads for all.
+    """One resumable epoch of a ``DataLoaderShard``, or of a ``DataLoaderDispatcher`` (rank 0 loads for all).
 
     Args:
-        iterator: the loader's, before its first batch.
+        iterator: the loader's iterator, before its first batch.
     """
 
     def __init__(self, loader: Any, iterator: Generator[Any, None, None]) -> None:
@@ -53,7 +53,7 @@ class PreparedEpoch:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has given its last batch."""
+        """Whether the iterator has yielded its last batch."""
         if (state := inspect.getgeneratorstate(self.iterator)) != inspect.GEN_SUSPENDED:
             return state == inspect.GEN_CLOSED
         if self._dispatches:
@@ -65,7 +65,7 @@ class PreparedEpoch:
         state = {"has_begun": has_begun, "batches": self.batches.state_dict()}
         if has_begun and self._dispatches:
             names = inspect.getgeneratorlocals(self.iterator)
-            # It pads the epoch's last batch with the first samples.
+            # The dispatcher pads the epoch's last batch with the first samples.
             state["dispatch"] = (
                 names["first_batch"],
                 names["next_batch_info"],
@@ -74,7 +74,7 @@ class PreparedEpoch:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go to the lost process's position, as ``Batches.restore`` does."""
+        """Advance the iterator to the lost process's position, using ``Batches.restore``."""
         if not state["has_begun"]:
             self.batches.restore(state["batches"])
             return
@@ -90,8 +90,8 @@ class PreparedEpoch:
         self, saved: dict[str, Any], first: Any, info: Any, is_last: bool
     ) -> None:
         loader, module = self._loader, sys.modules["accelerate.data_loader"]
-        count, each = saved["progress"]["count"], _batches_per_fetch(loader)
-        held = count % each if is_last else min(count, each)
+        count, per_fetch = saved["progress"]["count"], _batches_per_fetch(loader)
+        held = count % per_fetch if is_last else min(count, per_fetch)
         dummy = torch.zeros(loader.state.num_processes) if first is None else first
         fetched = [(dummy, info)]
 
@@ -114,7 +114,7 @@ class PreparedEpoch:
 
 
 def _dispatches(loader: object) -> bool:
-    return any(one.__name__ == "DataLoaderDispatcher" for one in type(loader).__mro__)
+    return any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
 
 
 def _batches_per_fetch(loader: Any) -> int:

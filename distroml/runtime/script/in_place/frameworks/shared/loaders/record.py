@@ -1,4 +1,4 @@
-"""The record of a loader's passes: what its generators and variables were at each moment at which a replay could not know."""
+"""The record of a loader's passes: the RNG states and variable values that a replay cannot derive."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any
 from distroml.runtime.script.in_place.state.replicas import ByteLog
 
 MAX_BYTES = 16 * 2**20
-"""Each rank keeps a copy of every rank's record."""
+"""The size limit of a record. Each rank stores a copy of every rank's record."""
 
 BEGIN, ITER = -4, -3
-"""Moments beside the numbers of batches: the epoch has begun, and ``iter(loader)`` is called."""
+"""Special moments, in addition to batch numbers: the start of an epoch, and the ``iter(loader)`` call."""
 FORKED, FACTS = -2, -1
-"""In their place: fingerprints of the data that the workers were started with, and facts about the whole pass."""
+"""Pseudo-moments for the fingerprints of the workers' initial data, and for facts about a whole pass."""
 
 Moments = dict[int, dict[Any, Any]]
 
 
 class Record:
-    """A list of pickled entries that only grows until it is replaced, so that a step sends only the new ones."""
+    """An append-only log of a loader's inputs by pass and moment. Each step replicates only new entries."""
 
     def __init__(self, entries: ByteLog | None = None) -> None:
         self.entries = entries or ByteLog("the position of a loader")
@@ -37,12 +37,12 @@ class Record:
 
     def only(self, keeps: Callable[[int, int], bool]) -> Record:
         """Return a record of the entries whose pass and moment ``keeps`` accepts."""
-        kept = (one for one in self.entries.parts if keeps(*pickle.loads(one)[:2]))
-        return Record(ByteLog(self.entries.name, kept))
+        entries = (entry for entry in self.entries.parts if keeps(*pickle.loads(entry)[:2]))
+        return Record(ByteLog(self.entries.name, entries))
 
     def passes(self) -> dict[int, Moments]:
         """Return the values by pass and moment."""
-        found: dict[int, Moments] = defaultdict(dict)
+        by_pass: dict[int, Moments] = defaultdict(dict)
         for number, moment, values in map(pickle.loads, self.entries.parts):
-            found[number].setdefault(moment, {}).update(values)
-        return found
+            by_pass[number].setdefault(moment, {}).update(values)
+        return by_pass

@@ -25,9 +25,12 @@ from distroml.runtime.script.in_place.state.replicas import ByteLog
 from distroml.runtime.script.snapshots import pickling
 
 CHECKPOINT_EVERY_S = 5.0
-"""Of the time spent on loading."""
+"""The target interval between loader checkpoints, measured in time spent on loading."""
 MIN_BATCHES_BETWEEN, MAX_BATCHES_BETWEEN = 32, 512
-"""Between two checkpoints: enough to show that one is exact, and few enough for the record to hold all their generators."""
+"""The bounds on the number of batches between two loader checkpoints.
+
+There must be enough to verify a checkpoint, and few enough for the record to hold all their RNG states.
+"""
 MAX_CHECKPOINT_BYTES = 4 * 2**20
 
 _TOO_LONG = (
@@ -38,7 +41,7 @@ _END = object()
 
 
 class Checkpoint(NamedTuple):
-    """The pickled ``state_dict`` of a loader or its dataset, after so many batches of a pass."""
+    """The pickled ``state_dict`` of a loader or its dataset after ``batches`` batches of a pass."""
 
     batches: int
     checksum: int
@@ -50,14 +53,14 @@ _START = Checkpoint(0, 0, 0.0, ByteLog(""))
 
 
 class StreamBatches(Batches):
-    """Tracks any iterable through its ``iter`` and ``next`` alone."""
+    """A tracker for any iterable loader, which observes only ``iter`` and ``next``."""
 
     _has_own_variables = True
 
     def __init__(self, loader: Any, name: str, iterate: Callable[[Any], Iterator[Any]]) -> None:
         super().__init__(loader, name, iterate)
         self._checkpoints: list[Checkpoint] = []
-        """The last two of this pass. A replay uses the older, so that there are batches to compare."""
+        """The last two checkpoints of this pass. A replay uses the older, so that it has batches to verify."""
         self._takes_checkpoints = _holder_of_state(loader) is not None
         self._shortened_at = -1
         """The last pass in which the record has dropped what came before a checkpoint."""
@@ -93,15 +96,15 @@ class StreamBatches(Batches):
 
     def _take_checkpoint(self) -> None:
         progress, state = self.progress, None
-        # The script may never call it, or only on all ranks at once.
+        # state_dict may be untested in this script, or may need all ranks to call it at once.
         with suppress(Exception), steps.without_collectives():
             state = pickling.dumps(_holder_of_state(self.loader()).state_dict())
         if state is None or len(state) > MAX_CHECKPOINT_BYTES:
             self._takes_checkpoints, self._checkpoints = False, []
             return
-        kept = ByteLog("the state_dict of a loader", [state])
-        taken = Checkpoint(progress.count, progress.checksum, progress.loading_s, kept)
-        self._checkpoints, self._replayed = [*self._checkpoints[-1:], taken], {}
+        state_log = ByteLog("the state_dict of a loader", [state])
+        checkpoint = Checkpoint(progress.count, progress.checksum, progress.loading_s, state_log)
+        self._checkpoints, self._replayed = [*self._checkpoints[-1:], checkpoint], {}
 
     def _make_room(self) -> bool:
         if (checkpoint := self._checkpoint) is not None:
@@ -124,11 +127,13 @@ class StreamBatches(Batches):
         is_quick = self._can_replay_all and self.progress.loading_s < 2 * CHECKPOINT_EVERY_S
         if self._checkpoint is not None and not is_quick:
             attributes = vars(self.loader())
-            kept = {name: attributes[name] for name in KEPT_ITERATOR if name in attributes}
+            iterator_attributes = {
+                name: attributes[name] for name in KEPT_ITERATOR if name in attributes
+            }
             if (iterator := self._replay_from(self._checkpoint, passes[-1], last)) is not None:
                 return iterator
             self._takes_checkpoints, self._checkpoints = False, []
-            attributes.update(kept)
+            attributes.update(iterator_attributes)
             if not self._can_replay_all:
                 raise NotRepeatable(
                     f"its {self.name} loader gives other batches after load_state_dict, and is too long to be read again; "
@@ -149,9 +154,9 @@ class StreamBatches(Batches):
     def _replay_from(
         self, checkpoint: Checkpoint, moments: Moments, last: deque[Any]
     ) -> Iterator[Any] | None:
-        """Continue after a checkpoint. Returns None if that does not give the batches that the lost process had."""
+        """Replay from ``checkpoint`` and return the iterator, or None if the batches differ from the original."""
         self._inputs.assign(moments[ITER])
-        # Many keep the loaded state, and would begin there again in the next epoch.
+        # Many datasets retain the loaded state, and would start there again in the next epoch.
         with suppress(Exception), self._inputs.constants_preserved():
             _holder_of_state(self.loader()).load_state_dict(
                 pickling.loads(checkpoint.state.parts[0])
@@ -181,16 +186,20 @@ def _holder_of_state(loader: Any) -> Any:
     if _has_shuffle_buffer(dataset):
         return None
     # The dataset of this process knows nothing of its copies in the workers.
-    for one in (loader,) if vars(loader).get("num_workers") else (loader, dataset):
-        if hasattr(type(one), "state_dict") and hasattr(type(one), "load_state_dict"):
-            return one
+    for candidate in (loader,) if vars(loader).get("num_workers") else (loader, dataset):
+        if hasattr(type(candidate), "state_dict") and hasattr(type(candidate), "load_state_dict"):
+            return candidate
     return None
 
 
 def _has_shuffle_buffer(part: object) -> bool:
-    """Say whether it is a shuffled dataset of Hugging Face, whose ``state_dict`` is documented to lose samples."""
+    """Return whether ``part`` is a shuffled Hugging Face dataset, whose ``state_dict`` loses samples."""
     if not type(part).__module__.startswith("datasets."):
         return False
-    named = vars(part)
-    inner = [named.get("_ex_iterable"), named.get("ex_iterable"), *named.get("ex_iterables", ())]
+    attributes = vars(part)
+    inner = [
+        attributes.get("_ex_iterable"),
+        attributes.get("ex_iterable"),
+        *attributes.get("ex_iterables", ()),
+    ]
     return "BufferShuffled" in type(part).__name__ or any(map(_has_shuffle_buffer, inner))

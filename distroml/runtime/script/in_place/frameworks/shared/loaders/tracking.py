@@ -1,4 +1,4 @@
-"""Puts a ``Batches`` between a loader and whoever iterates it. The loader stays the object that it was."""
+"""Attaching a ``Batches`` tracker to a loader without replacing the loader object."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ from distroml.runtime.training.torch_compat import INDEX_SAMPLER, MAKE_ITERATOR
 _IMMUTABLE_TYPE = 1 << 8
 """The flag of a class whose methods cannot be replaced."""
 _tracked: weakref.WeakValueDictionary[int, Batches] = weakref.WeakValueDictionary()
-"""By the loader's id, since its class may define equality."""
+"""The tracker of each loader, keyed by ``id`` because the loader's class may define equality."""
 
 
 def why_not_trackable(loader: object) -> str | None:
-    """Say why a new process could not continue an epoch of this loader; None if it can."""
+    """Return why a newcomer could not resume an epoch of this loader, or None if it can."""
     inner = unwrapped(loader)
-    kind = type(inner)
-    has_attributes = kind.__dictoffset__ and kind.__weakrefoffset__
-    if kind.__flags__ & _IMMUTABLE_TYPE or not (has_attributes and hasattr(kind, "__iter__")):
-        return f"its loader is a {kind.__name__}; use a DataLoader"
+    loader_type = type(inner)
+    has_attributes = loader_type.__dictoffset__ and loader_type.__weakrefoffset__
+    if loader_type.__flags__ & _IMMUTABLE_TYPE or not (
+        has_attributes and hasattr(loader_type, "__iter__")
+    ):
+        return f"its loader is a {loader_type.__name__}; use a DataLoader"
     if vars(inner).get("num_workers") and not vars(inner).get("in_order", True):
         return "its loader gives batches in the order in which they are ready; leave out in_order=False"
     return None
@@ -44,9 +46,11 @@ def track(loader: Any, name: str, ahead: int = 0) -> Batches:
     inner = unwrapped(loader)
     if (batches := _batches_of(inner)) is None:
         is_stream = iterates_in_its_own_way(inner) or isinstance(inner.dataset, IterableDataset)
-        kind = StreamBatches if is_stream else IndexedBatches
+        tracker_type = StreamBatches if is_stream else IndexedBatches
         _patch_sampler()
-        batches = _tracked[id(inner)] = kind(inner, name, _patch_iter(cast(Any, type(inner))))
+        batches = _tracked[id(inner)] = tracker_type(
+            inner, name, _patch_iter(cast(Any, type(inner)))
+        )
     batches.name, batches.ahead = name, max(ahead, batches.ahead)
     return batches
 
@@ -57,10 +61,10 @@ def unwrapped(loader: Any) -> Any:
 
 
 def iterates_in_its_own_way(loader: object) -> bool:
-    """Say whether a loader's iterator is any other than that of torch's ``DataLoader``."""
-    kind = type(loader)
-    return not issubclass(kind, DataLoader) or any(
-        inspect.unwrap(getattr(kind, name)) is not inspect.unwrap(getattr(DataLoader, name))
+    """Return whether a loader uses an iterator other than that of torch's ``DataLoader``."""
+    loader_type = type(loader)
+    return not issubclass(loader_type, DataLoader) or any(
+        inspect.unwrap(getattr(loader_type, name)) is not inspect.unwrap(getattr(DataLoader, name))
         for name in ("__iter__", MAKE_ITERATOR)
     )
 

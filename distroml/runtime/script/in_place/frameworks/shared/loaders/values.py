@@ -18,11 +18,11 @@ from distroml.runtime.training.state.values.variables.kinds import SCALARS, info
 from distroml.runtime.training.state.values.variables.search import Path
 
 MAX_ITEMS, MAX_BYTES = 2**18, 2 * 2**20
-"""Of a container or an array. A new process has a larger one as it is at the top of the step."""
+"""The size limits for a recorded container or array. A larger one has its value at the step boundary."""
 
 
 class Special(Enum):
-    """What stands for the value of a variable."""
+    """A placeholder for the value of a variable."""
 
     ABSENT = "the attribute does not exist"
     OWN_PID = "the id of the process, by which loading code notices that it was forked"
@@ -31,7 +31,7 @@ class Special(Enum):
 ABSENT = Special.ABSENT
 
 Values = dict[Path, Any]
-"""Each is a scalar, a ``Special``, a ``GeneratorState`` or ``Contents``."""
+"""Variable values by path. Each is a scalar, a ``Special``, a ``GeneratorState`` or ``Contents``."""
 
 
 class GeneratorState(bytes):
@@ -52,16 +52,16 @@ def is_scalar(value: object) -> bool:
 
 
 def portable(key: members.Key, scalar: object) -> object:
-    """Return what stands for a scalar in another process."""
+    """Return ``scalar``, or a placeholder if it is this process's pid, which differs in a newcomer."""
     return Special.OWN_PID if "pid" in str(key).lower() and scalar == os.getpid() else scalar
 
 
 def without_unused_generators(before: Values, after: Values) -> Values:
     """Return ``before`` without the generators whose state is the same in ``after``."""
     return {
-        path: one
-        for path, one in before.items()
-        if type(one) is not GeneratorState or after.get(path) != one
+        path: value
+        for path, value in before.items()
+        if type(value) is not GeneratorState or after.get(path) != value
     }
 
 
@@ -77,7 +77,7 @@ def shallow_copy(value: Any) -> Any:
 
 
 def differs_from_copy(value: Any, copy: Any) -> bool:
-    """Say whether a value has changed since its ``shallow_copy``, without calling any ``__eq__``."""
+    """Return whether a value has changed since its ``shallow_copy``, without calling any ``__eq__``."""
     if isinstance(copy, np.ndarray):
         return bool(value.tobytes() != copy.tobytes())
     if isinstance(copy, torch.Tensor):
@@ -90,16 +90,16 @@ def differs_from_copy(value: Any, copy: Any) -> bool:
 
 
 def contents_of(value: object, *, is_in_place: bool) -> Contents | None:
-    """Encode plain data. Returns None if it is too large, or holds objects, of which a copy would be no replacement."""
+    """Encode plain data. Return None if it is too large or holds objects that a copy could not replace."""
     is_data = ("container", "array")
-    encoded = encode(value, lambda one: None if info_of(type(one)).kind in is_data else 0)
+    encoded = encode(value, lambda value: None if info_of(type(value)).kind in is_data else 0)
     if encoded.obstacle or encoded.references or encoded.size_bytes > MAX_BYTES:
         return None
     return Contents(encoded.data, [*map(bytes, encoded.buffers)], is_in_place)
 
 
 def write(owner: Any, key: members.Key, value: object) -> None:
-    """Give a member of ``owner`` a scalar or ``Contents``, or remove it."""
+    """Set a member of ``owner`` to a scalar or ``Contents``, or delete it if ``value`` is ``ABSENT``."""
     if value is ABSENT:
         members.delete(owner, key)
         return

@@ -28,17 +28,17 @@ SEARCH_AFTER = (1, 16, 256)
 
 
 class WorkerState(NamedTuple):
-    """What gives a new worker the generators of a lost one."""
+    """The state that restores the random generators of a lost loader worker."""
 
     generators: bytes = b""
-    """From its last report; empty if it has used none."""
+    """The pickled indices and RNG states from the worker's last report, or empty if it used no generator."""
     unread: tuple[Any, ...] = ()
-    """The indices of the batches that it has loaded since, for passes that ended early."""
+    """The indices of the batches that the worker loaded after that report, for passes that ended early."""
 
 
 @dataclass(frozen=True)
 class Task:
-    """Goes to a worker in place of a batch's indices. With ``state``, the worker restores that and gives no batch."""
+    """A request to a loader worker: load the batch at ``indices``, or restore ``state`` if it is set."""
 
     indices: Any = None
     state: WorkerState | None = None
@@ -48,7 +48,7 @@ class Task:
 
 
 class Loaded(NamedTuple):
-    """Comes from a worker in place of a batch. Torch pins the memory of tensors in a named tuple."""
+    """A loader worker's response. It is a named tuple so that torch still pins the batch's memory."""
 
     batch: Any
     generators: bytes
@@ -57,7 +57,7 @@ class Loaded(NamedTuple):
 
 
 def _received(*fields: Any) -> Task:
-    """Unpickle a task in a worker, which thereby learns that it is tracked."""
+    """Unpickle a task in a loader worker, and enable tracking in that process."""
     _patch_fetcher()
     return Task(*fields)
 
@@ -82,7 +82,7 @@ def _patch_fetcher() -> None:
 
 
 class _Worker:
-    """One loading process, through all of its passes."""
+    """The tracking state inside one loader worker process, across all of its passes."""
 
     def __init__(self, roots: dict[str, object]) -> None:
         self._roots, self._generators = roots, Generators(roots)
@@ -95,7 +95,7 @@ class _Worker:
 
     @contextmanager
     def _observing(self) -> Iterator[None]:
-        """After an error in reading the script's objects, a replay loads all batches again."""
+        """Suppress errors from inspecting the script's objects, and make a replay load all batches instead."""
         try:
             yield
         except Exception:
@@ -118,8 +118,8 @@ class _Worker:
         if state.generators:
             indices, used = pickle.loads(state.generators)
             self.load(fetch, indices)  # a worker's first batch may make or seed generators
-            for path, one in used.items():
-                if not self._generators.assign(path, one):
+            for path, generator_state in used.items():
+                if not self._generators.assign(path, generator_state):
                     raise NotRepeatable(
                         f"a new worker of its loader lacks the generator '{spelled(path)}'"
                     )

@@ -1,1 +1,1 @@
-"""What a script keeps between steps that no framework knows of: attributes, globals, closures and local variables."""
+"""Script state that no framework knows about: attributes, globals, closures and local variables."""

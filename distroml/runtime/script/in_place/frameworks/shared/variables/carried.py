@@ -1,4 +1,4 @@
-"""A script's variables as a part of its rank's state: each one reaches a new process, or is named."""
+"""A script's variables as part of its rank's state. Each is restored in a newcomer, or reported by name."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from distroml.runtime.training.torch_compat import is_of_fsdp
 
 MAX_NAMED = 5
 MAX_ATTEMPTS = 3
-"""Of one scan, which fails if another thread changes a container at the wrong moment."""
+"""The number of attempts per scan. A scan fails if another thread changes a container during it."""
 
 _KEEP_AS_DATA = "keep such state in numbers, tensors, containers, your own objects, or an object with a state_dict that exists before training"
 _KEEP_SMALLER = "keep it the same on all ranks, in tensors, or make it smaller"
@@ -37,16 +37,18 @@ _MAKE_THE_SAME = "seed what draws it, so that each start of the script makes the
 
 
 class NotCarried(DistroMLError):
-    """This process cannot be given the value that a variable of the lost process had."""
+    """A variable of the lost process cannot be restored in this process."""
 
 
 class Variables:
-    """Watches all that can be reached from ``roots``. Make it as the training loop begins, before a checkpoint is loaded.
+    """All script variables that are reachable from ``roots``, as a stateful object.
+
+    Create it when the training loop starts, before a checkpoint is loaded.
 
     Args:
-        apart: gives the objects that a new process gets in another way, in the same order in each process.
-        ignores: says whether a name of an object, or of a dict of globals, is left alone.
-        epoch: gives a value that changes with each epoch.
+        apart: returns the objects that a newcomer restores by other means, in the same order in every process.
+        ignores: returns whether to skip a name of an object, or of a dict of globals.
+        epoch: returns a value that changes with each epoch.
     """
 
     def __init__(
@@ -63,12 +65,12 @@ class Variables:
             )
         )
         self._optimizers: list[Callable[[], object]] = []
-        """Weak references to those of the user's own classes, whose attributes no ``state_dict`` has."""
+        """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
         self._clock_s = time.monotonic()
         self._last_epoch: object = None
         self._is_training = self._is_scanned = False
         self._failure = ""
-        """Why the last scan is incomplete."""
+        """The reason why the last scan is incomplete, or an empty string."""
         self._unwatched: list[Path] = []
         self._adopted: list[Path] = []
         self._scopes: dict[str, object] = {}
@@ -76,7 +78,7 @@ class Variables:
         self._scan(lambda path: "top")
 
     def begin_with(self, root: str) -> None:
-        """Note that this root has new objects, which a new process makes too."""
+        """Rescan, treating the new objects under ``root`` as setup that a newcomer repeats by itself."""
         self._scan(lambda path: "setup" if path[0] == root else self._origin(path))
 
     def scan(self, *, is_thorough: bool) -> Changes:
@@ -105,7 +107,7 @@ class Variables:
         }
 
     def load_what_fits(self, state: dict[str, Any]) -> None:
-        """Restore the variables as far as possible, before loaders are brought to their places."""
+        """Restore as many variables as possible, before the loaders are advanced to their positions."""
         self._restore(state, entries_in(state["table"]))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -115,20 +117,20 @@ class Variables:
             NotCarried: that is not possible; it names the variable.
         """
         entries = entries_in(state["table"])
-        done = self._restore(state, entries)
-        if done is None or state["failure"]:
+        restoration = self._restore(state, entries)
+        if restoration is None or state["failure"]:
             raise NotCarried(state["failure"] or self._failure)
-        if done.failed:
-            first = min(done.failed, key=len)
-            raise NotCarried("; ".join(_explained(done.failed, entries[first].origin)))
-        self._continue(done, entries, state["logs"])
+        if restoration.failed:
+            first = min(restoration.failed, key=len)
+            raise NotCarried("; ".join(_explained(restoration.failed, entries[first].origin)))
+        self._continue(restoration, entries, state["logs"])
         for paths, text in (
             (
                 self._adopted,
                 "the new process takes the lost one's values of {}; what it has opened or written under its own stays there",
             ),
             (
-                done.differing,
+                restoration.differing,
                 "the new process keeps its own {}, where the lost one had other values",
             ),
             (
@@ -143,7 +145,7 @@ class Variables:
         return "training" if self._is_training else "setup"
 
     def _scan(self, origin_of: Callable[[Path], Origin], **how: bool) -> Found | None:
-        """Scan without ever failing the script."""
+        """Scan the variables. On an error, record it and return None rather than fail the script."""
         watch = self._watch
         for _ in range(MAX_ATTEMPTS):
             try:
@@ -151,17 +153,24 @@ class Variables:
                     apart = list(self._apart())
                     watch.apart = Apart(apart)
                     self._optimizers = [
-                        reference_to(one) for one in apart if is_users_optimizer(one)
+                        reference_to(obj) for obj in apart if is_users_optimizer(obj)
                     ]
                     watch.search.forget()
-                own = {f"optimizer[{at}]": one() for at, one in enumerate(self._optimizers)}
-                found = watch.scan({**self._scopes, **self._roots(), **own}, origin_of, **how)
+                optimizers = {
+                    f"optimizer[{index}]": reference()
+                    for index, reference in enumerate(self._optimizers)
+                }
+                found = watch.scan(
+                    {**self._scopes, **self._roots(), **optimizers}, origin_of, **how
+                )
             except Exception as error:
                 self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
                 watch.search.forget()
                 continue
             limits = "max_variables", "max_in_libraries"
-            self._unwatched = [found.exhausted[one][:3] for one in limits if one in found.exhausted]
+            self._unwatched = [
+                found.exhausted[limit][:3] for limit in limits if limit in found.exhausted
+            ]
             self._failure = ""
             if beyond := found.exhausted.get("max_variables"):
                 self._failure = (
@@ -183,24 +192,24 @@ class Variables:
             return None
         addresses = {*found.homes, *map(id, self._apart())}
         processes = Processes(self._clock_s, state["clock_s"], state["pid"], addresses)
-        done = Restoration(self._watch, found, entries, state["logs"], processes)
-        done.run()
-        self._adopted += done.adopted
-        return done
+        restoration = Restoration(self._watch, found, entries, state["logs"], processes)
+        restoration.run()
+        self._adopted += restoration.adopted
+        return restoration
 
     def _continue(
-        self, done: Restoration, entries: dict[Path, Entry], logs: dict[Path, Any]
+        self, restoration: Restoration, entries: dict[Path, Entry], logs: dict[Path, Any]
     ) -> None:
         """Describe the variables as the lost process did, so that this one can be replaced in turn."""
         watch = self._watch
         for path, lost in entries.items():
             own = watch.table.entries.get(path)
-            if path in done.values and (own is None or own[:3] != lost[:3]):
-                watch.follow(path, done.values[path], lost)
+            if path in restoration.values and (own is None or own[:3] != lost[:3]):
+                watch.follow(path, restoration.values[path], lost)
         self._scan(lambda path: entries[path].origin if path in entries else "setup")
-        for path, one in logs.items():
-            if one is not None and entries[path][:2] == ("items", "training"):
-                watch.continue_log(path, one)
+        for path, byte_log in logs.items():
+            if byte_log is not None and entries[path][:2] == ("items", "training"):
+                watch.continue_log(path, byte_log)
         self._is_training, self._last_epoch = True, self._epoch()
 
 
@@ -212,13 +221,13 @@ def _explained(obstacles: Mapping[Path, str], origin: Origin) -> tuple[str, str]
     if origin == "training":
         what = "has changed during training"
         advice = _KEEP_SMALLER if obstacle == TOO_LARGE else _KEEP_AS_DATA
-    others = [one for one in obstacles if one[: len(first)] != first]
+    others = [path for path in obstacles if path[: len(first)] != first]
     more = f" (nor can {_named(others)} be carried)" if others else ""
     return f"'{spelled(first)}' {what}, and {obstacle}{more}", advice
 
 
 def _named(paths: Iterable[Path]) -> str:
     names = list(dict.fromkeys(map(spelled, paths)))
-    return ", ".join(f"'{one}'" for one in names[:MAX_NAMED]) + " and more" * (
+    return ", ".join(f"'{name}'" for name in names[:MAX_NAMED]) + " and more" * (
         len(names) > MAX_NAMED
     )

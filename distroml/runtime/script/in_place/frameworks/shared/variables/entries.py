@@ -10,7 +10,7 @@ from distroml.runtime.training.state.values.variables.encoding import marshalled
 from distroml.runtime.training.state.values.variables.search import Path
 
 MAX_OUTDATED_BYTES = 2**20
-"""The log is written anew once its changes take this much more than the table itself."""
+"""The size of superseded changes, beyond that of the table itself, at which the log is compacted."""
 
 Form = Literal[
     "shell",  # an object whose members have entries of their own
@@ -22,24 +22,28 @@ Form = Literal[
     "deleted",
 ]
 Origin = Literal["top", "setup", "training"]
-"""When a variable got its value: before the loop, between there and the first step, or since. A new process repeats the first two."""
+"""The phase in which a variable got its value.
+
+"top" is before the training loop, "setup" is from there to the first step, and "training" is later. A newcomer repeats
+the first two.
+"""
 
 
 class Entry(NamedTuple):
-    """Describes one variable."""
+    """The description of one script variable, from which a newcomer restores it."""
 
     form: Form
     origin: Origin
     digest: Any
-    """Of its value. For an alias it is the path of the other variable."""
+    """The digest of the value or, for an alias, the path of the other variable."""
     parts: list[bytes] | None = None
-    """Its value, if that is small. A larger one is in a log of its own."""
+    """The serialized value if it is small. A larger value has its own log."""
     obstacle: str = ""
-    """A clause that says why its value cannot be copied."""
+    """The reason why the value cannot be copied, or an empty string."""
 
 
 class Table:
-    """Holds the entries by path, and writes their changes to a log."""
+    """The variable entries by path, with a log of their changes for replication."""
 
     def __init__(self) -> None:
         self.entries: dict[Path, Entry] = {}
@@ -60,7 +64,9 @@ class Table:
             log = self._log = ByteLog("the script's small variables")
             self._changed = dict.fromkeys(self.entries)
         if self._changed or not log.parts:
-            log.append(marshalled({one: tuple(self.entries.get(one, ())) for one in self._changed}))
+            log.append(
+                marshalled({path: tuple(self.entries.get(path, ())) for path in self._changed})
+            )
             self._changed = {}
         return log
 

@@ -21,18 +21,21 @@ _READS = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "DELETE_FAST", "DELETE_NAME")
 
 
 _OWN_REFERENCES = 3
-"""To a frame's dict of locals: the frame's, a variable's, and the argument of ``getrefcount``."""
+"""The expected references to a locals dict: the frame, one variable, and ``getrefcount``'s argument."""
 
 
 class Callers:
-    """Finds the variables of the script's functions that were running when it was made. It keeps no frame alive."""
+    """Access to the variables of the script functions that were on the stack at construction.
+
+    It keeps no frame alive.
+    """
 
     def __init__(self) -> None:
-        self._codes = [one.f_code for one in _script_frames()]
+        self._codes = [frame.f_code for frame in _script_frames()]
         self._dead_globals: dict[int, frozenset[str]] = {}
 
     def roots(self, inner: Sequence[FrameType] = ()) -> dict[str, object]:
-        """Return their globals and locals, and those of the ``inner`` frames, by name."""
+        """Return the globals and locals of the recorded functions and of the ``inner`` frames, by name."""
         running = zip(_script_frames(), self._codes, strict=False)
         frames = [frame for frame, code in running if frame.f_code is code]
         roots: dict[str, object] = {}
@@ -63,13 +66,13 @@ def _script_frames() -> list[FrameType]:
 
 
 class Locals(Scope):
-    """Holds the local variables that a function may still read. Assigning one changes the running function."""
+    """The local variables that a running function may still read. Assignments write through to its frame."""
 
     def __init__(self, frame: FrameType) -> None:
         dead, names = dead_names(frame.f_code, frame.f_lasti), frame.f_locals
         super().__init__({name: value for name, value in names.items() if name not in dead})
         self._frame = frame
-        # It is a copy, which would keep tensors alive. But the script may have got it from ``locals()``.
+        # The dict is a copy that would keep tensors alive, so clear it unless the script got it from ``locals()``.
         if sys.version_info < (3, 13) and sys.getrefcount(names) <= _OWN_REFERENCES:
             names.clear()
 
@@ -86,14 +89,14 @@ def is_function(frame: FrameType) -> bool:
 
 @functools.cache
 def dead_names(code: CodeType, offset: int) -> frozenset[str]:
-    """The variables that the code assigns before it reads them, on every path after the instruction at ``offset``.
+    """Return the variables that no path after the instruction at ``offset`` reads before assigning them.
 
-    ``batch`` and ``outputs`` are such: large, new in each step, and of no use to the next.
+    Typical examples are ``batch`` and ``outputs``, which are large and of no use to the next step.
     """
     instructions = list(dis.get_instructions(code))
     following = _successors(code, instructions)
-    uses = {one.offset: list(_uses(one)) for one in instructions}
-    start = next(one.offset for one in instructions if one.offset > offset)
+    uses = {instruction.offset: list(_uses(instruction)) for instruction in instructions}
+    start = next(instruction.offset for instruction in instructions if instruction.offset > offset)
 
     def is_read(name: str) -> bool:
         waiting, seen = [start], {start}
@@ -107,7 +110,7 @@ def dead_names(code: CodeType, offset: int) -> frozenset[str]:
                 seen |= following[at]
         return False
 
-    assigned = {name for each in uses.values() for name, reads in each if not reads}
+    assigned = {name for accesses in uses.values() for name, reads in accesses if not reads}
     shared = {
         *code.co_cellvars,
         *(() if code.co_flags & inspect.CO_OPTIMIZED else _globals_read_inside(code)),
@@ -120,18 +123,23 @@ def _successors(code: CodeType, instructions: list[dis.Instruction]) -> dict[int
     following: dict[int, set[int]] = {}
     # Hardly any other context manager swallows an exception, and ``with no_grad():`` would keep each output alive.
     ends = _ENDS if "suppress" in code.co_names else _ENDS | {"WITH_EXCEPT_START"}
-    for one, after in zip(instructions, [*instructions[1:], None], strict=True):
-        targets = {entry.target for entry in handlers if entry.start <= one.offset < entry.end}
-        if one.opcode in dis.hasjrel or one.opcode in dis.hasjabs:
-            targets.add(one.argval)
-        if after is not None and one.opname not in ends | _ALWAYS_JUMPS:
+    for instruction, after in zip(instructions, [*instructions[1:], None], strict=True):
+        targets = {
+            entry.target for entry in handlers if entry.start <= instruction.offset < entry.end
+        }
+        if instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs:
+            targets.add(instruction.argval)
+        if after is not None and instruction.opname not in ends | _ALWAYS_JUMPS:
             targets.add(after.offset)
-        following[one.offset] = targets
+        following[instruction.offset] = targets
     return following
 
 
 def _uses(instruction: dis.Instruction) -> Iterator[tuple[str, bool]]:
-    """The names in it, each with whether it is read. From Python 3.13 on there may be two, as in STORE_FAST_LOAD_FAST."""
+    """Yield (name, is_read) for each variable that ``instruction`` accesses.
+
+    From Python 3.13 on there may be two, as in STORE_FAST_LOAD_FAST.
+    """
     if instruction.opname.startswith(_READS + _WRITES):
         names = (
             instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
@@ -145,7 +153,7 @@ def _uses(instruction: dis.Instruction) -> Iterator[tuple[str, bool]]:
 def _globals_read_inside(code: CodeType) -> Iterator[str]:
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
-            for one in dis.get_instructions(inner):
-                if one.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
-                    yield one.argval
+            for instruction in dis.get_instructions(inner):
+                if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+                    yield instruction.argval
             yield from _globals_read_inside(inner)

@@ -1,4 +1,4 @@
-"""Tells the values from the top of a script that belong to the run from those that belong to a process or its host."""
+"""Heuristics for whether a value set before training belongs to the run, or to one process or host."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 MAX_SETUP_S = 3600
-"""A number that is up to so much behind the monotonic clock, in both processes, was read from that clock."""
+"""The largest lag behind the monotonic clock, in both processes, at which a float counts as a timestamp."""
 
 _OF_A_PROCESS = "pid ppid fd port rank gpu gpus device devices host hostname node local addr"
 _WORDS = frozenset(_OF_A_PROCESS.split())
@@ -21,24 +21,24 @@ _CHECKPOINT = re.compile(r"checkpoint|ckpt")
 
 
 class Processes(NamedTuple):
-    """What the choice needs to know of this process and the lost one."""
+    """Facts about this process and the lost one, used to recognize process-specific values."""
 
     own_clock_s: float
     lost_clock_s: float
-    """Their monotonic clocks, as their loops began."""
+    """The monotonic time in each process when its training loop started."""
     lost_pid: int
     addresses: Container[int]
     """The ids of this process's objects."""
 
 
 def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
-    """Return the value with which a new process goes on. In a dict of settings, each is chosen by itself."""
+    """Choose between a newcomer's own value and the lost process's. A dict of settings is merged by key."""
     if is_of_process(name, own, lost, processes):
         return own
     if issubclass(type(own), dict) and type(lost) is type(own):
-        for key, one in list(dict.items(lost)):
+        for key, value in list(dict.items(lost)):
             if type(key) is str and dict.__contains__(own, key):
-                dict.__setitem__(lost, key, chosen(key, dict.get(own, key), one, processes))
+                dict.__setitem__(lost, key, chosen(key, dict.get(own, key), value, processes))
     elif _is_path(own) and _is_path(lost) and os.path.exists(own) and not os.path.exists(lost):
         # The lost process had it on another node. An empty folder of the working directory is not replicated.
         if not (os.path.isdir(own) and PurePath(os.path.abspath(lost)).is_relative_to(os.getcwd())):
@@ -53,7 +53,7 @@ def is_of_process(name: object, own: Any, lost: Any, processes: Processes) -> bo
     if cls is float:
         clocks = (own, processes.own_clock_s), (lost, processes.lost_clock_s)
         return type(lost) is float and all(
-            max(now / 2, now - MAX_SETUP_S) <= one <= now for one, now in clocks
+            max(now / 2, now - MAX_SETUP_S) <= value <= now for value, now in clocks
         )
     if cls in (int, bool):
         return (

@@ -1,4 +1,4 @@
-"""Notices when one value changes, and copies it. A reader keeps no reference to a tensor or a container of the script.
+"""Change detection and copying for single values, without holding the script's tensors or containers.
 
 Values are compared in full in each step, as far as a fixed budget goes. A larger one is compared when its share of the budget
 has added up, as an epoch begins, and after a recovery. In between, cheap signs such as its length bring the comparison forward.
@@ -30,15 +30,15 @@ from distroml.runtime.training.state.values.variables.encoding import (
 from distroml.runtime.training.state.values.variables.kinds import SCALARS, info_of
 
 BUDGET_US = 2000
-"""For the comparisons of all values in a step that take more than ``CHEAP_US`` each."""
+"""The time budget per step for comparing the values that cost more than ``CHEAP_US`` each."""
 CHEAP_US = 60
 MAX_STEP_US = 100_000
-"""A value that would take longer in every step is given up. Tensors never are, since snapshots cost as much."""
+"""The cost per step above which a value is no longer tracked. Tensors are exempt: snapshots cost as much."""
 MAX_READ_US = 5_000_000
-"""A container that takes longer to read once is not watched."""
+"""The cost of a single read above which a container is not tracked."""
 BLOCK_US, MAX_BLOCK_ITEMS = 100, 256
 MAX_OUTDATED_FACTOR = 4
-"""A container's log is written anew once it is so many times as large as the container."""
+"""The ratio of log size to container size at which a container's log is compacted."""
 SAMPLED_ELEMENTS = 64
 
 TOO_LARGE = "is too large to be compared and sent in each step"
@@ -46,32 +46,34 @@ TOO_LARGE = "is too large to be compared and sent in each step"
 
 @dataclass
 class Scan:
-    """What the readers of one step have in common."""
+    """The settings and time budget that all readers share during one scan."""
 
     refer: Refer
     homes: dict[int, Any]
     kept_bytes: float = math.inf
-    """Of a larger value only the digest is kept."""
+    """The size limit for copying a value. For a larger value, only the digest is stored."""
     is_thorough: bool = False
     begins_epoch: bool = False
     allowance_us: tuple[float, float] = (math.inf, 0)
-    """As ``allowance`` returns it."""
+    """The cost threshold and the budget share per step, as returned by ``allowance``."""
     costs_us: list[float] = field(default_factory=list)
 
 
 def allowance(costs_us: Sequence[float]) -> tuple[float, float]:
-    """Divide the budget: return the cost from which values must wait, and the share that each of these gets in a step."""
+    """Divide the budget: return the cost from which comparisons are deferred, and each one's share per step."""
     left = float(BUDGET_US)
     for cost in (ordered := sorted(costs_us)):
         if cost > left:
-            at = ordered.index(cost)
-            return cost, max(BUDGET_US - sum(ordered[:at]), BUDGET_US / 4) / (len(ordered) - at)
+            index = ordered.index(cost)
+            return cost, max(BUDGET_US - sum(ordered[:index]), BUDGET_US / 4) / (
+                len(ordered) - index
+            )
         left -= cost
     return math.inf, 0
 
 
 class Reader:
-    """Follows the value of one variable from step to step."""
+    """The base class for tracking one variable's value from step to step."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -116,7 +118,7 @@ class Reader:
 
 
 class WholeReader(Reader):
-    """Copies the whole value whenever it has changed."""
+    """A reader that copies the whole value whenever it has changed."""
 
     _signs: object = None
     _builtin: bytes | None = None
@@ -159,7 +161,7 @@ class WholeReader(Reader):
 
 @dataclass(slots=True)
 class _Block:
-    """Describes consecutive items of a container."""
+    """The digest and cost of a run of consecutive items of a container."""
 
     start: int
     end: int
@@ -172,7 +174,7 @@ class _Block:
 
 
 class ItemsReader(Reader):
-    """Copies only the new and the changed items of a container. ``decode_items`` reads its log."""
+    """A reader that copies only the new and changed items of a container. ``decode_items`` reads its log."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -219,10 +221,10 @@ class ItemsReader(Reader):
             self._rewrite(value, scan)
             return
         log, refer = self.log or ByteLog(self.name, [self.digest]), self._refer(value, scan)
-        for at, items in outdated.items():
-            self._replace(at, self._write(log, self._blocks[at].start, items, refer))
+        for index, items in outdated.items():
+            self._replace(index, self._write(log, self._blocks[index].start, items, refer))
         if length < self._length:
-            self._blocks = [one for one in self._blocks if one.start < one.end]
+            self._blocks = [block for block in self._blocks if block.start < block.end]
             log.append(marshalled((length, None, [])))
         elif length > self._length:
             self._append(value, length, log, refer)
@@ -233,7 +235,9 @@ class ItemsReader(Reader):
     def _outdated(self, value: Any, length: int, scan: Scan) -> dict[int, list[Any]]:
         """Return the present items of each block that has changed, by the block's index."""
         refer, last = self._refer(value, scan), self._blocks[-1]
-        moved = {one for one, path in self.references.items() if scan.homes.get(one) != path}
+        moved = {
+            address for address, path in self.references.items() if scan.homes.get(address) != path
+        }
         had_sign = length < self._length or self._signs != self._signs_at(value, self._length)
         had_sign |= not moved <= last.references.keys()
         if not (had_sign or self._is_due(scan) or scan.begins_epoch):
@@ -247,10 +251,10 @@ class ItemsReader(Reader):
                 return {len(self._blocks) - 1: tail} if had_sign else {}
         items = self._items(value, 0)
         outdated = {
-            at: items[one.start : one.end]
-            for at, one in enumerate(self._blocks)
-            if not _matches(one, items[one.start : one.end], refer)
-            or (self._cost_us < BUDGET_US and _has_new_alias(one, items, scan))
+            index: items[block.start : block.end]
+            for index, block in enumerate(self._blocks)
+            if not _matches(block, items[block.start : block.end], refer)
+            or (self._cost_us < BUDGET_US and _has_new_alias(block, items, scan))
         }
         only_grew = length > self._length and outdated.keys() == {len(self._blocks) - 1}
         self._compared(scan, has_changed=bool(outdated) and not only_grew, had_sign=had_sign)
@@ -283,7 +287,10 @@ class ItemsReader(Reader):
         items = self._items(value, last.start)[: length - last.start]
         added = list(self._written(log, last.end, items[last.end - last.start :], refer))
         # Few large blocks are compared faster than many small ones.
-        if len(items) <= MAX_BLOCK_ITEMS and sum(one.cost_us for one in (last, *added)) <= BLOCK_US:
+        if (
+            len(items) <= MAX_BLOCK_ITEMS
+            and sum(block.cost_us for block in (last, *added)) <= BLOCK_US
+        ):
             for _ in added:
                 self._count(self._blocks.pop(), -1)
             self._replace(-1, _block(last.start, items, encode(items, refer)))
@@ -307,9 +314,9 @@ class ItemsReader(Reader):
         log.append(bytearray(part) if encoded.buffers else part)
         return _block(start, items, encoded)
 
-    def _replace(self, at: int, block: _Block) -> None:
-        self._count(self._blocks[at], -1)
-        self._blocks[at] = block
+    def _replace(self, index: int, block: _Block) -> None:
+        self._count(self._blocks[index], -1)
+        self._blocks[index] = block
         self._count(block, 1)
 
     def _count(self, block: _Block, sign: int) -> None:
@@ -339,9 +346,11 @@ class ItemsReader(Reader):
         new = base.difference(value, self._set)
         if len(self._set) + len(new) != base.__len__(value):
             self._set = set(base.intersection(value, self._set))
-            self._order = [one for one in self._order if one in self._set]
+            self._order = [element for element in self._order if element in self._set]
         self._set |= new
-        self._order += sorted(new, key=lambda one: _marshalled_or_none(one) or encode(one).data)
+        self._order += sorted(
+            new, key=lambda element: _marshalled_or_none(element) or encode(element).data
+        )
 
     def _signs_at(self, value: Any, length: int) -> object:
         """Return the identities of the container and of its last items before ``length``, which a shift or a shuffle changes."""
@@ -353,7 +362,7 @@ class ItemsReader(Reader):
 
 
 def decode_items(parts: Sequence[bytes], find: Callable[[Any], object]) -> Any:
-    """Make a container from the log of an ``ItemsReader``."""
+    """Rebuild a container from the log of an ``ItemsReader``."""
     (_, *empty), *records = map(marshal.loads, parts)
     items: list[Any] = []
     for start, data, buffers in records:
@@ -370,12 +379,15 @@ def decode_items(parts: Sequence[bytes], find: Callable[[Any], object]) -> Any:
 
 
 def obstacle_of(encoded: Encoded) -> str:
-    """Return the clause that says why a value cannot be copied, or an empty one."""
+    """Return the reason why an encoded value cannot be copied, or an empty string."""
     return encoded.obstacle and f"holds an object that cannot be copied ({encoded.obstacle})"
 
 
 def _found_or_outdated(find: Callable[[Any], object], key: Any) -> object:
-    """Items that a later record overwrites may refer to a variable that is gone. One that exists is checked by itself."""
+    """Resolve a reference, or return None if its variable no longer exists.
+
+    Items that a later record overwrites may have such references. Variables that do exist are checked separately.
+    """
     try:
         return find(key)
     except LookupError:
@@ -387,7 +399,7 @@ def _block(start: int, items: list[Any], encoded: Encoded) -> _Block:
     if encoded.is_builtin:
         data = marshalled(items)
         digest, cost_us = blake3(data).digest(), 2 + len(data) / MARSHALLED_BYTES_PER_US
-    paths = {one: key for one, key in encoded.references.items() if type(key) is tuple}
+    paths = {address: key for address, key in encoded.references.items() if type(key) is tuple}
     return _Block(
         start,
         start + len(items),
@@ -426,7 +438,7 @@ def _marshalled_or_none(value: object) -> bytes | None:
 
 
 def _signs_of(value: Any) -> object:
-    """Return something cheap that most changes of a large array or a table change too; None for other values."""
+    """Return a cheap fingerprint that reveals most changes of a large array or table; None for other values."""
     info = info_of(type(value))
     if info.kind == "table":
         return id(value), value.shape if "shape" in info.defines and not info.is_users else None
@@ -436,8 +448,10 @@ def _signs_of(value: Any) -> object:
     signs = id(value), value.shape, is_tensor and (value.data_ptr(), native.writes_to(value))
     if native.is_mapped(value):
         return signs
-    each = math.ceil(SAMPLED_ELEMENTS ** (1 / max(1, sum(length > 1 for length in value.shape))))
-    places = tuple(slice(None, None, 1 + length // each) for length in value.shape)
+    per_axis = math.ceil(
+        SAMPLED_ELEMENTS ** (1 / max(1, sum(length > 1 for length in value.shape)))
+    )
+    slices = tuple(slice(None, None, 1 + length // per_axis) for length in value.shape)
     if is_tensor:
-        return signs, bytes(native.memory_of(value.detach()[places]))
-    return signs, value[places].tobytes()
+        return signs, bytes(native.memory_of(value.detach()[slices]))
+    return signs, value[slices].tobytes()

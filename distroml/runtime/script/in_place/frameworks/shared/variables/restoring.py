@@ -1,4 +1,4 @@
-"""Gives the variables of a new process the values that the lost one's had."""
+"""Restoring the lost process's variables in a newcomer."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ class _Refused(Exception):
 
 
 class Restoration:
-    """One pass over the lost process's entries. Objects are changed in place where possible, since others may refer to them.
+    """One pass that applies the lost process's entries to the variables of this process.
+
+    Objects are changed in place where possible, because others may refer to them.
 
     Args:
-        found: the scan that ``watch`` has just made of this process.
+        found: the result of the scan that ``watch`` has just run in this process.
     """
 
     def __init__(
@@ -42,13 +44,13 @@ class Restoration:
         processes: process.Processes,
     ) -> None:
         self.values: dict[Path, Any] = {}
-        """What each variable has afterwards."""
+        """The value of each variable after the restoration."""
         self.failed: dict[Path, str] = {}
-        """The variables without which this process cannot take over, each with the reason."""
+        """The required variables that could not be restored, each with the reason."""
         self.adopted: list[Path] = []
-        """Those from the top of the script that differed, and now have the lost process's values."""
+        """The variables set before the loop that differed, and now have the lost process's values."""
         self.differing: list[Path] = []
-        """Those from the top of the script that stay different, such as a pid or the parts of a library's client."""
+        """The variables set before the loop that stay different, such as a pid or parts of a library's client."""
         self._watch, self._found, self._entries, self._logs = watch, found, entries, logs
         self._processes = processes
         self._claimed: dict[int, Path] = {}
@@ -60,10 +62,10 @@ class Restoration:
     def run(self) -> None:
         for path in sorted(self._entries, key=len):
             self._restored(path)
-        self.values = {path: one for path, one in self.values.items() if one is not _MISSING}
+        self.values = {path: value for path, value in self.values.items() if value is not _MISSING}
 
     def _restored(self, path: Path) -> Any:
-        """Return the value of a variable, after restoring it and what holds it."""
+        """Restore a variable and the objects that contain it, and return its value."""
         if path in self.values:
             return self.values[path]
         if len(path) == 1:
@@ -89,10 +91,10 @@ class Restoration:
         return self.values[path]
 
     def _find(self, key: Path | str) -> object:
-        found = self._watch.apart.find(key) if isinstance(key, str) else self._restored(key)
-        if found is _MISSING:
+        target = self._watch.apart.find(key) if isinstance(key, str) else self._restored(key)
+        if target is _MISSING:
             raise LookupError("it refers to an object that the new process lacks")
-        return found
+        return target
 
     def _restore(self, path: Path, entry: Entry, live: Any) -> None:
         if entry.form == "deleted":
@@ -111,30 +113,30 @@ class Restoration:
 
     def _restore_shell(self, path: Path, entry: Entry, live: Any) -> None:
         if not (self._is_same(path, entry, live) and self._claim(path, live)):
-            made = decode(self._parts(path, entry)[0], find=self._find)
-            info = info_of(type(made))
+            shell = decode(self._parts(path, entry)[0], find=self._find)
+            info = info_of(type(shell))
             if entry.origin == "top" and process.is_of_process(
-                path[-1], live, made, self._processes
+                path[-1], live, shell, self._processes
             ):
                 self.values[path] = _MISSING
                 return
-            if type(live) is type(made):
+            if type(live) is type(shell):
                 self._members[path] = members.members_of(live)
-            if type(live) is not type(made) or info.base is tuple or not self._claim(path, live):
+            if type(live) is not type(shell) or info.base is tuple or not self._claim(path, live):
                 self._members.pop(path, None)
-                self._assign(path, made)
+                self._assign(path, shell)
             elif info.kind == "container":
-                _resize(live, made)
+                _resize(live, shell)
                 del self._members[path]
             elif info.is_layer:
                 for table, names in zip(
-                    members.tables_of(live), members.tables_of(made), strict=True
+                    members.tables_of(live), members.tables_of(shell), strict=True
                 ):
                     members.set_items(table, [(name, table.get(name)) for name in names])
-                members.set_items(non_persistent_buffers(live), [*non_persistent_buffers(made)])
+                members.set_items(non_persistent_buffers(live), [*non_persistent_buffers(shell)])
         if _is_immutable(
             self.values[path]
-        ):  # each of its members replaces it, so nobody may see it before
+        ):  # restoring a member replaces the object, so finish before anything refers to it
             for child in self._children.get(path, ()):
                 self._restored(child)
 
@@ -155,7 +157,7 @@ class Restoration:
             and value == self._processes.lost_pid
             and "pid" in str(path[-1]).lower()
         ):
-            value = os.getpid()  # else the script would take itself for a forked child, and reseed
+            value = os.getpid()  # or the script would conclude that it was forked, and reseed
         elif entry.origin == "top" and live is not _MISSING:
             if (value := process.chosen(path[-1], live, value, self._processes)) is live:
                 if not str(path[-1]).startswith("_"):  # a library's bookkeeping would be noise
@@ -191,14 +193,15 @@ class Restoration:
         reader = self._watch.reader_of(home)
         references = reader.references.items() if reader else ()
         return all(
-            isinstance(key, str) or id(self._restored(key)) == one for one, key in references
+            isinstance(key, str) or id(self._restored(key)) == address
+            for address, key in references
         )
 
     def _home_of(self, live: object) -> Path | None:
         return None if is_constant(live) else self._found.homes.get(id(live))
 
     def _claim(self, path: Path, live: object) -> bool:
-        """Return whether the live object stands for this variable's, and not for that of another which shares it here."""
+        """Claim ``live`` for the variable at ``path``. Return False if it belongs to another variable."""
         home = self._home_of(live)
         if home is None:
             return live not in self._watch.apart
@@ -242,7 +245,7 @@ def _resize(live: Any, shell: Any) -> None:
 
 
 def _fill(live: Any, value: Any, entry: Entry) -> bool:
-    """Give an object the contents of another of its class, and return whether that was possible."""
+    """Copy the contents of ``value`` into ``live`` in place, and return whether that was possible."""
     info = info_of(type(live))
     if info.kind == "array":
         is_wanted = entry.form == "contents" or type(live) is nn.Parameter
@@ -255,6 +258,6 @@ def _fill(live: Any, value: Any, entry: Entry) -> bool:
         members.set_items(live, members.items_of(value))
     else:
         return False
-    for name, one in members.attributes_of(value).items():
-        members.set_attribute(live, name, one)
+    for name, attribute in members.attributes_of(value).items():
+        members.set_attribute(live, name, attribute)
     return True

@@ -38,11 +38,14 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_INLINE_BYTES = 8 * 1024
-"""A value up to this size is in the table itself."""
+"""The size up to which a value is stored in the table itself."""
 MAX_SHORT_ITEMS = 32
-"""A container of more items, or of other items than scalars, is sent as its changes."""
+"""The length up to which a container of scalars is sent whole. Other containers are sent as changes."""
 MAX_INITIAL_BYTES, MAX_EACH_INITIAL_BYTES = 32 * 2**20, 8 * 2**20
-"""Values from before the first step are copied up to these sizes, in case a new process makes others. The rest have a digest."""
+"""The total and per-value size limits for copying values from before the first step.
+
+The copies are needed if a newcomer computes different values. Beyond the limits, only a digest is stored.
+"""
 
 IN_LIBRARY = "is inside a library's object that has no state_dict"
 _NOTHING = object()
@@ -50,31 +53,31 @@ _NOTHING = object()
 
 @dataclass(slots=True)
 class _Watched:
-    """What is remembered of one variable beside its entry."""
+    """The local tracking state of one variable, in addition to its table entry."""
 
     reader: Reader | None = None
     constant: object = _NOTHING
     initial: Entry | None = None
-    """Its last entry from before the first step."""
+    """The variable's last entry from before the first step."""
     array: Callable[[], object] | None = None
-    """A weak reference to the array that it had then."""
+    """A weak reference to the array that the variable held before the first step."""
 
 
 class Watch:
-    """Describes all variables that can be reached from some roots."""
+    """A scanner that maintains the table of all variables reachable from a set of roots."""
 
     def __init__(self, ignores: Callable[[object, str], bool]) -> None:
         self.table, self.apart = Table(), policy.Apart(())
         self.logs: dict[Path, ByteLog] = {}
         """The values that are too large for the table."""
         self.risks: dict[Path, str] = {}
-        """The variables that have changed and that a new process could not be given, each with the reason."""
+        """The changed variables that could not be restored in a newcomer, each with the reason."""
         self.late: list[Path] = []
-        """Those in which the last scan has found a change that may be older."""
+        """The variables in which the last scan found a change that may date from an earlier step."""
         self.changed: list[Path] = []
-        """Those in whose contents it has found any change."""
+        """The variables whose contents the last scan found changed."""
         self.unverified: list[Path] = []
-        """Those that the last scan has not compared in full."""
+        """The variables that the last scan did not compare in full."""
         self._entering = policy.Entering()
         self.search = Search(
             Limits(
@@ -139,7 +142,7 @@ class Watch:
         return watched.reader if watched else None
 
     def follow(self, path: Path, value: object, lost: Entry) -> None:
-        """Have the next scan describe a variable anew, in the form that the lost process chose."""
+        """Make the next scan describe a variable again, in the form that the lost process chose."""
         self._drop(path)
         # The variable exists before this process's first step, but not with a value that it made itself.
         watched = self._watched[path] = _Watched(initial=lost._replace(digest=None, parts=None))
@@ -160,7 +163,7 @@ class Watch:
     def _describe(
         self, variable: Variable, watched: _Watched, origin: Origin, found: Found, scan: Scan
     ) -> Entry | None:
-        """Return a variable's present entry, or None if it is known to be the last one."""
+        """Return a variable's current entry, or None if it is known to be unchanged."""
         path, value = variable.path, variable.value
         entry = None
         if type(value) in SCALARS:
@@ -189,7 +192,7 @@ class Watch:
         if (reader := watched.reader) is None or type(reader) is not cls:
             reader = cls(f"'{spelled(variable.path)}'")
         scan.kept_bytes = self._kept_bytes(variable, origin)
-        watched.reader = None  # one that fails halfway is of no more use
+        watched.reader = None  # a reader that fails halfway must not be reused
         has_changed = reader.read(state_of(value) if form == "state" else value, scan)
         watched.reader = reader
         if reader.is_late:
@@ -217,7 +220,7 @@ class Watch:
         return max(MAX_INLINE_BYTES, room_bytes)
 
     def _dated(self, entry: Entry, variable: Variable, old_homes: dict[int, Path]) -> Entry:
-        """Give back its origin to a value from before the first step, which was set back or has moved to another path."""
+        """Return ``entry`` with a pre-training origin if its value is an initial one that was reset or moved."""
         path = variable.path
         owners_home = old_homes.get(id(variable.owner), path[:-1])
         for earlier in (path, old_homes.get(id(variable.value), path), (*owners_home, path[-1])):
@@ -286,7 +289,7 @@ class Watch:
 
 
 def form_of(value: Any) -> Form:
-    """Return the form in which a value that is not entered is copied."""
+    """Return the form in which to copy a value whose members are not tracked individually."""
     info = info_of(type(value))
     if info.kind != "container":
         return "state" if policy.has_state_dict(info) else "value"
@@ -311,4 +314,4 @@ def state_of(value: Any) -> object:
 
 def _is_in_stream(path: Path, found: Found) -> bool:
     owners = (found.owners.get(path[:end]) for end in range(1, len(path)))
-    return any(policy.is_stream(info_of(type(one))) for one in owners)
+    return any(policy.is_stream(info_of(type(owner))) for owner in owners)
