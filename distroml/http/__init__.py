@@ -1,5 +1,5 @@
 """The HTTP interface of a node: REST, streams, metrics, OpenAPI and the dashboard.
 
-Reads replicated state and observed facts, proposes commands, never touches a process. ``app.HttpServer`` is
-the way in; ``services.Services`` is all that it needs from a node.
+This package reads replicated state and node reports and proposes commands; it never touches a process.
+``app.HttpServer`` is the entry point, and ``services.Services`` is everything that it needs from a node.
 """

@@ -1,8 +1,8 @@
-"""The HTTP server of a node: route table in, listening socket out.
+"""The HTTP server of a node, which serves the route table on a listening socket.
 
-A request is routed, passes ``admission`` and reaches its handler. Whatever is raised on the way becomes a problem
-document, and every response is counted. A ``web.Application`` with middlewares would do the same, at a higher cost than
-most handlers have.
+A request is routed, passes ``admission`` and reaches its handler. Any exception becomes a problem document, and every
+response is counted. A ``web.Application`` with middlewares would do the same, but its overhead exceeds the cost of most
+handlers.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from distroml.http.server.tls import TlsListener
 from distroml.http.services import Services
 
 UNKNOWN_ROUTE = "none"
-"""Label of requests that match no route; their paths are not bounded."""
+"""The metric label for requests that match no route. Their paths would have unbounded cardinality."""
 
 _log = logging.getLogger(__name__)
 
 
 @functools.cache
 def _description(version: str) -> bytes:
-    """Made once in a process, since that takes a tenth of a second."""
+    """Return the OpenAPI document. It is cached because building it takes a tenth of a second."""
     return openapi.document(ROUTES, version)
 
 
@@ -50,11 +50,11 @@ class HttpServer:
         self._handler = self._serve
 
     def observe(self, begin_span: BeginSpan | None) -> None:
-        """Before ``start``: make the ids of requests known to the log and, with ``begin_span``, trace them."""
+        """Add request ids to log records and, given ``begin_span``, trace requests. Call before ``start``."""
         self._handler = Observer(self._services, self._router, self._serve, begin_span).serve
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen; port 0 takes a free one. Returns the address in use.
+        """Start listening and return the bound host and port. Port 0 picks a free port.
 
         Raises:
             OSError: the address cannot be bound.
@@ -71,8 +71,7 @@ class HttpServer:
         return str(address[0]), int(address[1])
 
     async def stop(self) -> None:
-        """Stop listening, end streams with 1001, let requests in progress finish for a bounded
-        time."""
+        """Stop listening, close streams with code 1001, and give in-flight requests a bounded time to finish."""
         self.shared.lasting.stop()
         if self._tls is not None:
             await self._tls.stop()
@@ -82,7 +81,7 @@ class HttpServer:
             self._runner = None
 
     async def _serve(self, request: Request) -> web.StreamResponse:
-        began, method = time.perf_counter(), request.method
+        started_s, method = time.perf_counter(), request.method
         route, request.match_info = self._router.find(method, request.rel_url.path_safe)
         try:
             if hdrs.EXPECT in request.headers:
@@ -95,10 +94,10 @@ class HttpServer:
             response = problems.respond_raised(request, error)
         if not response.prepared:
             add_headers(request, response, self._services)
-        status, duration_s = response.status, time.perf_counter() - began
+        status, duration_s = response.status, time.perf_counter() - started_s
         if route is None:
-            known = method if method in METHODS else "other"
-            self._counts.count(known, UNKNOWN_ROUTE, status, duration_s)
+            method_label = method if method in METHODS else "other"
+            self._counts.count(method_label, UNKNOWN_ROUTE, status, duration_s)
         else:
             is_stream = not route.head and status < 300
             self._counts.count(method, route.name, status, None if is_stream else duration_s)
@@ -107,7 +106,7 @@ class HttpServer:
         return response
 
     def _without_route(self, request: Request) -> web.StreamResponse:
-        """Respond to OPTIONS; refuse an unknown path, and a method that the path does not have."""
+        """Handle a request that matches no route: respond to OPTIONS, otherwise raise 404 or 405."""
         self._admission.check_source(request)
         methods = self._router.methods_of(request.rel_url.path_safe)
         if not methods:

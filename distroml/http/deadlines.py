@@ -1,4 +1,4 @@
-"""The deadline of a drain, as the log keeps it."""
+"""Conversion of a drain's time limit to the absolute deadline that is stored in the Raft log."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ MAX_DEADLINE_S: Final = 86_400
 def deadline_of(
     services: Services, node: str, within_s: float | None, *, drain: bool
 ) -> float | None:
-    """What the clock of ``node`` shows in so many seconds, so that it does not matter how clocks differ.
+    """Return the time ``within_s`` seconds from now on the clock of ``node``, or None without a limit.
+
+    Using that node's clock makes the deadline independent of clock skew.
 
     Raises:
-        InvalidRequest: the drain is to be undone.
-        NotBuilt: some nodes may not know deadlines.
+        InvalidRequest: a deadline was given for undoing a drain.
+        NotBuilt: some nodes may not support deadlines yet.
     """
     if within_s is None:
         return None
@@ -31,5 +33,5 @@ def deadline_of(
             "finish', or drain without one.",
             field="deadline_s",
         )
-    seen = services.observed().get(node)
-    return (seen.report.at + seen.age_s if seen else time.time()) + within_s
+    observed = services.observed().get(node)
+    return (observed.report.at + observed.age_s if observed else time.time()) + within_s

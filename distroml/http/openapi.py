@@ -1,7 +1,7 @@
-"""OpenAPI 3.1, made from the route table and the Structs that handlers really use.
+"""Generation of the OpenAPI 3.1 document from the route table and the Structs that the handlers use.
 
-Nothing is written twice: parameters come from query Structs, bodies and responses from msgspec's JSON schemas, error
-responses from the exceptions that a route names and from what it passes on the way (``refusals``).
+Parameters come from query Structs, bodies and responses from msgspec's JSON schemas, and error responses from
+``refusals``, so nothing is declared twice.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _PATH_PARAMETERS: dict[str, Any] = {
     "job_id": Annotated[str, Meta(pattern=JOB_ID_PATTERN)],
     "step": Annotated[int, Meta(ge=0)],
 }
-"""Those that many routes have; others are in ``Route.parameters``."""
+"""The types of path parameters that many routes share. Others are declared in ``Route.parameters``."""
 _SECURITY_SCHEMES = {
     "token": {
         "type": "http",
@@ -69,7 +69,7 @@ _PROBLEM_HEADERS = {401: "WWW-Authenticate", 429: "Retry-After"}
 
 
 def document(routes: Iterable[Route], version: str) -> bytes:
-    """The whole description as JSON."""
+    """Return the OpenAPI document for the routes, serialized as JSON."""
     routes = tuple(routes)
     bodies = _bodies(routes)
     schemas, components = msgspec.json.schema_components(bodies, ref_template=_REF)
@@ -86,7 +86,7 @@ def document(routes: Iterable[Route], version: str) -> bytes:
     components["MetricMessage"]["additionalProperties"] = {"type": ["number", "null"]}
     annotate(components)
     components["Problem"]["additionalProperties"] = True
-    described = msgspec.json.encode(
+    encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
             "info": {"title": "DistroML", "version": version, "description": _DESCRIPTION},
@@ -94,8 +94,8 @@ def document(routes: Iterable[Route], version: str) -> bytes:
             "components": {"schemas": components, "securitySchemes": _SECURITY_SCHEMES},
         }
     )
-    # JSON Schema has the regular expressions of ECMAScript, which know no \\Z.
-    return described.replace(rb'\\Z"', b'$"')
+    # JSON Schema uses ECMAScript regular expressions, which do not support \Z.
+    return encoded.replace(rb'\\Z"', b'$"')
 
 
 def _bodies(routes: Sequence[Route]) -> list[Any]:
@@ -135,7 +135,7 @@ def _operation(
 
 def _parameters(route: Route) -> list[dict[str, Any]]:
     kinds = _PATH_PARAMETERS | route.parameters
-    found: list[dict[str, Any]] = [
+    parameters: list[dict[str, Any]] = [
         {
             "name": name,
             "in": "path",
@@ -152,22 +152,24 @@ def _parameters(route: Route) -> list[dict[str, Any]]:
         description = schema.pop("description", None)
         if description:
             parameter["description"] = description
-        found.append(parameter | {"schema": schema})
+        parameters.append(parameter | {"schema": schema})
     if route.write:
         schema = {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]+$"}
-        found.append({"name": KEY_HEADER, "in": "header", "required": False, "schema": schema})
-    return found
+        parameters.append({"name": KEY_HEADER, "in": "header", "required": False, "schema": schema})
+    return parameters
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
-    kinds = [one for one in schema.get("anyOf", ()) if one.get("type") != "null"]
-    return dict(kinds[0]) if len(kinds) == 1 else dict(schema)
+    variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
+    return dict(variants[0]) if len(variants) == 1 else dict(schema)
 
 
 def _responses(
     route: Route, schema_of: dict[str, Any], refused: Iterable[Refusal]
 ) -> dict[str, Any]:
-    found = {str(response.status): _response(response, schema_of) for response in route.responses}
+    responses = {
+        str(response.status): _response(response, schema_of) for response in route.responses
+    }
     by_status: dict[int, list[Refusal]] = {}
     for kind in refused:
         by_status.setdefault(kind.status, []).append(kind)
@@ -176,27 +178,27 @@ def _responses(
             dict.fromkeys(f"{kind.title} (/problems/{kind.slug})" for kind in kinds)
         )
         content = {PROBLEM_TYPE: {"schema": schema_of[_key(Problem)]}}
-        found.setdefault(str(status), {"description": meaning, "content": content})
+        responses.setdefault(str(status), {"description": meaning, "content": content})
         if header := _PROBLEM_HEADERS.get(status):
-            found[str(status)]["headers"] = {
+            responses[str(status)]["headers"] = {
                 header: {"required": True, "schema": {"type": "string"}}
             }
-    return found
+    return responses
 
 
 def _response(response: ResponseSpec, schema_of: dict[str, Any]) -> dict[str, Any]:
-    shown: dict[str, Any] = {"description": response.meaning or HTTPStatus(response.status).phrase}
+    entry: dict[str, Any] = {"description": response.meaning or HTTPStatus(response.status).phrase}
     if response.content_type == "text/event-stream":
         event = copy.deepcopy(_EVENT)
         if response.body is not None:
             event["properties"]["data"]["contentSchema"] = schema_of[_key(response.body)]
-        shown["content"] = {response.content_type: {"schema": event}}
+        entry["content"] = {response.content_type: {"schema": event}}
     elif response.body is not None:
-        shown["content"] = {response.content_type: {"schema": schema_of[_key(response.body)]}}
+        entry["content"] = {response.content_type: {"schema": schema_of[_key(response.body)]}}
     elif response.content_type == BYTES_TYPE:
-        shown["content"] = _BYTES
+        entry["content"] = _BYTES
     elif response.content_type != JSON_TYPE:
-        shown["content"] = {response.content_type: {"schema": {"type": "string"}}}
+        entry["content"] = {response.content_type: {"schema": {"type": "string"}}}
     if response.headers:
-        shown["headers"] = {name: {"schema": {"type": "string"}} for name in response.headers}
-    return shown
+        entry["headers"] = {name: {"schema": {"type": "string"}} for name in response.headers}
+    return entry

@@ -1,5 +1,4 @@
-"""What the HTTP layer needs of a node, as protocols: the only interface between ``http`` and the
-rest.
+"""The protocols through which the HTTP layer uses a node. They are its only interface to the rest.
 
 ``distroml.node`` implements ``Services`` over the replica, the proposer, the observed reports and the history
 store; tests implement it in memory. Everything here is called in the event loop and must not block it.
@@ -54,7 +53,7 @@ if TYPE_CHECKING:  # a node without slots may have no numpy
 
 
 class RaftView(Protocol):
-    """The part of ``consensus`` status that is shown."""
+    """The part of a node's Raft status that the API exposes."""
 
     @property
     def role(self) -> str: ...
@@ -75,7 +74,7 @@ class RaftView(Protocol):
 
 
 class ObservedNode(Protocol):
-    """The last report of a node as this one received it."""
+    """The latest report received from a node, with its age and the state of the connection."""
 
     @property
     def report(self) -> NodeReport: ...
@@ -86,7 +85,7 @@ class ObservedNode(Protocol):
 
 
 class Counter(Struct, frozen=True, kw_only=True):
-    """A number of another part of the node, for ``/metrics``; names end in ``_total`` if they only grow."""
+    """A sample that another part of the node exports to ``/metrics``: a counter if named ``*_total``, else a gauge."""
 
     name: str
     value: float
@@ -115,54 +114,57 @@ class LogLine(Struct, frozen=True, kw_only=True):
 
 
 class Series(Struct, frozen=True, kw_only=True):
-    """One metric over steps, thinned to a bounded number of points, first and last kept."""
+    """One metric over steps, downsampled to a bounded number of points that include the first and last."""
 
     steps: tuple[int, ...]
     values: tuple[float, ...]
     total: int
-    """Points before thinning."""
+    """The number of points before downsampling."""
     whole_from_step: int = 0
     """The first step from which all points are kept; 0 if the whole range is."""
     times: tuple[float | None, ...] = ()
-    """Of each point, in Unix seconds."""
+    """The Unix time of each point."""
     means: tuple[float, ...] = ()
-    """For each point, of the values since the one before; empty if none is left out, or they are not known."""
+    """The mean of the values since the previous point, per point. Empty if not downsampled, or unknown."""
 
 
 ReadSeries = Callable[[str, int, int | None, int], Awaitable[Series]]
-"""``History.metric_series`` of one job."""
+"""A function like ``History.metric_series`` that is bound to one job."""
 
 
 class LatestMetrics(Struct, frozen=True, kw_only=True):
-    """Which metrics a job has, and what each was last."""
+    """The latest value of each of a job's metrics."""
 
     values: dict[str, float]
-    """By name, in order of names."""
+    """The latest values, keyed and sorted by metric name."""
     complete: bool
-    """False where there are more than history keeps track of."""
+    """Whether all metrics are included. False if the job has more than the history tracks."""
     ranks: tuple[int, ...] | None = None
-    """Those that have reported any; None where they are not told apart."""
+    """The ranks that have reported metrics, or None if the source does not record ranks."""
 
 
 class HistoryBatch(Struct, frozen=True, kw_only=True):
-    """Records after a position, each with the position right after it."""
+    """A batch of metric and log records, each paired with the position that follows it."""
 
     records: tuple[tuple[MetricPoint | LogLine, str], ...]
     position: str
-    """Where to read on; moves past records that are no longer kept."""
+    """The position from which to continue reading. It skips records that are no longer retained."""
     more: bool
-    """True where another batch is ready now."""
+    """Whether another batch is available immediately."""
 
 
 class History(Protocol):
-    """Metrics and logs of jobs. Where this node has to ask a voter, all but the newest values may raise Unavailable."""
+    """Read access to the metrics and logs of jobs.
+
+    If this node has to query a voter, every read except those of the newest values may raise Unavailable.
+    """
 
     async def caught_up(self, job_id: str) -> None:
-        """Return once this node has what others recorded of a job while it was unavailable; bounded."""
+        """Wait a bounded time for the job's records that this node missed while it was unavailable."""
         ...
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
-        """All metrics of a job; reads all of its history."""
+        """Return the latest value of each of a job's metrics. This reads the job's whole history."""
         ...
 
     async def metric_series(
@@ -174,23 +176,26 @@ class History(Protocol):
         max_points: int,
         rank: int | None = None,
     ) -> Series:
-        """Without a ``rank``, each step has the value of the lowest one that reported it."""
+        """Return a metric over a range of steps, downsampled to ``max_points``.
+
+        Without ``rank``, each step has the value of the lowest rank that reported it.
+        """
         ...
 
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
     ) -> tuple[int, float] | None:
-        """Step and value of the lowest or highest finite point."""
+        """Return the step and value of a metric's lowest or highest finite point, if it has one."""
         ...
 
     async def newest(self, job_id: str) -> Newest:
-        """What rank 0 reported last; empty where nothing is known."""
+        """Return the latest metrics that the job's rank 0 reported. They are empty if nothing is known."""
         ...
 
     async def newest_of_all(
         self, job_ids: Sequence[str], *, one_of_many: bool = False
     ) -> list[Newest]:
-        """The same for several jobs, in their order.
+        """Return the latest metrics of several jobs, in the order of ``job_ids``.
 
         Args:
             one_of_many: skip the disk for jobs recorded long ago.
@@ -200,11 +205,11 @@ class History(Protocol):
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]: ...
     async def log_page(self, job_id: str, request: LogRequest) -> LogPage: ...
     async def end_position(self, job_id: str) -> str:
-        """The position after everything known now: URL-safe text, as all positions are."""
+        """Return the position after the job's last known record. Positions are URL-safe strings."""
         ...
 
     async def read_after(self, job_id: str, position: str | None, limit: int) -> HistoryBatch:
-        """Records after ``position`` (None: from the oldest kept), in a stable order.
+        """Return the records after ``position`` in a stable order. None starts at the oldest retained record.
 
         Positions are the same on every node.
 
@@ -214,12 +219,12 @@ class History(Protocol):
         ...
 
     def watch(self, job_id: str, wake: asyncio.Event) -> AbstractContextManager[None]:
-        """Sets ``wake`` whenever a record of the job arrives; ends with the context."""
+        """Return a context in which ``wake`` is set whenever a record of the job arrives."""
         ...
 
 
 class CheckpointFiles(Protocol):
-    """The files of checkpoints, as this node reaches them; see ``distroml.node.services.checkpoint_files``."""
+    """Read access to checkpoint files, implemented by ``distroml.node.services.checkpoint_files``."""
 
     async def describe(self, checkpoint: Checkpoint) -> Manifest: ...
     async def verify(
@@ -232,7 +237,7 @@ class CheckpointFiles(Protocol):
 
 
 class Uploads(Protocol):
-    """Code on its way into the cluster; see ``distroml.runtime.storage.blobs.uploads``."""
+    """Receives and replicates uploaded code; implemented by ``distroml.runtime.storage.blobs.uploads``."""
 
     async def offer(self, encoded: bytes, sender: Sender | None) -> Upload: ...
     async def receive(
@@ -244,7 +249,7 @@ class Uploads(Protocol):
 
 
 class JobFiles(Protocol):
-    """Jobs' code and what scripts have written, on whichever node or store. Raises ``FilesAway`` and ``FilesLost``."""
+    """Read access to jobs' code and output files on any node or store. May raise ``FilesAway`` or ``FilesLost``."""
 
     async def tree(self, job: Job) -> Tree: ...
     async def code(self, job: Job) -> Tree: ...
@@ -253,7 +258,7 @@ class JobFiles(Protocol):
 
 
 class Datasets(Protocol):
-    """The contents of registered datasets. Reading an index raises ``FilesAway``, ``FilesLost`` and ``NotBuilt``."""
+    """Read access to registered datasets. Reading an index may raise ``FilesAway``, ``FilesLost`` or ``NotBuilt``."""
 
     async def index(self, version: DatasetVersion) -> Index: ...
     async def encoded(self, version: DatasetVersion) -> bytes: ...
@@ -261,7 +266,10 @@ class Datasets(Protocol):
 
 
 class Inspection(Protocol):
-    """The processes of running jobs, on whichever node. What concerns a command raises ``Conflict``, ``NotFound`` and ``Unavailable``."""
+    """Captures stacks and runs commands in running jobs, on any node.
+
+    The methods for commands may raise ``Conflict``, ``NotFound`` or ``Unavailable``.
+    """
 
     async def stacks(self, job: Job) -> Stacks: ...
     async def start_exec(self, node: str, request: wire.StartExec) -> None: ...
@@ -279,7 +287,7 @@ class Backups(Protocol):
 
 
 class Archive(Protocol):
-    """The cluster's runs in the database. Raises ``Unavailable``."""
+    """Access to the runs archived in PostgreSQL. Any method may raise ``Unavailable``."""
 
     async def runs(self, search: Search) -> list[ArchivedRun]: ...
     async def latest_metrics(self, run: ArchivedRun, limit: int) -> dict[str, float]: ...
@@ -290,7 +298,7 @@ class Archive(Protocol):
 
 
 class Services(Protocol):
-    """One node, as the HTTP layer sees it."""
+    """Everything that the HTTP layer needs from a node: its state, its stores and the Raft log."""
 
     @property
     def name(self) -> str: ...
@@ -327,41 +335,41 @@ class Services(Protocol):
     @property
     def authenticator(self) -> Authenticator: ...
     def state(self) -> ClusterState:
-        """The newest applied state; immutable."""
+        """Return the latest applied cluster state, which is immutable."""
         ...
 
     async def state_digest(self) -> tuple[int, str]:
-        """Log index and SHA-256 of a state not older than the call; other work continues meanwhile."""
+        """Return the log index and SHA-256 of a state at least as new as the call, without blocking other work."""
         ...
 
     def raft(self) -> RaftView: ...
     def observed(self) -> Mapping[str, ObservedNode]:
-        """Newest report per node, this one's included."""
+        """Return the latest report of every node, including this one."""
         ...
 
     def newest_report(self, node: str) -> NodeReport | None:
-        """That of one node, at a cost that does not grow with the cluster."""
+        """Return the latest report of one node, in constant time."""
         ...
 
     def waiting(self) -> Mapping[str, str]:
-        """For each job that is waiting to start or resume, the reason."""
+        """Return the reason why each job is waiting to start or resume, by job id."""
         ...
 
     def schedule(self) -> Schedule:
-        """What the scheduler makes of the first jobs of the queue; it may be a moment older than ``state``."""
+        """Return the scheduler's plan for the head of the queue. It may be slightly older than ``state``."""
         ...
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
-        """Put a command into the log; returns when *this* node has applied it.
+        """Propose a command to the Raft log, and return its outcome once *this* node has applied it.
 
         Raises:
-            Unavailable: nothing was done.
-            OutcomeUnknown: it may still happen.
+            Unavailable: the command had no effect.
+            OutcomeUnknown: the command may still be applied.
         """
         ...
 
     async def read_barrier(self, timeout_s: float) -> None:
-        """Return once this node has applied all that was acknowledged anywhere before the call.
+        """Wait until this node has applied every write that any node acknowledged before the call.
 
         Raises:
             Unavailable: no leader with a majority confirmed it in time.
@@ -380,7 +388,7 @@ class Services(Protocol):
         ...
 
     async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
-        """Make a node a voter or a learner, unless it is one.
+        """Make a node a voter (``votes=True``) or a learner. This is idempotent.
 
         Raises:
             Conflict: the leader refuses.
@@ -389,25 +397,25 @@ class Services(Protocol):
         ...
 
     def doubt(self) -> str:
-        """Why ``state`` may not be the cluster's, so that nothing is served from it; empty if nothing says so."""
+        """Return why ``state`` may have diverged from the cluster's and must not be served, or an empty string."""
         ...
 
     def caught_up(self) -> bool:
-        """False after a start, until all that was acknowledged before is part of ``state``; then always true."""
+        """Return whether ``state`` includes every write acknowledged before this node started. It stays true."""
         ...
 
     def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
-        """Whether this node can serve, and if not, why."""
+        """Return whether this node can serve requests, and the reason if not."""
         ...
 
     def health(self) -> Mapping[str, Any]:
-        """Further JSON-able facts for ``/health``."""
+        """Return additional JSON-serializable details for ``/health``."""
         ...
 
     def differing(self) -> Mapping[str, int]:
-        """Nodes whose replicated state is not the same as here, with the log index where that was seen last."""
+        """Return the nodes whose replicated state differs from this node's, with the index of the last mismatch."""
         ...
 
     def counters(self) -> Iterable[Counter]:
-        """Further numbers for ``/metrics``: peer links, write-ahead log, refused entries."""
+        """Return additional samples for ``/metrics``: peer links, write-ahead log, rejected entries."""
         ...

@@ -1,1 +1,1 @@
-"""Who sent a request (tokens, browser sessions, identity providers), and what they may do and see."""
+"""Authentication (tokens, browser sessions, identity providers) and authorization of requests."""

@@ -1,4 +1,4 @@
-"""Whether a caller's roles allow a route. Pure."""
+"""Role-based authorization of routes. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ROLES = {Access.READ: Role.READ, Access.SUBMIT: Role.SUBMIT, Access.ADMIN: Role
 
 
 def finds_all(caller: Caller, path: Mapping[str, str], state: ClusterState) -> bool:
-    """Whether the job or project that the path names, if any, is there for the caller to read."""
+    """Return whether the job or project named in the path, if any, exists and is visible to the caller."""
     roles = caller.roles
     if "job_id" in path:
         job = state.known_job(path["job_id"])
@@ -23,7 +23,9 @@ def finds_all(caller: Caller, path: Mapping[str, str], state: ClusterState) -> b
 
 
 def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: ClusterState) -> None:
-    """Refuse what the caller's roles do not allow. An absent job is left to the handler, which will not find it.
+    """Check that the caller's roles grant the access that a route requires.
+
+    A missing job passes this check; the handler reports it as not found.
 
     Args:
         path: the parameters in the request's path.
@@ -33,7 +35,7 @@ def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: Cl
         NotFound: the path names a project of which the caller is no member.
     """
     if access is Access.READ and "job_id" in path:
-        return  # who finds a job may read it
+        return  # a caller who can see a job may read it
     if access is Access.CLUSTER_ADMIN and not caller.may(Role.ADMIN, ALL_PROJECTS):
         raise PermissionDenied(
             "This needs the role 'admin' in all projects; ask an administrator of the cluster."
@@ -47,7 +49,7 @@ def authorize(caller: Caller, access: Access, path: Mapping[str, str], state: Cl
         job = state.jobs.get(path["job_id"]) or state.leftovers.get(path["job_id"])
         if job and not caller.may(role, job.project) and caller.may(Role.READ, job.project):
             check_project_role(caller, role, job.project, state)
-    elif not any(held.includes(role) for held in caller.roles.values()):
+    elif not any(granted_role.includes(role) for granted_role in caller.roles.values()):
         raise PermissionDenied(
             f"This needs the role '{role}', which you have in no project; ask an administrator."
         )

@@ -1,4 +1,4 @@
-"""A limit on wrong credentials per address."""
+"""A per-address rate limit on failed authentication attempts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from distroml.common.lru import trim
 MAX_FAILURES: Final = 10
 WINDOW_S: Final = 60.0
 MAX_ADDRESSES: Final = 10_000
-"""The address whose window began first is evicted first."""
+"""The maximum number of tracked addresses. The one with the oldest window is evicted first."""
 
 
 class Attempts:
@@ -20,12 +20,12 @@ class Attempts:
         self._windows: dict[str, tuple[float, int]] = {}
 
     def wait_s(self, address: str, now_s: float) -> int:
-        """How long until the address may try again; 0: it may now."""
+        """Return the seconds until the address may try again, or 0 if it is not blocked."""
         ends_s, failures = self._windows.get(address, (now_s, 0))
         return max(0, math.ceil(ends_s - now_s)) if failures >= MAX_FAILURES else 0
 
     def failed(self, address: str, now_s: float) -> None:
-        """Count a failure."""
+        """Record a failed attempt from the address."""
         ends_s, failures = self._windows.get(address, (now_s, 0))
         if ends_s <= now_s:
             self._windows.pop(address, None)

@@ -1,8 +1,8 @@
-"""From a request to its caller, and for how long that holds.
+"""Authentication of requests, and revalidation of callers during long-lived responses.
 
-A token that this node knows costs one hash and one lookup, and less on a connection that has sent it before.
-Only what it does not know is slow, or
-counts against the address: a stranger behind the same proxy cannot lock valid tokens out.
+Checking a known token costs one hash and one lookup, and less on a connection that has sent it before. Only unknown
+tokens take the slow path and count against the address, so a stranger behind the same proxy cannot lock out valid
+tokens.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from distroml.security import tokens
 
 COOKIE: Final = "distroml_session"
 USE_RESOLUTION_S: Final = 600.0
-"""A token's last use is replicated again once the known one is this old."""
+"""The minimum interval between replicated updates of a token's last use."""
 IDLE_RENEWALS: Final = 20
-"""How often a node without requests renews its lease within ``stale_reads_s``."""
+"""The number of times that an idle node renews its lease within ``stale_reads_s``."""
 
 BELOW_LEVEL: Final = (
     "This node is configured to require tokens, but the cluster cannot have any until its upgrade is "
@@ -84,7 +84,7 @@ class Authenticator:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.closed = False
-        """Ask for credentials even while the state does not say so."""
+        """Whether to require credentials even if the replicated state does not require them yet."""
         self.stale_reads_s = stale_reads_s
         self.browser_sign_in = browser_sign_in
         self._node = node
@@ -114,9 +114,13 @@ class Authenticator:
     def recognize(
         self, request: web.BaseRequest, last: LastToken, max_age_s: float
     ) -> Caller | None:
-        """What ``authenticate`` would return, if the request repeats its connection's token and that is unchanged."""
+        """Return the cached caller if the request repeats the last token accepted on its connection.
+
+        This is the fast path of ``authenticate``. It returns None if the token differs, its record has changed, or the
+        lease is older than ``max_age_s``.
+        """
         token, header = last.token, request.headers.get(hdrs.AUTHORIZATION, "")
-        # In constant time, because callers behind a proxy share connections.
+        # Compare in constant time, because callers behind a proxy share connections.
         if token is None or not (header.isascii() and hmac.compare_digest(header, last.header)):
             return None
         is_unchanged = self._node.state().accounts.tokens.get(token.token_id) is token
@@ -133,16 +137,18 @@ class Authenticator:
         max_age_s: float = LEASE_S,
         last: LastToken | None = None,
     ) -> Caller:
-        """Who sent a request: ``ANYBODY`` without accounts, ``NOBODY`` without credentials.
+        """Return the caller who sent a request.
+
+        The caller is ``ANYBODY`` if the cluster has no accounts, and ``NOBODY`` if the request has no credentials.
 
         Args:
-            max_age_s: how old this node's knowledge of the tokens may be.
-            last: filled in for ``recognize``.
+            max_age_s: how stale this node's copy of the tokens may be.
+            last: the connection's token cache, which is updated for ``recognize``.
 
         Raises:
             Unauthorized: the credentials are not valid.
-            TooManyRequests: nor were many others from this address.
-            Unavailable: this node cannot tell now.
+            TooManyRequests: too many invalid credentials came from this address.
+            Unavailable: this node cannot validate credentials now.
         """
         if not self.required:
             return ANYBODY
@@ -167,7 +173,7 @@ class Authenticator:
         return caller
 
     def missing(self) -> DistroMLError:
-        """The error for a request that needs credentials and has none."""
+        """Return the error for a request that needs credentials and has none."""
         if self._below_level():
             return Unavailable(BELOW_LEVEL)
         return Unauthorized(
@@ -176,7 +182,10 @@ class Authenticator:
         )
 
     async def ended(self, caller: Caller) -> DistroMLError:
-        """Wait until a caller is no longer what ``authenticate`` said, and return why."""
+        """Wait until an authenticated caller's access is no longer valid, and return the reason.
+
+        That happens if the credentials expire or are revoked, the roles change, or this node loses its lease.
+        """
         try:
             while True:
                 changed = self._changed
@@ -195,16 +204,19 @@ class Authenticator:
             return error
 
     def allows_reads(self) -> bool:
-        """Whether this node's knowledge of the tokens is recent enough for reads."""
+        """Return whether this node's copy of the tokens is recent enough to serve reads."""
         return not self.required or self._lease.holds(self.stale_reads_s)
 
     async def keep_lease(self) -> None:
-        """Call this regularly, or a long ``stale_reads_s`` would count from the last request."""
+        """Renew the lease of an idle node.
+
+        Call this regularly, or a long ``stale_reads_s`` would count from the last request.
+        """
         if self.stale_reads_s > LEASE_S:
             await self._lease.renew_if_older(self.stale_reads_s / IDLE_RENEWALS)
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener: wakes those who wait in ``ended``."""
+        """Wake the tasks waiting in ``ended`` if the accounts have changed. This is a replica listener."""
         accounts = self._node.state().accounts
         if accounts is not self._accounts:
             self._accounts = accounts
@@ -212,9 +224,9 @@ class Authenticator:
             self._changed = asyncio.Event()
 
     def take_uses(self, most: int) -> dict[str, float]:
-        """Hand over when tokens were used here, for those whose last use in the state is old."""
-        taken = list(itertools.islice(self._used_at, most))
-        return {token_id: self._used_at.pop(token_id) for token_id in taken}
+        """Pop up to ``most`` last-use times that are waiting to be replicated, keyed by token id."""
+        token_ids = list(itertools.islice(self._used_at, most))
+        return {token_id: self._used_at.pop(token_id) for token_id in token_ids}
 
     def _find(self, bearer: str) -> Token | None:
         try:
@@ -229,7 +241,7 @@ class Authenticator:
         return token.caller()
 
     def _note_use(self, token: Token) -> None:
-        """Raises Unauthorized if it has ended."""
+        """Record a use of the token, or raise Unauthorized if it is no longer active."""
         now = self._clock()
         if (status := token.status(now)) is not TokenStatus.ACTIVE:
             raise Unauthorized(
@@ -239,6 +251,7 @@ class Authenticator:
             self._used_at[token.token_id] = now
 
     async def _of_unknown(self, bearer: str, address: str) -> Caller:
+        """Authenticate a bearer value that is not in this node's state: a JWT or a newly created token."""
         if bearer and self._verify_jwt is not None and not bearer.startswith(tokens.PREFIX):
             try:
                 return await self._verify_jwt(bearer)
@@ -252,14 +265,18 @@ class Authenticator:
                 f"That is not a complete token. Send 'Authorization: Bearer {tokens.PREFIX}...', and "
                 "check that all of it was copied.",
             ) from None
-        if not await self._lease.catch_up():  # it may have been made at another node just now
+        if not await self._lease.catch_up():  # another node may have just created the token
             raise self._cut_off()
         if (token := self._find(bearer)) is None:
             raise self._failed(address, "This cluster has no such token; is it for another one?")
         return self._use(token)
 
     async def _of_cookie(self, cookie: str) -> Caller:
-        """A dead cookie is no failed try: a page keeps sending it, and has to learn to sign in."""
+        """Return the caller of a session cookie.
+
+        An invalid cookie does not count as a failed attempt: a page keeps sending it, and needs the 401 to know that it
+        must sign in.
+        """
         key = tokens.digest(cookie)
         if key not in self._node.state().accounts.sessions and not await self._lease.catch_up():
             raise self._cut_off()
@@ -270,6 +287,7 @@ class Authenticator:
         return caller
 
     def _check_again(self, caller: Caller) -> None:
+        """Raise if the caller's credentials are no longer valid or its roles have changed."""
         accounts = self._node.state().accounts
         if self.required and not caller.subject:
             raise self.missing()
@@ -285,6 +303,7 @@ class Authenticator:
             raise Unavailable("Your roles have changed; send the request again.")
 
     def _failed(self, address: str, detail: str) -> DistroMLError:
+        """Count a failed attempt against the address and return the error to raise."""
         now_s = self._monotonic()
         if wait_s := self._attempts.wait_s(address, now_s):
             return TooManyRequests(

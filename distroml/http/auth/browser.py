@@ -1,7 +1,7 @@
-"""Signing a browser in at the identity provider: the authorization code flow, with PKCE.
+"""Browser sign-in at the identity provider, using the authorization code flow with PKCE.
 
-No node remembers a sign-in that has begun. The browser keeps one secret in a cookie, from which state, nonce and code
-verifier are derived, so any node can finish it.
+Nodes store nothing about a pending sign-in. The browser holds one secret in a cookie, from which the state, nonce and
+code verifier are derived, so any node can finish the flow.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 ENDPOINTS_FRESH_S: Final = 300.0
 MAX_REQUESTS: Final = 16
-"""To the provider at a time: anybody can make a node send one."""
+"""The maximum number of concurrent requests to the provider. Unauthenticated users can trigger them."""
 
 
 class Attempt(Struct, frozen=True):
-    """One sign-in. None of its derived values reveals the secret or another."""
+    """The secret of one sign-in attempt. No derived value reveals the secret or another derived value."""
 
     secret: str
 
@@ -57,7 +57,7 @@ class Attempt(Struct, frozen=True):
 
 
 class BrowserSignIn:
-    """A node's side of the flow."""
+    """The node's side of the authorization code flow, with which browsers sign in."""
 
     def __init__(self, settings: OidcSettings, verifier: OidcVerifier) -> None:
         self.session_s = settings.session_s
@@ -68,26 +68,30 @@ class BrowserSignIn:
         self._requests = 0
 
     async def page_for(self, attempt: Attempt, redirect_uri: str) -> str:
-        """The provider's URL at which the user signs in.
+        """Return the URL of the provider's sign-in page.
 
         Raises:
-            Unavailable: the provider cannot be reached, or lacks this flow.
+            Unavailable: the provider cannot be reached, or does not support this flow.
         """
         settings, endpoints = self._settings, await self._discovered()
         scopes = dict.fromkeys(["openid", *settings.scopes.split()])
         scopes.pop("offline_access", None)  # a session is not renewed
-        wish = {"client_id": settings.client_id, "scope": " ".join(scopes), "nonce": attempt.nonce}
+        params = {
+            "client_id": settings.client_id,
+            "scope": " ".join(scopes),
+            "nonce": attempt.nonce,
+        }
         if settings.audience != settings.client_id:
-            wish["audience"] = settings.audience
-        wish |= code_flow.challenge_of(attempt.verifier)
+            params["audience"] = settings.audience
+        params |= code_flow.challenge_of(attempt.verifier)
         if not code_flow.is_offered(endpoints):
             raise Unavailable(
                 f"{endpoints.issuer} does not offer the authorization code flow over HTTPS. Sign in with a token."
             )
-        return code_flow.page_of(endpoints, wish, redirect_uri, attempt.state)
+        return code_flow.page_of(endpoints, params, redirect_uri, attempt.state)
 
     async def caller_of(self, attempt: Attempt, redirect_uri: str, code: str) -> Caller:
-        """Exchange the code with which the browser came back.
+        """Exchange an authorization code for tokens, and return the caller that they identify.
 
         Raises:
             Unauthorized: the provider refused it, or its tokens are not valid here.
@@ -129,6 +133,7 @@ class BrowserSignIn:
 
     @contextmanager
     def _asking(self) -> Iterator[None]:
+        """Count one in-flight request to the provider, or raise TooManyRequests at the limit."""
         if self._requests >= MAX_REQUESTS:
             raise TooManyRequests(
                 "Too many sign-ins wait for the identity provider; try again shortly.",

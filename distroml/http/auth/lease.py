@@ -1,8 +1,7 @@
-"""How long a node may trust its own copy of the tokens.
+"""The lease that limits how long a node may trust its own copy of the tokens.
 
-A node that is cut off does not learn of revocations. So it accepts credentials only for ``LEASE_S``
-after it last knew that its state was up to date; some reads may continue for longer. Requests renew the
-lease in the background.
+A partitioned node does not learn of revocations. It therefore accepts credentials only for ``LEASE_S`` after it last
+confirmed that its state was up to date; some reads may continue for longer. Requests renew the lease in the background.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ RENEW_AFTER_S: Final = 2.0
 CONFIRM_TIMEOUT_S: Final = 2.0
 CONFIRM_TRIES: Final = 10
 RETRY_PAUSE_S: Final = 0.1
-"""Together the tries outlast an election."""
+"""The pause between confirmation attempts. Together the attempts outlast an election."""
 
 
 class Lease:
-    """Any number of requests share one read barrier at a time."""
+    """Tracks when this node last confirmed that its state is current. Concurrent renewals share one read barrier."""
 
     def __init__(
         self, read_barrier: Callable[[float], Awaitable[None]], monotonic: Callable[[], float]
@@ -34,25 +33,25 @@ class Lease:
         self._renewal: asyncio.Task[bool] | None = None
 
     def holds(self, max_age_s: float) -> bool:
-        """Whether the state is that recent. Begins a renewal when that is due."""
+        """Return whether the state was confirmed within ``max_age_s``, and start a renewal if one is due."""
         age_s = self._monotonic() - self._confirmed_s
         if age_s > RENEW_AFTER_S:
             self._renewing()
         return age_s <= max_age_s
 
     async def renew_if_older(self, age_s: float) -> None:
-        """Try to renew it, unless it is that recent."""
+        """Try to renew the lease if it was last confirmed more than ``age_s`` ago."""
         if self._monotonic() - self._confirmed_s > age_s:
             await self.renew()
 
     async def renew(self) -> bool:
-        """Wait for a renewal. Returns whether there was one."""
+        """Start or join a renewal, and return whether it succeeded."""
         return await asyncio.shield(self._renewing())
 
     async def catch_up(self) -> bool:
-        """Wait until the state has all that was acknowledged before this call. Returns whether it has."""
-        began_earlier = self._renewal is not None and not self._renewal.done()
-        if began_earlier and not await self.renew():
+        """Wait until the state includes every write acknowledged before this call. Return False on failure."""
+        already_renewing = self._renewal is not None and not self._renewal.done()
+        if already_renewing and not await self.renew():
             return False
         return await self.renew()
 
@@ -62,15 +61,15 @@ class Lease:
         return self._renewal
 
     async def _confirm(self) -> bool:
-        began_s = self._monotonic()
+        started_s = self._monotonic()
         for _ in range(CONFIRM_TRIES):
             try:
                 await self._read_barrier(CONFIRM_TIMEOUT_S)
             except Unavailable:
-                if self._monotonic() - began_s >= CONFIRM_TIMEOUT_S:
+                if self._monotonic() - started_s >= CONFIRM_TIMEOUT_S:
                     break
                 await asyncio.sleep(RETRY_PAUSE_S)
             else:
-                self._confirmed_s = began_s
+                self._confirmed_s = started_s
                 return True
         return False

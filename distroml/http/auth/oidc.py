@@ -1,4 +1,4 @@
-"""Checks the tokens of an OpenID Connect provider. Only a node that has one imports this, and with it PyJWT."""
+"""Verification of OpenID Connect tokens. Only nodes with a provider import this module, and with it PyJWT."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ ALGORITHMS: Final = (
     *(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)),
     "EdDSA",
 )
-"""Asymmetric ones only: with HMAC, whoever can read the provider's keys could sign."""
+"""The accepted signature algorithms, all asymmetric. With HMAC, anyone who can read the keys could sign."""
 CLOCK_SKEW_S: Final = 60.0
 """How far the provider's clock may be ahead. Expiry gets no such allowance."""
 KEYS_FRESH_S: Final = 300.0
 KEYS_USABLE_S: Final = 24 * 3600.0
-"""How long known keys count while the provider is unavailable."""
+"""How long cached keys stay valid while the provider is unavailable."""
 REFETCH_INTERVAL_S: Final = 5.0
-"""Anybody can send a token with an unknown key, and must not flood the provider that way."""
+"""The minimum interval between key fetches, so that tokens with unknown keys cannot flood the provider."""
 MAX_KEYS: Final = 100
 MAX_WITHOUT_ROLES: Final = 100
-"""People of whom the log says why they have no role; with Google, anybody can have a valid token."""
+"""The maximum number of users logged for having no role. With Google, anybody can have a valid token."""
 _YEAR_9999: Final = 253_370_764_800
 _MALFORMED: Final = (
     jwt.PyJWTError,
@@ -43,7 +43,7 @@ _MALFORMED: Final = (
     OverflowError,
     RecursionError,
 )
-"""PyJWT lets some errors of odd input through as they are."""
+"""The exceptions that an invalid token can cause. PyJWT does not wrap all of them."""
 _log = logging.getLogger(__name__)
 
 Jwk = dict[str, Any]
@@ -70,16 +70,16 @@ class SigningKeys:
         self._fetching: asyncio.Task[None] | None = None
 
     async def known(self) -> list[Jwk]:
-        """The keys that count now. Nobody waits for a provider that is known to be unavailable."""
+        """Return the usable keys, refreshing them if stale. Do not wait for the refresh if the last one failed."""
         if self._age_s() > KEYS_FRESH_S and (fetching := self._begin()) and not self._failure:
             await asyncio.shield(fetching)
         return self._keys if self._age_s() <= KEYS_USABLE_S else []
 
     async def newer_than(self, since_s: float) -> list[Jwk]:
-        """The keys as the provider gave them after that time.
+        """Return keys that were fetched from the provider after the monotonic time ``since_s``.
 
         Raises:
-            Unavailable: it cannot be asked now, so nobody can tell a new key from a wrong one.
+            Unavailable: the keys cannot be fetched now, so a new key cannot be distinguished from an invalid one.
         """
         if fetching := self._begin():
             await asyncio.shield(fetching)
@@ -93,7 +93,7 @@ class SigningKeys:
         return self._monotonic() - self._fetched_s
 
     def _begin(self) -> asyncio.Task[None] | None:
-        """The fetch that is under way; None if it is too early for another."""
+        """Return the running fetch, starting one if needed, or None if it is too early for another."""
         if self._fetching is None and self._monotonic() - self._tried_s >= REFETCH_INTERVAL_S:
             self._fetching = asyncio.create_task(self._fetch(), name="oidc-keys")
         return self._fetching
@@ -115,7 +115,7 @@ class SigningKeys:
 
 
 class OidcVerifier:
-    """From a provider's token to its caller."""
+    """Verifies an identity provider's JWTs and maps their claims to callers."""
 
     def __init__(
         self, settings: OidcSettings, *, monotonic: Callable[[], float] = time.monotonic
@@ -128,16 +128,16 @@ class OidcVerifier:
         self._without_roles: set[str] = set()
 
     async def verify(self, token: str) -> Caller:
-        """Who has this token.
+        """Verify a JWT and return the caller that it identifies.
 
         Raises:
-            Unauthorized: it is not valid here.
-            Unavailable: its key is not known, and the provider cannot be asked now.
+            Unauthorized: the token is not valid for this cluster.
+            Unavailable: its key is unknown, and the provider cannot be queried now.
         """
         return self.caller_of(await self.claims_of(token, self._settings.audience))
 
     async def claims_of(self, token: str, audience: str) -> dict[str, Any]:
-        """The claims of a valid token for that audience. Raises as ``verify``."""
+        """Verify a JWT for an audience and return its claims. Raises the same errors as ``verify``."""
         try:
             claims = await self._claims(token, audience)
             if msgspec.convert(claims, _Required).exp <= time.time():
@@ -147,7 +147,7 @@ class OidcVerifier:
         return claims
 
     def caller_of(self, claims: dict[str, Any]) -> Caller:
-        """Whom the claims of a valid token describe."""
+        """Return the caller described by the claims of a verified token."""
         required = msgspec.convert(claims, _Required)
         caller = Caller(
             name=name_of(claims),
@@ -155,15 +155,15 @@ class OidcVerifier:
             subject=f"oidc:{required.sub}",
             expires_at=required.exp,
         )
-        told = self._without_roles
-        if not caller.roles and caller.subject not in told and len(told) < MAX_WITHOUT_ROLES:
-            told.add(caller.subject)
-            why = why_no_roles(claims, self._settings.roles_claim)
-            _log.warning("%s has no roles. %s", caller.name, why)
+        warned = self._without_roles
+        if not caller.roles and caller.subject not in warned and len(warned) < MAX_WITHOUT_ROLES:
+            warned.add(caller.subject)
+            reason = why_no_roles(claims, self._settings.roles_claim)
+            _log.warning("%s has no roles. %s", caller.name, reason)
         return caller
 
     async def _claims(self, token: str, audience: str) -> dict[str, Any]:
-        began_s = self._monotonic()
+        started_s = self._monotonic()
         unverified = jwt.decode_complete(token, options={"verify_signature": False})
         header = unverified["header"]
         if header.get("alg") not in ALGORITHMS:
@@ -176,7 +176,7 @@ class OidcVerifier:
         except jwt.InvalidSignatureError:
             if "kid" in header and any(key.get("kid") == header["kid"] for key in keys):
                 raise
-        return self._decode(token, header, await self._keys.newer_than(began_s), audience)
+        return self._decode(token, header, await self._keys.newer_than(started_s), audience)
 
     def _decode(
         self, token: str, header: dict[str, Any], keys: list[Jwk], audience: str
@@ -201,7 +201,7 @@ class OidcVerifier:
         raise jwt.InvalidSignatureError
 
     def _explain(self, error: Exception, audience: str) -> str:
-        """In words of our own, since the library's may quote the token."""
+        """Return the user-facing message for a verification error. PyJWT's own messages may quote the token."""
         match error:
             case jwt.ExpiredSignatureError():
                 return "This token has expired; run 'distroml login --oidc' again."

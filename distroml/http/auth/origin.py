@@ -1,8 +1,7 @@
-"""A check against web pages of other origins.
+"""Protection against cross-origin requests and DNS rebinding.
 
-A server on loopback is reachable from every page in the user's browser. A page at a foreign name that was rebound
-to this address (DNS rebinding) shows that name in ``Host``; a page of another origin shows itself in ``Origin``.
-Programs that are not browsers send neither falsely and notice nothing.
+A server on loopback is reachable from every page in the user's browser. DNS rebinding shows as a foreign name in
+``Host``, and a cross-origin request as a foreign ``Origin``. Clients other than browsers are not affected.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def check_origin(request: web.Request, services: Services) -> None:
-    """Refuse what a foreign web page may have caused.
+    """Reject a request that a web page of another origin may have caused.
 
     Raises:
         web.HTTPMisdirectedRequest: ``Host`` is a name that is not this node's.
@@ -52,7 +51,7 @@ def check_origin(request: web.Request, services: Services) -> None:
 
 @lru_cache(maxsize=64)
 def _needs_no_dns(host: str) -> bool:
-    """Whether it is an IP address or localhost, which nobody can rebind."""
+    """Return whether the host is an IP address or localhost, which cannot be rebound."""
     name, _ = _split(host)
     try:
         ipaddress.ip_address(name)
@@ -70,7 +69,7 @@ def _is_ours(host: str, services: Services) -> bool:
 
 
 def _host_of(url: str) -> str | None:
-    """The host in what a node gave as its URL; nodes of earlier versions did not validate it."""
+    """Return the host name in a node's URL, or None if it is malformed. Earlier versions did not validate it."""
     try:
         return urlsplit(url).hostname
     except ValueError:
@@ -81,11 +80,11 @@ def _same(origin: str, host: str) -> bool:
     try:
         parts = urlsplit(origin)
         default = _DEFAULT_PORTS.get(parts.scheme)
-        theirs = ((parts.hostname or "").lower(), parts.port or default)
+        origin_address = ((parts.hostname or "").lower(), parts.port or default)
     except ValueError:
         return False
     name, port = _split(host)
-    return default is not None and theirs == (name, port or default)
+    return default is not None and origin_address == (name, port or default)
 
 
 @lru_cache(maxsize=64)

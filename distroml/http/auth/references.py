@@ -1,6 +1,7 @@
-"""What a specification may refer to outside of itself: another job, a store, data, code. Pure.
+"""Resolution and authorization of a job specification's references to jobs, stores, data and code.
 
-Nodes follow these references with their own rights, so each has to stay within what the caller may reach.
+Nodes follow these references with their own privileges, so each must stay within what the caller may access. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,21 +26,20 @@ from distroml.spec.store_urls import (
 )
 
 CODE_ROLE = Role.SUBMIT
-"""The role in a job's project that gives its uploaded code, whether it is downloaded or named by its hash.
+"""The project role required to download a job's uploaded code or to refer to it by hash.
 
-Code may hold credentials, so readers do not get it. Those who submit could read it anyway, with a job or exec.
+Code may contain credentials, so readers cannot access it. Submitters could read it anyway, with a job or exec.
 """
 MAX_SHOWN = 5
-"""Jobs that a refusal names."""
+"""The maximum number of matching jobs listed in an error message."""
 _STORE = "checkpointing.store"
 
 
 def with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
-    """Resolve a job name in ``init_from.job`` to its id. Also returns the error if it is neither an
-    id nor a unique name in the job's project.
+    """Resolve a job name in ``init_from.job`` to its id, and return the spec and an error message.
 
-    That error is reported only if the log refuses the job too, because for a retry the log has the
-    first outcome.
+    The message is empty if the reference is an id or a unique name in the job's project. It is reported only if the
+    state machine rejects the job too, because a retried request must get its original outcome.
     """
     start = spec.init_from
     if start is None or start.job is None:
@@ -51,43 +51,47 @@ def with_origin(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, str]:
             f"init_from.job: job '{start.job}' is in project '{origin.project}', not in '{spec.project}'. "
             "Submit to that project, or export its checkpoint and use init_from.file."
         )
-    found = [
+    matches = [
         job for job in state.jobs.values() if job.name == start.job and job.project == spec.project
     ] or _evicted(state, spec.project, start.job)
-    if len(found) == 1:
-        return replace(spec, init_from=replace(start, job=found[0].job_id)), ""
-    if not found:
+    if len(matches) == 1:
+        return replace(spec, init_from=replace(start, job=matches[0].job_id)), ""
+    if not matches:
         return spec, (
             f"init_from.job: no job has the id or name '{start.job}'. GET /api/jobs or 'distroml jobs' lists them."
         )
     return spec, (
-        f"init_from.job: {len(found)} jobs have the name '{start.job}'; give the id of one. The newest: {_newest(found)}."
+        f"init_from.job: {len(matches)} jobs have the name '{start.job}'; give the id of one. The newest: {_newest(matches)}."
     )
 
 
 def with_predecessors(state: ClusterState, spec: JobSpec) -> tuple[JobSpec, InvalidSpec | None]:
-    """Resolve ``after`` and ``continues`` to ids of jobs in the same project. The error is as that of ``with_origin``."""
+    """Resolve ``after`` and ``continues`` to job ids in the same project, and return the spec and any error.
+
+    The error is returned rather than raised, because a retried request must get its original outcome.
+    """
     for field, reference in (("after", spec.after), ("continues", spec.continues)):
         if reference is None:
             continue
-        found = _meant(state, spec.project, reference)
-        if len(found) != 1:
+        matches = _meant(state, spec.project, reference)
+        if len(matches) != 1:
             return spec, InvalidSpec(
-                f"{field}: {_why_none(state, spec, reference, found)}", field=field
+                f"{field}: {_why_none(state, spec, reference, matches)}", field=field
             )
-        spec = replace(spec, **{field: found[0].job_id})
+        spec = replace(spec, **{field: matches[0].job_id})
     return spec, None
 
 
 def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
-    """As on the command line: an id, else a name, else the beginning of an id.
+    """Return the project's jobs that match a reference: by id, else by name, else by id prefix.
 
-    Of several jobs with a name it means the active one, else the one that continues the others.
+    The command line uses the same rules. Among jobs with the same name, active ones are preferred, then those that no
+    other job continues.
     """
     if (job := state.known_job(reference)) is not None:
         return [job] if job.project == project else []
-    own = [job for job in state.jobs.values() if job.project == project]
-    named = [job for job in own if reference in (job.name, job.run_id)]
+    project_jobs = [job for job in state.jobs.values() if job.project == project]
+    named = [job for job in project_jobs if reference in (job.name, job.run_id)]
     named = named or _evicted(state, project, reference)
     active = [job for job in named if not job.terminal]
     ids = not_continued(
@@ -95,17 +99,18 @@ def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
         for job in sorted(named, key=lambda job: job.submit_index, reverse=True)
     )
     last = [job for job in named if job.job_id in ids]
-    return active or last or [job for job in own if job.job_id.startswith(reference)]
+    return active or last or [job for job in project_jobs if job.job_id.startswith(reference)]
 
 
 def _evicted(state: ClusterState, project: str, name: str) -> list[Job]:
-    """Find the evicted jobs of a name. They count only if no listed job has it."""
+    """Return the project's evicted jobs with this name. They are considered only if no listed job has it."""
     return [job for job in state.evicted_jobs() if job.name == name and job.project == project]
 
 
-def _why_none(state: ClusterState, spec: JobSpec, reference: str, found: list[Job]) -> str:
-    if found:
-        return f"'{reference}' matches {len(found)} jobs; give the id of one. The newest: {_newest(found)}."
+def _why_none(state: ClusterState, spec: JobSpec, reference: str, matches: list[Job]) -> str:
+    """Explain why a reference does not match exactly one job."""
+    if matches:
+        return f"'{reference}' matches {len(matches)} jobs; give the id of one. The newest: {_newest(matches)}."
     if (other := state.known_job(reference)) is not None:
         return (
             f"job '{reference}' is in project '{other.project}', not in '{spec.project}', and files stay in their "
@@ -123,12 +128,12 @@ def _newest(jobs: list[Job]) -> str:
 
 
 def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
-    """Raises PermissionDenied for a store that the project was not given, unless the caller could give it."""
+    """Raise PermissionDenied if the project may not use the spec's checkpoint store. Cluster admins may use any."""
     if spec.checkpointing.store == LOCAL or caller.may(Role.ADMIN, ALL_PROJECTS):
         return
     project, wanted = state.project(spec.project), parse_store(spec.checkpointing.store, _STORE)
     allowed = project.stores if project else ()
-    if not any(is_within(wanted, parse_project_store(one, _STORE)) for one in allowed):
+    if not any(is_within(wanted, parse_project_store(store, _STORE)) for store in allowed):
         raise PermissionDenied(
             f"{_STORE}: project '{spec.project}' may use {', '.join((LOCAL, *allowed))}. An administrator "
             "of the cluster can give it other stores.",
@@ -137,16 +142,17 @@ def check_store(caller: Caller, state: ClusterState, spec: JobSpec) -> None:
 
 
 def check_place(caller: Caller, state: ClusterState, project: str, url: str, field: str) -> None:
-    """As ``check_store``, for the place of a dataset."""
+    """Raise PermissionDenied if a dataset URL is outside the project's stores. Cluster admins may use any."""
     if caller.may(Role.ADMIN, ALL_PROJECTS):
         return
-    found, wanted = state.project(project), parse_data_url(url, field)
-    allowed = [one for one in (found.stores if found else ()) if one != LOCAL]
-    # A directory is spelt as in the places of datasets.
-    given = (
-        (parse_data_url if is_on_disk(one) else parse_project_store)(one, field) for one in allowed
+    record, wanted = state.project(project), parse_data_url(url, field)
+    allowed = [store for store in (record.stores if record else ()) if store != LOCAL]
+    # Parse directories as data URLs, so that they are comparable with the dataset's URL.
+    stores = (
+        (parse_data_url if is_on_disk(store) else parse_project_store)(store, field)
+        for store in allowed
     )
-    if not any(is_within(wanted, one) for one in given):
+    if not any(is_within(wanted, store) for store in stores):
         has = f"may have datasets in {', '.join(allowed)}" if allowed else "has no stores"
         raise PermissionDenied(
             f"{field}: project '{project}' {has}, so {url} is not accessible to it. An administrator of the cluster can "
@@ -156,7 +162,7 @@ def check_place(caller: Caller, state: ClusterState, project: str, url: str, fie
 
 
 def sender_of(caller: Caller, state: ClusterState) -> Sender | None:
-    """Describe which code the caller may use without sending it. None means that of all projects."""
+    """Describe the stored code that the caller may reuse without uploading it. None means all projects' code."""
     if caller.may(CODE_ROLE, ALL_PROJECTS):
         return None
     projects = frozenset(name for name in caller.roles if caller.may(CODE_ROLE, name))

@@ -1,6 +1,7 @@
-"""A node as one caller may see it. Handlers get no other, so one that forgets to filter reveals nothing.
+"""A view of a node's services that is restricted to one caller's projects.
 
-It is filtered as it is read: finding one job costs the same however many there are.
+Handlers get only this view, so a handler that forgets to filter reveals nothing. Filtering is lazy: looking up a job
+takes constant time.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ _V = TypeVar("_V")
 
 
 class ScopedServices:
-    """``Services`` for one request. Members that take a job, or know nothing of projects, are the node's own.
+    """``Services`` restricted to the projects that one request's caller may see.
+
+    Members that take a job, or do not depend on projects, are delegated to the node unchanged.
 
     Args:
         absent_job: the path's job, if it is missing or in a foreign project. Nothing is proposed then.
@@ -41,10 +44,10 @@ class ScopedServices:
         self._absent_job = absent_job
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._node, name)
-        # Getting here takes an exception, so each member does it only once.
+        member = getattr(self._node, name)
+        # Reaching __getattr__ costs an exception, so install a property for later lookups.
         setattr(ScopedServices, name, property(attrgetter(f"_node.{name}")))
-        return found
+        return member
 
     def state(self) -> ClusterState:
         whole, roles = self._node.state(), self._caller.roles
@@ -56,16 +59,18 @@ class ScopedServices:
         fields["saved_views"] = _Filtered(whole.saved_views, lambda name, _: name in roles)
         fields["datasets"] = _Filtered(whole.datasets, lambda name, _: name in roles)
         fields["dataset_tasks"] = _Filtered(
-            whole.dataset_tasks, lambda _, one: one.project in roles
+            whole.dataset_tasks, lambda _, task: task.project in roles
         )
-        fields["leftovers"] = _Filtered(whole.leftovers, lambda _, one: one.project in roles)
-        fields["loose"] = _Filtered(whole.loose, lambda _, one: one.project in roles)
+        fields["leftovers"] = _Filtered(
+            whole.leftovers, lambda _, leftover: leftover.project in roles
+        )
+        fields["loose"] = _Filtered(whole.loose, lambda _, files: files.project in roles)
         return _ScopedState(
             **fields, cluster_slots_used=whole.slots_used, cluster_gpus_used=whole.gpus_used
         )
 
     def job(self, job_id: str) -> Job | None:
-        """A shorter way to ``state().jobs.get``."""
+        """Return a job if it is visible to the caller. This is a faster ``state().jobs.get``."""
         job, roles = self._node.state().jobs.get(job_id), self._caller.roles
         return job if job and (ALL_PROJECTS in roles or job.spec.project in roles) else None
 
@@ -86,8 +91,8 @@ class ScopedServices:
         plan, roles = self._node.schedule(), self._caller.roles
         if ALL_PROJECTS in roles:
             return plan
-        others = (one for name, one in plan.tenants.items() if name not in roles)
-        their_nodes = {rank.node for one in others for gang in one.gangs for rank in gang}
+        others = (tenant for name, tenant in plan.tenants.items() if name not in roles)
+        their_nodes = {rank.node for tenant in others for gang in tenant.gangs for rank in gang}
 
         def own_part(obstacle: Obstacle) -> Obstacle:
             if obstacle.ahead and self.job(obstacle.ahead) is None:
@@ -96,15 +101,17 @@ class ScopedServices:
 
         return Schedule(
             placements={},
-            waiting={key: one for key, one in plan.waiting.items() if self.job(key)},
-            obstacles={key: own_part(one) for key, one in plan.obstacles.items() if self.job(key)},
+            waiting={key: reason for key, reason in plan.waiting.items() if self.job(key)},
+            obstacles={
+                key: own_part(obstacle) for key, obstacle in plan.obstacles.items() if self.job(key)
+            },
             left=plan.left,
-            shares={name: one for name, one in plan.shares.items() if name in roles},
-            gpu_shares={name: one for name, one in plan.gpu_shares.items() if name in roles},
+            shares={name: share for name, share in plan.shares.items() if name in roles},
+            gpu_shares={name: share for name, share in plan.gpu_shares.items() if name in roles},
         )
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
-        """As the node's, in the caller's name and with idempotency keys that are the caller's own."""
+        """Propose a command on behalf of the caller, with its idempotency key scoped to that caller."""
         caller = self._caller
         if isinstance(command, Requested) and command.by is None:
             command = replace(command, by=caller.actor(self._address))
@@ -117,14 +124,17 @@ class ScopedServices:
         return replace(outcome, detail=outcome.detail.replace(f"'{prefix}", "'", 1))
 
     def first_outcome(self, key: str | None, request_sha256: str) -> Outcome | None:
-        """What came of the same request of this caller with this idempotency key, as far as this node knows."""
+        """Return the recorded outcome of the caller's identical request with this idempotency key, if any.
+
+        Only this node's copy of the state is consulted.
+        """
         if key is None:
             return None
         return _first_outcome(self._node.state(), self._key_prefix + key, request_sha256)
 
     @property
     def _key_prefix(self) -> str:
-        # No key has a space, so no caller can spell another's.
+        # Keys cannot contain spaces, so no caller can forge another caller's prefix.
         return f"{self._caller.subject} " if self._caller.subject else ""
 
     def _with_own_workers(self, node: ObservedNode) -> ObservedNode:
@@ -133,11 +143,16 @@ class ScopedServices:
         return _Observed(self._own_part(node.report), node.age_s, node.connected)
 
     def _own_part(self, report: NodeReport) -> NodeReport:
-        return replace(report, workers=tuple(one for one in report.workers if self.job(one.job_id)))
+        return replace(
+            report, workers=tuple(worker for worker in report.workers if self.job(worker.job_id))
+        )
 
 
 def _without_job(state: ClusterState, command: AnyCommand, job_id: str) -> Outcome:
-    """The outcome of a write to a job that is not there. It may be the retry of the write that removed it."""
+    """Return the outcome of a write to a missing job: not found, or the original outcome for a retry.
+
+    The request may be a retry of the write that removed the job.
+    """
     if isinstance(command, Write) and (
         first := _first_outcome(state, command.key or "", command.request_sha256)
     ):
@@ -157,11 +172,11 @@ class _ScopedState(ClusterState, frozen=True, kw_only=True):
     cluster_gpus_used: Callable[[], dict[tuple[str, str], str]]
 
     def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
-        """Of all projects: a slot that another one uses is not free."""
+        """Return the used slots per node across all projects, including those hidden from the caller."""
         return self.cluster_slots_used(but_for=but_for)
 
     def gpus_used(self) -> dict[tuple[str, str], str]:
-        """The same for GPUs. Jobs of other projects are not named."""
+        """Return the job on each used GPU across all projects. Hidden jobs have an empty id."""
         used = self.cluster_gpus_used()
         return {gpu: job_id if job_id in self.jobs else "" for gpu, job_id in used.items()}
 
@@ -173,7 +188,7 @@ class _Observed(Struct, frozen=True):
 
 
 class _Filtered(Mapping[str, _V]):
-    """The entries of a mapping that pass a test."""
+    """A lazy view of the entries of a mapping that satisfy a predicate."""
 
     __slots__ = ("_passes", "_whole")
 
@@ -193,7 +208,7 @@ class _Filtered(Mapping[str, _V]):
         return len(self._passing())
 
     def values(self) -> ValuesView[_V]:
-        """In one pass; the inherited method would look each key up again."""
+        """Return the values in one pass. The inherited method would look up each key again."""
         return self._passing().values()
 
     def _passing(self) -> dict[str, _V]:

@@ -1,1 +1,1 @@
-"""Runs as experiments: their parameters, searching among them, and comparing them. Pure; the routes read for it."""
+"""Searching, grouping and comparing runs by parameters and metrics. The routes do all I/O for this package."""

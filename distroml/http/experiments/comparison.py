@@ -1,4 +1,4 @@
-"""Runs side by side: the parameters in which they differ, and how each did in each metric."""
+"""Comparison of runs by their parameters and metrics."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _LOWER_IS_BETTER = re.compile(r"loss|err", re.IGNORECASE)
 
 
 class RunMetric(Struct, frozen=True, kw_only=True):
-    """One metric of one run."""
+    """The final value, best value and curve of one metric in one run."""
 
     run_id: str
     final: Annotated[float | None, Meta(description="its newest value")]
@@ -40,7 +40,7 @@ class RunMetric(Struct, frozen=True, kw_only=True):
 
 
 class ComparedMetric(Struct, frozen=True, kw_only=True):
-    """One metric of all runs."""
+    """One metric across all compared runs."""
 
     name: str
     best_is: Direction
@@ -49,7 +49,7 @@ class ComparedMetric(Struct, frozen=True, kw_only=True):
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """Runs side by side. Whatever is listed for each run is in the order of the request."""
+    """A comparison of the parameters and metrics of runs. Per-run lists are in the order of the request."""
 
     runs: list[RunView]
     differing_params: Annotated[
@@ -61,7 +61,7 @@ class Comparison(Struct, frozen=True, kw_only=True):
 
 
 def comparison(runs: list[RunView], metrics: list[ComparedMetric]) -> Comparison:
-    """The whole document."""
+    """Build the comparison of runs, splitting their parameters into common and differing ones."""
     names = sorted({name for run in runs for name in run.params})
     rows = {name: [run.params.get(name) for run in runs] for name in names}
     differing = {name: row for name, row in rows.items() if len(set(row)) > 1}
@@ -75,13 +75,13 @@ def comparison(runs: list[RunView], metrics: list[ComparedMetric]) -> Comparison
 
 
 def metric_names(runs: Iterable[RunView]) -> list[str]:
-    """All metrics of the runs. Those that most of them have come first, and among these the losses."""
+    """Return the runs' metric names, most common first, with losses first among equally common ones."""
     counts = Counter(name for run in runs for name in run.metrics)
     return sorted(counts, key=lambda name: (-counts[name], "loss" not in name, name))
 
 
 def direction_of(name: str, specs: Iterable[JobSpec]) -> Direction:
-    """Whether less or more of a metric is better: as a specification says, else as its name suggests."""
+    """Return whether a metric is best at its minimum or maximum, from the specs or else guessed from its name."""
     for spec in specs:
         if spec.early_stopping and spec.early_stopping.metric == name:
             return "max" if spec.early_stopping.best_is == "max" else "min"
@@ -93,9 +93,9 @@ def direction_of(name: str, specs: Iterable[JobSpec]) -> Direction:
 def run_metric(
     run: RunView, name: str, curve: Series, extreme: tuple[int, float] | None
 ) -> RunMetric:
-    """How a run did in a metric that it has, given the step and value that history knows as its best."""
+    """Summarize one metric of a run. ``extreme`` is the best step and value in its history, if known."""
     final = run.metrics[name]
-    assert final is not None  # only encoding makes null of NaN
+    assert final is not None  # NaN becomes null only during serialization
     # The final value is in the run's result, and so outlives its history.
     best_step, best = extreme or ((run.step, final) if math.isfinite(final) else (None, None))
     return RunMetric(
@@ -111,7 +111,7 @@ def run_metric(
 def compared_metric(
     name: str, best_is: Direction, runs: Sequence[RunMetric | None]
 ) -> ComparedMetric:
-    """One metric of all runs, with the best of them."""
+    """Combine the runs' results for one metric and pick the best run."""
     bests = [(run.best, run.run_id) for run in runs if run and run.best is not None]
     choose = min if best_is == "min" else max
     best_run = choose(bests, key=itemgetter(0))[1] if bests else None

@@ -1,4 +1,4 @@
-"""What filters and orders can name: a metric, a parameter, a tag or an attribute of a run."""
+"""The fields by which runs are filtered and sorted: metrics, parameters, tags and attributes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.control.messages import MAX_METRIC_NAMES
 TIMES = ("created_at", "started_at", "finished_at")
 NUMBERS = ("duration_s", "restarts", "workers", "step", "loss")
 BARE_NAME = r"[\w./@-]+"
-"""A name that needs no quotes."""
+"""The pattern of a field name that needs no quotes."""
 _OF_JOB = ("run_id", "job_id", "name", "project", "submitted_by", "outcome", "restarts")
 ATTRIBUTES: Mapping[str, Callable[[Run], Value | None]] = {
     **{name: attrgetter(f"job.{name}") for name in (*_OF_JOB, *TIMES)},
@@ -34,7 +34,7 @@ _NOT_IN_RESULTS = frozenset({"lr", "step_time", "throughput", "bytes_sent", "byt
 
 
 class Kind(StrEnum):
-    """What stands before the dot."""
+    """The namespace of a field, such as ``metrics`` in ``metrics.loss``."""
 
     METRIC = "metrics"
     PARAM = "params"
@@ -43,14 +43,14 @@ class Kind(StrEnum):
 
 
 class Field(Struct, frozen=True):
-    """Such as ``metrics.loss``."""
+    """A reference to a field of a run, such as ``metrics.loss``."""
 
     kind: Kind
     name: str
 
     @property
     def text(self) -> str:
-        """As a filter spells it."""
+        """The field in filter syntax, quoted if necessary."""
         if self.kind is Kind.ATTRIBUTE:
             return self.name
         is_bare = re.fullmatch(BARE_NAME, self.name)
@@ -63,7 +63,7 @@ LOSS = Field(Kind.ATTRIBUTE, "loss")
 
 
 class Run:
-    """A job with its newest metrics, as a search reads it."""
+    """A searchable run: a job with its latest metrics and step."""
 
     __slots__ = ("job", "metrics", "step")
 
@@ -73,7 +73,7 @@ class Run:
         self.step: int | None = step
 
     def get(self, field: Field) -> Value | None:
-        """The value of a field; None if the run has no such field."""
+        """Return the value of a field, or None if the run does not have it."""
         match field.kind:
             case Kind.METRIC:
                 return self.metrics.get(field.name)
@@ -86,7 +86,7 @@ class Run:
 
 
 def param_of(params: Mapping[str, Value], name: str) -> Value | None:
-    """A parameter may be named as in a specification or on a command line."""
+    """Look up a parameter, also accepting its path in the spec or its hyphenated command-line spelling."""
     if name in params:
         return params[name]
     short = name.removeprefix("hyperparameters.").removeprefix("resources.")
@@ -94,18 +94,18 @@ def param_of(params: Mapping[str, Value], name: str) -> Value | None:
 
 
 def in_quotes(text: str, quote: str) -> str:
-    """A quote inside is written twice, as in SQL."""
+    """Quote a string, doubling embedded quotes as in SQL."""
     return quote + text.replace(quote, 2 * quote) + quote
 
 
 def metrics_read_by(fields: Iterable[Field]) -> set[str]:
-    """The names of the metrics among some fields."""
+    """Return the names of the metrics that the fields refer to."""
     return {field.name for field in fields if field.kind is Kind.METRIC or field == LOSS}
 
 
 def needs_history(job: Job, metrics: Iterable[str]) -> bool:
-    """Whether one of the metrics may be in the job's history only, which can take a read from disk."""
+    """Return whether any of the metrics may exist only in the job's history, which can require a disk read."""
     final = job.result.metrics if job.result else {}
     has_all = 0 < len(final) < MAX_METRIC_NAMES
-    missing = [one for one in metrics if one not in final]
+    missing = [name for name in metrics if name not in final]
     return bool(missing) and not (has_all and _NOT_IN_RESULTS.isdisjoint(missing))

@@ -1,6 +1,6 @@
-"""Filters such as ``metrics.loss < 0.5 and params.optimizer in ('adam', 'sgd')``.
+"""Parsing of run filters such as ``metrics.loss < 0.5 and params.optimizer in ('adam', 'sgd')``.
 
-As in SQL, a run that lacks a field meets no condition on it except ``is null``.
+As in SQL, a missing field satisfies no condition except ``is null``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _Test = Callable[[Value], bool]
 
 
 class Condition(Struct, frozen=True):
-    """One part of a filter."""
+    """One condition of a filter: a test on a field of a run."""
 
     field: Field
     test: _Test
@@ -46,28 +46,31 @@ class Condition(Struct, frozen=True):
 
 
 class _Literal(Struct, frozen=True):
-    """What a field is compared with. Quotes keep it text, unless the field holds a number: ``params.lr = '0.1'``."""
+    """A constant that a field is compared with.
+
+    A quoted literal is compared as a string, unless the field holds a number, as in ``params.lr = '0.1'``.
+    """
 
     text: str
     value: Value
     quoted: bool = False
 
-    def equals(self, held: Value) -> bool:
-        left, right = self._operands(held)
+    def equals(self, actual: Value) -> bool:
+        left, right = self._operands(actual)
         return left == right or (_is_nan(left) and _is_nan(right))
 
-    def orders(self, held: Value, compare: Callable[[Any, Any], bool]) -> bool:
-        left, right = self._operands(held)
+    def orders(self, actual: Value, compare: Callable[[Any, Any], bool]) -> bool:
+        left, right = self._operands(actual)
         return isinstance(left, str) == isinstance(right, str) and compare(left, right)
 
-    def _operands(self, held: Value) -> tuple[Value, Value]:
-        if not isinstance(held, str):
-            return held, self.value
-        return (held, self.text) if self.quoted else (typed(held), self.value)
+    def _operands(self, actual: Value) -> tuple[Value, Value]:
+        if not isinstance(actual, str):
+            return actual, self.value
+        return (actual, self.text) if self.quoted else (typed(actual), self.value)
 
 
 def parse_filter(text: str) -> list[Condition]:
-    """The conditions that a run must all meet. Raises InvalidRequest, which points at the place."""
+    """Parse a filter into conditions that must all hold. Raises InvalidRequest with the error's position."""
     scanner = Scanner(text, "filter")
     conditions = [] if scanner.ended else [_condition(scanner)]
     while not scanner.ended:
@@ -81,12 +84,12 @@ def parse_filter(text: str) -> list[Condition]:
 
 
 def spelled(value: Value) -> str:
-    """A value as a filter has to write it."""
+    """Format a value as a literal in filter syntax."""
     return in_quotes(value, "'") if isinstance(value, str) else str(value).lower()
 
 
 def has_words(job: Job, words: Sequence[str]) -> bool:
-    """Whether each of the words, which are casefolded, occurs in what people know a job by."""
+    """Return whether every casefolded word occurs in the job's name, ids, submitter, group, notes or tags."""
     labels = job.labels
     tags = map("=".join, labels.tags.items())
     parts = (job.name, job.job_id, job.run_id, job.submitted_by, labels.group, labels.notes, *tags)
@@ -102,37 +105,37 @@ def _condition(scanner: Scanner) -> Condition:
         return Condition(field, lambda _: present, if_missing=not present)
     negated = bool(scanner.take(r"not\b|!(?==)"))
     test = _test(scanner, field)
-    return Condition(field, lambda held: test(held) != negated)
+    return Condition(field, lambda actual: test(actual) != negated)
 
 
 def _test(scanner: Scanner, field: Field) -> _Test:
     if scanner.take(r"in\b"):
         choices = _literals(scanner, field)
-        return lambda held: any(one.equals(held) for one in choices)
+        return lambda actual: any(choice.equals(actual) for choice in choices)
     if like := scanner.take(r"i?like\b"):
         glob = _text(scanner)[0].translate(_AS_GLOB)
-        # What fnmatch makes never backtracks, however many wildcards there are.
+        # Patterns from fnmatch never backtrack, however many wildcards there are.
         pattern = re.compile(
             fnmatch.translate(glob), 0 if len(like) == len("like") else re.IGNORECASE
         )
-        return lambda held: bool(pattern.match(str(held)))
+        return lambda actual: bool(pattern.match(str(actual)))
     sign = scanner.expect(r"[<>=]=?", "one of =, !=, <, <=, >, >=, like, ilike, in, is null")
     literal = _literal(scanner, field)
     if sign in _ORDERS:
-        return lambda held: literal.orders(held, _ORDERS[sign])
+        return lambda actual: literal.orders(actual, _ORDERS[sign])
     return literal.equals
 
 
 def _literals(scanner: Scanner, field: Field) -> list[_Literal]:
     scanner.expect(r"\(", "a list such as (0.1, 0.01)")
-    found = [_literal(scanner, field)]
+    literals = [_literal(scanner, field)]
     while scanner.expect("[,)]", "',' or ')'") == ",":
-        found.append(_literal(scanner, field))
-    return found
+        literals.append(_literal(scanner, field))
+    return literals
 
 
 def _text(scanner: Scanner) -> tuple[str, bool]:
-    """The next value as it is written, and whether it is in quotes."""
+    """Consume the next value, and return its text and whether it was quoted."""
     if (text := scanner.quoted()) is not None:
         return text, True
     if scanner.take(r"null(?!\S)"):

@@ -1,4 +1,4 @@
-"""Runs with the same value of a field, and the mean and range of their numbers."""
+"""Grouping of runs by the value of a field, with summary statistics for each group."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.http.experiments.scanner import Scanner
 
 
 class Aggregate(Struct, frozen=True, kw_only=True):
-    """The numbers that the runs of a group have in one field."""
+    """Summary statistics of one numeric field over the runs of a group."""
 
     runs: Annotated[int, Meta(description="those with a finite number; only they count")]
     not_finite: Annotated[int, Meta(description="runs with NaN or an infinity")]
@@ -29,7 +29,7 @@ class Aggregate(Struct, frozen=True, kw_only=True):
 
 
 class RunGroup(Struct, frozen=True, kw_only=True):
-    """The runs that have one value."""
+    """A group of runs that share a value of the grouping field."""
 
     value: Annotated[Value | None, Meta(description="null: the runs without the field")]
     filter: Annotated[str, Meta(description="the condition that selects them")]
@@ -41,7 +41,7 @@ class RunGroup(Struct, frozen=True, kw_only=True):
 
 
 class RunGroupList(Struct, frozen=True, kw_only=True):
-    """A page of groups."""
+    """A page of run groups."""
 
     groups: list[RunGroup]
     total: Annotated[int, Meta(description="groups on all pages")]
@@ -49,7 +49,7 @@ class RunGroupList(Struct, frozen=True, kw_only=True):
 
 
 def parse_group_field(text: str) -> Field:
-    """What to group by. Raises InvalidRequest, which points at the place."""
+    """Parse the field to group by. Raises InvalidRequest if it is malformed, a metric or a time."""
     scanner = Scanner(text, "by")
     field = scanner.field()
     if field.kind is Kind.METRIC or (
@@ -65,24 +65,24 @@ def parse_group_field(text: str) -> Field:
 
 
 class Groups:
-    """Takes runs, the newest first."""
+    """Groups runs by the value of a field. Runs must be added newest first."""
 
     def __init__(self, by: Field) -> None:
         self._by = by
         self.members: dict[Value | None, list[Run]] = {}
-        """By value, in the order of each group's newest run."""
+        """The runs for each value, ordered by each group's newest run."""
 
     def add(self, run: Run) -> None:
         self.members.setdefault(run.get(self._by), []).append(run)
 
     def place(self, value: Value | None, orders: Sequence[Order]) -> list[tuple[int, float, bytes]]:
-        """The sort key of a group: by its value, or by the mean of its runs."""
+        """Return a group's sort key: its value for the grouping field, and the mean of its runs for others."""
         return [
             place_of(
-                value if one.field == self._by else _mean(self.members[value], one.field),
-                one.descending,
+                value if order.field == self._by else _mean(self.members[value], order.field),
+                order.descending,
             )
-            for one in orders
+            for order in orders
         ]
 
     def without_aggregates(self, value: Value | None) -> RunGroup:
@@ -98,7 +98,7 @@ class Groups:
 
 
 def aggregate(runs: Sequence[Run], field: Field) -> Aggregate | None:
-    """None where no run has a number in the field."""
+    """Return summary statistics of a field over the runs, or None if no run has a numeric value."""
     if field.kind is Kind.ATTRIBUTE and field.name not in NUMBERS:
         return None
     numbers = _numbers(runs, field)
@@ -107,7 +107,7 @@ def aggregate(runs: Sequence[Run], field: Field) -> Aggregate | None:
     finite = list(filter(math.isfinite, numbers))
     mean, stdev = _mean_of(finite), None
     if mean is not None and len(finite) > 1:
-        stdev = math.hypot(*(one - mean for one in finite)) / math.sqrt(len(finite) - 1)
+        stdev = math.hypot(*(number - mean for number in finite)) / math.sqrt(len(finite) - 1)
     return Aggregate(
         runs=len(finite),
         not_finite=len(numbers) - len(finite),
@@ -125,13 +125,13 @@ def _mean(runs: Sequence[Run], field: Field) -> float | None:
 def _mean_of(numbers: Sequence[float]) -> float | None:
     if not numbers:
         return None
-    # Divided first, since the sum of large numbers overflows. Equal numbers are their own mean, whatever the rounding.
-    mean = sum(one / len(numbers) for one in numbers)
+    # Divide first, since a sum of large numbers overflows. Clamping makes the mean of equal numbers exact.
+    mean = sum(number / len(numbers) for number in numbers)
     return min(max(mean, min(numbers)), max(numbers))
 
 
 def _numbers(runs: Sequence[Run], field: Field) -> list[float]:
     values = [run.get(field) for run in runs]
     if field.kind is Kind.TAG:
-        values = [typed(one) if isinstance(one, str) else one for one in values]
-    return [float(one) for one in values if type(one) is float or type(one) is int]
+        values = [typed(value) if isinstance(value, str) else value for value in values]
+    return [float(value) for value in values if type(value) is float or type(value) is int]

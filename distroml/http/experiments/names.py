@@ -1,4 +1,4 @@
-"""Which metrics, parameters and tags some runs have."""
+"""Listing of the metric, parameter and tag names that occur in a set of runs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from distroml.http.experiments.filters import spelled
 from distroml.http.experiments.params import Value
 
 MAX_NAMES = 2000
-"""Of each kind."""
+"""The maximum number of names listed for each of metrics, parameters and tags."""
 MAX_VALUES = 8
 MAX_VALUE_CHARACTERS = 128
 
 
 class FieldName(Struct, frozen=True, kw_only=True):
-    """A metric, parameter or tag."""
+    """The name of a metric, parameter or tag, with the number of runs that have it and sample values."""
 
     name: str
     field: Annotated[
@@ -33,7 +33,7 @@ class FieldName(Struct, frozen=True, kw_only=True):
 
 
 class FieldNames(Struct, frozen=True, kw_only=True):
-    """What runs can be filtered and sorted by, each kind in the order of names."""
+    """The metrics, parameters and tags by which runs can be filtered and sorted. Each list is sorted by name."""
 
     metrics: list[FieldName]
     params: list[FieldName]
@@ -45,7 +45,7 @@ class FieldNames(Struct, frozen=True, kw_only=True):
 
 
 class NameCounts:
-    """The names of one kind. Takes runs, the newest first."""
+    """Counts the runs that have each metric, parameter or tag name. Runs must be added newest first."""
 
     def __init__(self, kind: Kind) -> None:
         self._kind = kind
@@ -55,18 +55,21 @@ class NameCounts:
         self.complete = True
 
     def count(self, names: Iterable[str]) -> None:
-        """Those of one run."""
+        """Count the names of one run, dropping new names beyond ``MAX_NAMES``."""
         self._runs.update(names)
         while len(self._runs) > MAX_NAMES:
             self._runs.popitem()
             self.complete = False
 
     def add(self, values: Mapping[str, Value]) -> None:
-        """As ``count``, and keeps some values."""
+        """Count the names of one run, and record up to ``MAX_VALUES`` distinct values per name."""
         self.count(values.keys())
         for name, value in values.items() - self._known:
-            if name in self._runs and len(kept := self._values.setdefault(name, {})) < MAX_VALUES:
-                kept[value] = None
+            if (
+                name in self._runs
+                and len(samples := self._values.setdefault(name, {})) < MAX_VALUES
+            ):
+                samples[value] = None
                 self._known.add((name, value))
 
     def listed(self) -> list[FieldName]:

@@ -1,7 +1,7 @@
-"""Orders such as ``-metrics.accuracy, params.lr``, and pages of runs in them.
+"""Sorting and pagination of runs, with sort orders such as ``-metrics.accuracy, params.lr``.
 
-In either direction numbers come first, then text, then NaN, then runs without the field; among equals the newest is first.
-A cursor is the sort key of a page's last run, so runs that come or go meanwhile shift no page.
+In either direction, numbers come first, then strings, then NaN, then runs without the field. Ties are broken newest
+first. A cursor is the sort key of a page's last run, so adding or removing runs does not shift later pages.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from distroml.model import Job
 
 MAX_FIELDS = 8
 MAX_TEXT_BYTES = 256
-"""How much of a text decides its place. This bounds a cursor."""
+"""The length of the string prefix that is used for sorting. This bounds the size of a cursor."""
 
 _NUMBER, _TEXT, _NAN, _MISSING = range(4)
 _INVERTED = bytes(reversed(range(256)))
@@ -40,7 +40,7 @@ class Order(Struct, frozen=True):
 
 
 def parse_sort(text: str) -> list[Order]:
-    """The fields to sort by. Raises InvalidRequest, which points at the place."""
+    """Parse a sort order. Raises InvalidRequest with the position of a syntax error."""
     scanner = Scanner(text, "sort")
     orders = [] if scanner.ended else [_order(scanner)]
     while not scanner.ended:
@@ -59,10 +59,13 @@ def _order(scanner: Scanner) -> Order:
 
 
 class Page:
-    """The first ``limit`` runs after a cursor and ``offset`` more, of all that are added. It never holds many more than these.
+    """Selects one sorted page from a stream of runs, in bounded memory.
+
+    The page starts ``offset`` runs after ``cursor`` and has up to ``limit`` runs. At most ``2 * (offset + limit)`` runs
+    are retained.
 
     Raises:
-        InvalidRequest: the cursor is not one of this order.
+        InvalidRequest: the cursor was not issued for this sort order.
     """
 
     def __init__(
@@ -73,9 +76,9 @@ class Page:
         self._after = () if cursor is None else self._key_in(cursor)
         self._first: list[tuple[_Key, Job]] = []
         self._last: _Key | None = None
-        """The key of the last run that is kept, once others were let go."""
+        """The sort key of the last retained run, or None until some run has been discarded."""
         self.total = 0
-        """Runs on all pages."""
+        """The number of runs on all pages."""
 
     def add(self, run: Run) -> None:
         """Count a run, and keep it while it may be on this page."""
@@ -88,7 +91,7 @@ class Page:
                 self._trim()
 
     def finish(self) -> tuple[list[Job], str | None]:
-        """Its jobs in order, and the cursor of the next page if there is one."""
+        """Return the page's jobs in order, and the cursor of the next page if there is one."""
         self._trim()
         jobs = [job for _, job in self._first[self._offset :]]
         if self._last is None:
@@ -114,8 +117,8 @@ class Page:
 
 
 def place_of(held: Value | None, descending: bool) -> _Part:
-    """The sort key of a value."""
-    value = typed(held) if isinstance(held, str) else held  # tags are text, and 9 comes before 10
+    """Return the sort key of a field value."""
+    value = typed(held) if isinstance(held, str) else held  # sort numeric tags as numbers
     if value is None:
         return _MISSING, 0.0, b""
     if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""The parameters of a run by flat names, from its specification or from the arguments of its script."""
+"""Extraction of a run's parameters, under flat names, from its specification or its script's arguments."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from distroml.spec.frameworks.python_command import python_command
 Value = bool | int | float | str
 
 MAX_WORDS = 512
-"""Words of a command that are read."""
+"""The maximum number of words of a command that are parsed."""
 MAX_KNOWN_BYTES = 64 * 1024 * 1024
-"""Enough for 20,000 jobs with 35 parameters."""
+"""The size limit of the parameter cache, enough for 20,000 jobs with 35 parameters each."""
 
 _BYTES_PER_PARAM = 90
 _known = Recent[tuple[str, int, float, int], dict[str, Value]](MAX_KNOWN_BYTES)
@@ -35,7 +35,7 @@ _DECIMAL = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
 _MAX_DIGITS = 19
 _OPTION = re.compile(r"--?([A-Za-z_][\w./-]*)(?:=(.*))?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"\+{0,2}([A-Za-z_][\w./-]*)=(.*)", re.DOTALL)
-"""As Hydra and others take them: ``optimizer.lr=0.1``."""
+"""The pattern of a Hydra-style override, such as ``optimizer.lr=0.1``."""
 _QUOTING = re.compile(r"""['"\\]""")
 _QUOTED = re.compile(r"""(?:'[^']*'|"[^"]*")""")
 _WORD = re.compile(r"""(?:[^ \t\r\n'"]++|'[^']*+'|"[^"]*+")++""")
@@ -43,25 +43,27 @@ _SWITCHES = {"true": True, "false": False}
 
 
 def params_of_job(job: Job) -> Mapping[str, Value]:
-    """``params_of``, remembered: a search by a parameter asks for those of every job, and an open page repeats it."""
+    """Return a job's parameters, cached because each search reads those of every job and dashboards poll."""
     key = (job.run_id, job.submit_index, job.created_at, len(job.datasets))
     params = _known.get(key)
     if params is None:
         params = params_of(job.spec, job.datasets)
-        texts = sum([len(value) for value in params.values() if type(value) is str])
-        _known.put(key, params, _BYTES_PER_PARAM * len(params) + texts)
+        string_chars = sum([len(value) for value in params.values() if type(value) is str])
+        _known.put(key, params, _BYTES_PER_PARAM * len(params) + string_chars)
     return params
 
 
 def params_of(spec: JobSpec, datasets: Sequence[PinnedDataset] = ()) -> dict[str, Value]:
-    """What may tell this run from others. Defaults count, so that runs which left them out compare with those which did not.
+    """Return a run's parameters as a flat dictionary.
+
+    Defaults are included, so that runs which omit a setting can be compared with runs which set it.
 
     Args:
-        datasets: what the job has pinned. The same name may have meant another version in another run.
+        datasets: the dataset versions that the job has pinned. A name may mean another version in another run.
     """
     params = _of_script(spec.script) if spec.script else _of_adapter(spec)
     if datasets:
-        weights = {one.dataset.reference: one.weight for one in datasets}
+        weights = {pinned.dataset.reference: pinned.weight for pinned in datasets}
         params["dataset"] = dataset_text(Mix(weights) if len(weights) > 1 else next(iter(weights)))
     params |= {name.replace("-", "_"): value for name, value in spec.params.items()}
     params |= {f"env.{name}": typed(str(value)) for name, value in spec.env.items()}
@@ -71,7 +73,7 @@ def params_of(spec: JobSpec, datasets: Sequence[PinnedDataset] = ()) -> dict[str
 
 
 def typed(text: str) -> Value:
-    """The number or truth value that a word spells, else the word."""
+    """Parse a string as an integer, finite float or boolean, or else return it unchanged."""
     if _INTEGER.fullmatch(text):
         return int(text) if len(text) <= _MAX_DIGITS else text
     if _DECIMAL.fullmatch(text) and math.isfinite(number := float(text)):
@@ -81,16 +83,18 @@ def typed(text: str) -> Value:
 
 def _of_adapter(spec: JobSpec) -> dict[str, Value]:
     params: dict[str, Any] = {"entrypoint": spec.entrypoint}
-    for part, name, given, known in (
+    for part, name, explicit, known in (
         ("model", spec.model, spec.model_options, MODEL_OPTIONS.get(spec.model, {})),
         ("dataset", dataset_text(spec.dataset), spec.dataset_options, dataset_options_of(spec)),
     ):
-        options = given
+        options = explicit
         if spec.huggingface is not None:
             params[part] = spec.huggingface.model if part == "model" else name
         elif spec.entrypoint is None:
             params[part] = name
-            options = {option: one.default for option, one in known.items()} | given
+            options = {
+                option: definition.default for option, definition in known.items()
+            } | explicit
         params |= {f"{part}_options.{option}": value for option, value in options.items()}
     params |= asdict(spec.hyperparameters) | asdict(spec.distributed)
     params |= {"steps": spec.steps, "seed": spec.seed, "precision": spec.precision}
@@ -105,9 +109,9 @@ def _of_adapter(spec: JobSpec) -> dict[str, Value]:
 def _flat(path: str, value: Any) -> dict[str, Any]:
     if isinstance(value, dict):
         return {
-            at: one
+            leaf_path: leaf
             for name, part in value.items()
-            for at, one in _flat(f"{path}.{name}", part).items()
+            for leaf_path, leaf in _flat(f"{path}.{name}", part).items()
         }
     if isinstance(value, list | tuple):
         value = ",".join(map(str, value))
@@ -115,28 +119,28 @@ def _flat(path: str, value: Any) -> dict[str, Any]:
 
 
 def _of_script(command: str) -> dict[str, Value]:
-    """Its options; ``script`` is the command without them."""
+    """Parse the options of a script's command into parameters. The ``script`` parameter holds the rest."""
     words = _words(command)[:MAX_WORDS]
     python = python_command(words)
-    at = len(words) - len(python.words) + 1 if python else 1
+    index = len(words) - len(python.words) + 1 if python else 1
     params: dict[str, Value] = {}
-    rest = words[:at]
-    while at < len(words):
-        word, at = words[at], at + 1
-        found = _OPTION.fullmatch(word) or _ASSIGNMENT.fullmatch(word)
-        if found is None:
+    rest = words[:index]
+    while index < len(words):
+        word, index = words[index], index + 1
+        match = _OPTION.fullmatch(word) or _ASSIGNMENT.fullmatch(word)
+        if match is None:
             rest.append(word)
             continue
-        name, text = found.groups()
+        name, text = match.groups()
         if text is None:
-            values = _values(words[at:])
-            text, at = " ".join(values) if values else "true", at + len(values)
+            values = _values(words[index:])
+            text, index = " ".join(values) if values else "true", index + len(values)
         params[name.replace("-", "_")] = typed(text)
     return {"script": " ".join(rest), **params}
 
 
 def _values(following: Sequence[str]) -> Sequence[str]:
-    """The words that belong to the option before them: a row of numbers, one other word, or none for a switch."""
+    """Return the words that form an option's value: consecutive numbers, one other word, or none for a flag."""
     if not following or following[0] == "--" or _OPTION.fullmatch(following[0]):
         return ()
     return list(takewhile(_DECIMAL.fullmatch, following)) or following[:1]

@@ -1,4 +1,4 @@
-"""Reads a filter or an order piece by piece, and points at the place where it goes wrong."""
+"""A tokenizer for filters, sort orders and column lists, whose errors show the offending position."""
 
 from __future__ import annotations
 
@@ -17,43 +17,43 @@ _KINDS = {
 
 
 class Scanner:
-    """A place in the text of the query parameter ``parameter``."""
+    """A tokenizer over the value of a query parameter. ``parameter`` is its name in error messages."""
 
     def __init__(self, text: str, parameter: str) -> None:
         self._text, self._parameter = text, parameter
         self._next = 0
         self._tried = 0
-        """Where the piece begins that was last looked for."""
+        """The offset of the last attempted match, which errors point at."""
 
     @property
     def ended(self) -> bool:
         return not self._text[self._next :].strip()
 
     def take(self, pattern: str) -> str | None:
-        """The next piece if it matches, in any case and after any spaces."""
+        """Consume and return the next token if it matches, ignoring case and leading whitespace."""
         self._tried = len(self._text) - len(self._text[self._next :].lstrip())
-        found = re.compile(pattern, re.IGNORECASE).match(self._text, self._tried)
-        if found is None:
+        match = re.compile(pattern, re.IGNORECASE).match(self._text, self._tried)
+        if match is None:
             return None
-        self._next = found.end()
-        return found[0]
+        self._next = match.end()
+        return match[0]
 
     def expect(self, pattern: str, what: str) -> str:
-        """The next piece. Raises InvalidRequest if it does not match."""
-        found = self.take(pattern)
-        if found is None:
+        """Consume and return the next token, or raise InvalidRequest if it does not match."""
+        token = self.take(pattern)
+        if token is None:
             raise self.error(f"expected {what}")
-        return found
+        return token
 
     def quoted(self) -> str | None:
-        """The next piece without its quotes, if it has any. A quote inside it is written twice, as in SQL."""
-        found = self.take(r"""'(?:[^']|'')*'|"(?:[^"]|"")*"|`(?:[^`]|``)*`""")
-        if found is None and self.take("['\"`]"):
+        """Consume a quoted string, if one is next, and return its contents. Quotes are escaped by doubling."""
+        token = self.take(r"""'(?:[^']|'')*'|"(?:[^"]|"")*"|`(?:[^`]|``)*`""")
+        if token is None and self.take("['\"`]"):
             raise self.error("this quote is not closed")
-        return found and found[1:-1].replace(2 * found[0], found[0])
+        return token and token[1:-1].replace(2 * token[0], token[0])
 
     def field(self) -> Field:
-        """The next piece as a field. Raises InvalidRequest if it is none."""
+        """Consume and return a field such as ``metrics.loss``, or raise InvalidRequest."""
         kind = Kind.ATTRIBUTE
         if prefix := self.take(r"\w+\."):
             spelling = prefix[:-1].lower()
@@ -70,7 +70,7 @@ class Scanner:
         return Field(kind, name)
 
     def error(self, what: str) -> InvalidRequest:
-        """An error about the piece that was last looked for."""
+        """Return an InvalidRequest whose message points at the position of the last attempted match."""
         line = re.sub(r"\s", " ", self._text)
         return InvalidRequest(
             f"{self._parameter}, at character {self._tried + 1}: {what.rstrip('.')}.\n  {line}\n  {' ' * self._tried}^",
@@ -79,7 +79,7 @@ class Scanner:
 
 
 def parse_columns(text: str) -> list[Field]:
-    """The fields of a comma list. Raises InvalidRequest, which points at the place."""
+    """Parse a comma-separated list of fields. Raises InvalidRequest with the position of a syntax error."""
     scanner = Scanner(text, "columns")
     fields = [] if scanner.ended else [scanner.field()]
     while not scanner.ended:

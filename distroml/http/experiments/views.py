@@ -1,4 +1,4 @@
-"""What the API shows of a run and its artifacts."""
+"""API representations of runs and their artifacts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_ARTIFACTS = 1000
 
 
 class RunView(Struct, frozen=True, kw_only=True):
-    """A run with what went into it and what came out."""
+    """A run with its status, parameters and latest metrics."""
 
     run_id: str
     job_id: str
@@ -68,7 +68,7 @@ class RunList(Struct, frozen=True):
 
 
 class Artifact(Struct, frozen=True):
-    """Something that a run has left."""
+    """A downloadable output of a run: a checkpoint or a file."""
 
     type: Literal["checkpoint", "file"]
     name: str
@@ -95,7 +95,7 @@ _OF_JOB_VIEW = [name for name in RunView.__struct_fields__ if name in JobView.__
 
 
 def run_view(job: Job, view: JobView) -> RunView:
-    """The run of a job."""
+    """Build the API representation of a job's run from the job's view."""
     shared = {name: getattr(view, name) for name in _OF_JOB_VIEW}
     return RunView(
         **shared,
@@ -109,9 +109,13 @@ def run_view(job: Job, view: JobView) -> RunView:
 
 
 def with_only(run: RunView, columns: Sequence[Field]) -> RunView:
-    """The run with no parameters and metrics but these, and its loss."""
-    names = {one.name for one in columns if one.kind is Kind.METRIC} | {run.loss_metric}
-    params = {one.name: param_of(run.params, one.name) for one in columns if one.kind is Kind.PARAM}
+    """Return a copy of the run with only its loss and the parameters and metrics in ``columns``."""
+    names = {column.name for column in columns if column.kind is Kind.METRIC} | {run.loss_metric}
+    params = {
+        column.name: param_of(run.params, column.name)
+        for column in columns
+        if column.kind is Kind.PARAM
+    }
     return replace(
         run,
         params={name: value for name, value in params.items() if value is not None},
@@ -121,9 +125,13 @@ def with_only(run: RunView, columns: Sequence[Field]) -> RunView:
 
 
 def run_detail(job: Job, run: RunView, entries: Sequence[Entry], problem: str | None) -> RunDetail:
-    """A run with its checkpoints and the files among the ``entries`` of its folder."""
+    """Extend a run's view with its committed checkpoints and the files among its folder's ``entries``."""
     path = f"/api/jobs/{job.job_id}"
-    checkpoints = [one for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED]
+    checkpoints = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.status is CheckpointStatus.COMMITTED
+    ]
     files = [entry for entry in entries if entry.blob]
     parts = ("summary", "metrics", "logs", "incidents", "checkpoints", "files")
     return RunDetail(
@@ -137,8 +145,11 @@ def run_detail(job: Job, run: RunView, entries: Sequence[Entry], problem: str | 
 
 
 def _artifacts(path: str, checkpoints: list[Checkpoint], files: list[Entry]) -> Iterator[Artifact]:
-    for one in checkpoints:
-        name, url = one.directory.rpartition("/")[2], f"{path}/checkpoints/{one.step}/export"
-        yield Artifact("checkpoint", name, one.size_bytes, one.step, url)
+    for checkpoint in checkpoints:
+        name, url = (
+            checkpoint.directory.rpartition("/")[2],
+            f"{path}/checkpoints/{checkpoint.step}/export",
+        )
+        yield Artifact("checkpoint", name, checkpoint.size_bytes, checkpoint.step, url)
     for file in files:
         yield Artifact("file", file.path, file.size_bytes, None, f"{path}/files/{quote(file.path)}")

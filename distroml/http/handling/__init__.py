@@ -1,1 +1,1 @@
-"""What route handlers share: the route table, writes, pagination, errors and special responses."""
+"""Shared support for route handlers: the route table, writes, pagination, errors and special responses."""

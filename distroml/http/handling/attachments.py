@@ -1,4 +1,7 @@
-"""Responses that are files to save. No browser shows one as a page, which could then use the API as the dashboard does."""
+"""File download responses.
+
+Their headers stop a browser from rendering the file as a page, which could use the API with the dashboard's rights.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from distroml.http.handling.table import Call
 from distroml.http.server.limits import BYTES_TYPE
 
 WRITE_BYTES = 256 * 1024
-"""A reader must take this much within ``stream_send_timeout_s``."""
+"""The size of one write. A client must accept this much within ``stream_send_timeout_s``."""
 
 
 def attachment(file_name: str, size_bytes: int | None) -> web.StreamResponse:
-    """A response that is yet to be prepared."""
+    """Return an unprepared streaming response with the headers of a file download."""
     plain = re.sub(r"[^A-Za-z0-9 ._=+-]", "_", file_name)
     disposition = f'attachment; filename="{plain}"'
     if plain != file_name:  # RFC 6266
@@ -35,16 +38,16 @@ def attachment(file_name: str, size_bytes: int | None) -> web.StreamResponse:
 
 
 async def send(call: Call, response: web.StreamResponse, data: bytes) -> None:
-    """Write to a reader; one that stands still is dropped, with all that this node holds for it.
+    """Write data to a download, aborting the connection if the client stalls or loses its access.
 
-    So is one whose credentials are no longer accepted.
+    Aborting releases everything that this node has buffered for the client, and raises ConnectionResetError.
     """
     try:
-        for begin in range(0, len(data), WRITE_BYTES):
+        for offset in range(0, len(data), WRITE_BYTES):
             if refusal := call.closing_without_expiry.refusal:
                 raise refusal
             async with asyncio.timeout(call.settings.stream_send_timeout_s):
-                await response.write(data[begin : begin + WRITE_BYTES])
+                await response.write(data[offset : offset + WRITE_BYTES])
     except (TimeoutError, DistroMLError):
         if call.request.transport is not None:
             call.request.transport.abort()

@@ -1,4 +1,4 @@
-"""The JSON of one job. Clients poll it, so it is made again only when something that it shows has changed."""
+"""A cache of jobs serialized as JSON. Clients poll jobs, so a body is rebuilt only when its inputs change."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from distroml.model.reports import NodeReport
 from distroml.runtime.history.newest import Newest
 
 MAX_BYTES = 64 * 1024 * 1024
-"""Capacity for about 15,000 ended jobs. Beyond it, the body that was made longest ago is dropped."""
+"""The size limit of the cache, enough for about 15,000 finished jobs. The oldest body is evicted first."""
 
 
 class _Kept(Struct, frozen=True, gc=False):
-    """A body, and all that it was made from."""
+    """A cache entry: a serialized job and the inputs that it was built from."""
 
     job: Job
     level: int
     waits_for: str | None
     nodes: tuple[str, ...]
-    """Those whose reports it shows."""
+    """The nodes whose reports contribute to the body."""
     view: views.JobView | None = None
-    """Kept while there are such nodes: a report changes only a few of its fields."""
+    """The view, retained while ``nodes`` is not empty, because a report changes only a few of its fields."""
     observed: object = None
     body: bytes = b""
 
     @property
     def size_bytes(self) -> int:
-        """The job counts too, since it stays in memory here after it was removed."""
+        """The size of the entry, including the job record, which the entry keeps alive after the job's removal."""
         return len(self.body) + self.job.size_bytes
 
 
 class JobBodies:
-    """A job looks the same to all who may read it, so they share its body."""
+    """A cache of serialized job views. All callers share it, since a job looks the same to every reader."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -47,31 +47,36 @@ class JobBodies:
         self._size_bytes = 0
 
     def of(self, job: Job, newest: Newest, *, keep: bool = True) -> bytes:
-        """The encoded ``views.job_view``. Without ``keep`` it pushes no other body out, as those of a sweep would."""
+        """Return the job's view as JSON, from the cache if it is current.
+
+        With ``keep=False`` a new body is not cached, so that a scan of many jobs evicts nothing.
+        """
         services = self._services
         level = services.state().level
         waits_for = services.waiting().get(job.job_id) if job.status in WAITING else None
-        kept = self._kept.get(job.job_id)
-        if not (kept and kept.job is job and kept.level == level and kept.waits_for == waits_for):
-            kept = _Kept(job, level, waits_for, _nodes_of(job))
+        entry = self._kept.get(job.job_id)
+        if not (
+            entry and entry.job is job and entry.level == level and entry.waits_for == waits_for
+        ):
+            entry = _Kept(job, level, waits_for, _nodes_of(job))
         observed: object = newest
         reports: list[NodeReport | None] = []
-        if kept.nodes:
-            reports += map(services.newest_report, kept.nodes)
-            versions = [one and (one.incarnation, one.sequence) for one in reports]
-            observed = (newest, versions, int(time.time()))  # the time enters the estimate
-        if kept.observed != observed:
-            view = _view(kept, reports, newest)
+        if entry.nodes:
+            reports += map(services.newest_report, entry.nodes)
+            versions = [report and (report.incarnation, report.sequence) for report in reports]
+            observed = (newest, versions, int(time.time()))  # the ETA depends on the time
+        if entry.observed != observed:
+            view = _view(entry, reports, newest)
             body = msgspec.json.encode(view)
-            kept = replace(kept, view=view if kept.nodes else None, observed=observed, body=body)
+            entry = replace(entry, view=view if entry.nodes else None, observed=observed, body=body)
             if keep:
-                self._keep(kept)
-        return kept.body
+                self._keep(entry)
+        return entry.body
 
-    def _keep(self, kept: _Kept) -> None:
-        before = self._kept.pop(kept.job.job_id, None)
-        self._kept[kept.job.job_id] = kept
-        self._size_bytes += kept.size_bytes - (before.size_bytes if before else 0)
+    def _keep(self, entry: _Kept) -> None:
+        previous = self._kept.pop(entry.job.job_id, None)
+        self._kept[entry.job.job_id] = entry
+        self._size_bytes += entry.size_bytes - (previous.size_bytes if previous else 0)
         while self._size_bytes > MAX_BYTES:
             self._size_bytes -= self._kept.popitem(last=False)[1].size_bytes
 
@@ -81,15 +86,15 @@ def _nodes_of(job: Job) -> tuple[str, ...]:
     return tuple({member.node for member in generation.members}) if generation else ()
 
 
-def _view(kept: _Kept, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
-    job, now = kept.job, time.time()
+def _view(entry: _Kept, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
+    job, now = entry.job, time.time()
     facts = {
         (fact.job_id, fact.generation, fact.rank, report.node): fact
         for report in filter(None, reports)
         for fact in report.workers
         if fact.job_id == job.job_id
     }
-    if kept.view is not None:
-        return replace(kept.view, **views.progress_of(job, facts, newest, now, kept.level))
-    waiting = {job.job_id: kept.waits_for or ""}
-    return views.job_view(job, facts, newest, now, lambda: waiting, kept.level)
+    if entry.view is not None:
+        return replace(entry.view, **views.progress_of(job, facts, newest, now, entry.level))
+    waiting = {job.job_id: entry.waits_for or ""}
+    return views.job_view(job, facts, newest, now, lambda: waiting, entry.level)

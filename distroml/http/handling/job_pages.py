@@ -1,4 +1,4 @@
-"""Lists of jobs: the parameters that choose among them, and their pages."""
+"""Filtering and pagination of job lists."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from distroml.runtime.history.newest import Newest
 from distroml.spec.labels import MAX_TAGS, Group, split_tag
 
 TURN_S = 0.005
-"""How long a walk over jobs goes on before the event loop gets its turn."""
+"""How long an iteration over jobs may run before it yields to the event loop."""
 JOBS_PER_QUERY = 512
-"""Jobs whose newest values are asked for together."""
+"""The number of jobs whose latest metrics are fetched in one query."""
 _NOT_READ = Newest()
 STATUSES = (*(status.value for status in JobStatus), STOPPED)
 
@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 
 
 class JobsQuery(Read, frozen=True, kw_only=True):
-    """Parameters that choose among jobs."""
+    """Query parameters that filter jobs."""
 
     status: Annotated[
         tuple[str, ...],
@@ -59,7 +59,7 @@ class JobsQuery(Read, frozen=True, kw_only=True):
 
 
 class ListQuery(JobsQuery, frozen=True, kw_only=True):
-    """Parameters of a list of jobs."""
+    """Query parameters that filter and paginate a list of jobs."""
 
     evicted: Annotated[
         bool,
@@ -75,7 +75,7 @@ class ListQuery(JobsQuery, frozen=True, kw_only=True):
 
 
 def selected(call: Call, query: JobsQuery, *, evicted: bool = False) -> list[Job]:
-    """The jobs that the query chooses among those that the caller may read, newest first."""
+    """Return the jobs that match the query and are visible to the caller, newest first."""
     selection = Selection(
         statuses=statuses(query.status),
         name=query.name,
@@ -85,24 +85,24 @@ def selected(call: Call, query: JobsQuery, *, evicted: bool = False) -> list[Job
     )
     state = call.services.state()
     jobs = state.evicted_jobs() if evicted else state.jobs.values()
-    found = jobs if selection == _EVERY_JOB else filter(selection.matches, jobs)
-    return sorted(found, key=attrgetter("submit_index"), reverse=True)
+    matches = jobs if selection == _EVERY_JOB else filter(selection.matches, jobs)
+    return sorted(matches, key=attrgetter("submit_index"), reverse=True)
 
 
 def page_of(call: Call, query: ListQuery) -> tuple[list[Job], str | None]:
-    """One page of jobs, and the cursor of the next if there is one."""
-    found = selected(call, query, evicted=query.evicted)
-    if not found and query.name:
-        found = [job for job in selected(call, query, evicted=True) if job.name == query.name]
+    """Return one page of matching jobs, and the cursor of the next page if there is one."""
+    matches = selected(call, query, evicted=query.evicted)
+    if not matches and query.name:
+        matches = [job for job in selected(call, query, evicted=True) if job.name == query.name]
     if query.cursor is not None:
         before = _submit_index(query.cursor)
-        found = [job for job in found if job.submit_index < before]
-    page = found[: query.limit]
-    return page, encode_cursor(b"j%d" % page[-1].submit_index) if len(found) > len(page) else None
+        matches = [job for job in matches if job.submit_index < before]
+    page = matches[: query.limit]
+    return page, encode_cursor(b"j%d" % page[-1].submit_index) if len(matches) > len(page) else None
 
 
 async def in_turns(jobs: Iterable[_T]) -> AsyncIterator[_T]:
-    """The jobs, or other items, one by one, letting other tasks run every ``TURN_S``."""
+    """Iterate over jobs or other items, yielding to the event loop every ``TURN_S``."""
     until_s = time.monotonic() + TURN_S
     for job in jobs:
         yield job
@@ -118,19 +118,19 @@ async def with_newest(
     *,
     one_of_many: bool = False,
 ) -> AsyncIterator[tuple[Job, Newest]]:
-    """Each job with its newest values, in turns; with none if ``reads`` says so."""
-    left = iter(jobs)
-    while some := list(islice(left, JOBS_PER_QUERY)):
-        read = list(filter(reads, some))
-        found = await newest_of_all(call, read, one_of_many=one_of_many)
-        by_id = {job.job_id: newest for job, newest in zip(read, found, strict=True)}
-        async for job in in_turns(some):
+    """Yield each job with its latest metrics, fetched in batches. They are empty where ``reads`` returns False."""
+    remaining = iter(jobs)
+    while batch := list(islice(remaining, JOBS_PER_QUERY)):
+        to_read = list(filter(reads, batch))
+        results = await newest_of_all(call, to_read, one_of_many=one_of_many)
+        by_id = {job.job_id: newest for job, newest in zip(to_read, results, strict=True)}
+        async for job in in_turns(batch):
             yield job, by_id.get(job.job_id, _NOT_READ)
         await asyncio.sleep(0)
 
 
 async def with_views(call: Call, jobs: Iterable[Job]) -> AsyncIterator[tuple[Job, JobView]]:
-    """Each job with its document, in turns."""
+    """Yield each job with its API view, without blocking the event loop for long."""
     services = call.services
     facts, level = facts_of(services.observed()), services.state().level
     async for job, newest in with_newest(call, jobs):
@@ -138,7 +138,7 @@ async def with_views(call: Call, jobs: Iterable[Job]) -> AsyncIterator[tuple[Job
 
 
 def statuses(given: Sequence[str], known: Sequence[str] = STATUSES) -> tuple[str, ...]:
-    """The statuses in some comma lists. Raises InvalidRequest for one that is not ``known``."""
+    """Parse comma-separated lists of statuses. Raises InvalidRequest for a status that is not in ``known``."""
     names = {name.strip().upper() for part in given for name in part.split(",")}
     if not names.issubset(known):
         raise InvalidRequest(
@@ -149,12 +149,12 @@ def statuses(given: Sequence[str], known: Sequence[str] = STATUSES) -> tuple[str
 
 
 def encode_cursor(place: bytes) -> str:
-    """A place in a list as text for a URL."""
+    """Encode a position in a list as a URL-safe cursor."""
     return base64.urlsafe_b64encode(place).rstrip(b"=").decode()
 
 
 def decode_cursor(text: str) -> bytes:
-    """The inverse of ``encode_cursor``; empty for other text."""
+    """Decode a cursor from ``encode_cursor``, or return empty bytes if it is malformed."""
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except ValueError:
@@ -162,9 +162,9 @@ def decode_cursor(text: str) -> bytes:
 
 
 def _submit_index(cursor: str) -> int:
-    place = decode_cursor(cursor)
-    if place[:1] != b"j" or not place[1:].isdigit() or len(place) > 20:
+    position = decode_cursor(cursor)
+    if position[:1] != b"j" or not position[1:].isdigit() or len(position) > 20:
         raise InvalidRequest(
             "The cursor is not a next_cursor that this API returned.", field="cursor"
         )
-    return int(place[1:])
+    return int(position[1:])

@@ -1,8 +1,8 @@
-"""The errors that a request can get outside its handler: one rule for each layer that it passes.
+"""The errors that each route can return, for the OpenAPI document.
 
-A route names only its own errors. What the guards, the limits, the reading of the body and the log
-may refuse is derived here from what the route is, so that the document cannot leave it out. The
-tests check every response of their servers against the document.
+A route lists only its handler's errors. Errors from guards, limits, body parsing and the Raft log are derived here from
+the route's properties, so that the document cannot omit them. The tests check every response of their servers against
+the document.
 """
 
 from __future__ import annotations
@@ -32,31 +32,34 @@ from distroml.http.server.problems import (
 )
 
 Refusal = type[DistroMLError] | Explanation
-"""Both have ``status``, ``slug`` and ``title``."""
+"""A type of error response. Both alternatives have ``status``, ``slug`` and ``title``."""
 
 _ANY = (InvalidRequest, DistroMLError, FORBIDDEN, MISDIRECTED, UNSUPPORTED_EXPECTATION)
-"""From the parser, the guards and defects."""
+"""Errors that any route can return, caused by the HTTP parser, the guards or bugs."""
 _WITH_CREDENTIALS = (Unauthorized, PermissionDenied, TooManyRequests, Unavailable)
-"""From ``admission``; the last while the node catches up, and where a read cannot be confirmed."""
+"""Errors from ``admission``. Unavailable occurs while the node catches up or cannot confirm a read."""
 _WITH_BODY = (REQUEST_TIMEOUT, BodyTooLarge, UnsupportedMedia, InvalidSpec)
-"""From ``limits.read_body`` and ``limits.read_nothing``."""
+"""Errors from ``limits.read_body`` and ``limits.read_nothing``."""
 _WITH_LOG = (Unavailable, OutcomeUnknown, Conflict, InvalidSpec)
-"""From a proposal: it may find no leader, be refused, or not fit into the log."""
+"""Errors from proposing a command, which may find no leader, be rejected, or be too large for the log."""
 
 
 def refusals(route: Route) -> tuple[Refusal, ...]:
-    """All that may be refused at ``route``, in no order. A cluster can get accounts while its nodes run."""
-    found: list[Refusal] = [*_ANY, *route.errors]
+    """Return every error that a route can respond with, in no particular order.
+
+    Authentication errors are included even without accounts, since those can be enabled while the nodes run.
+    """
+    errors: list[Refusal] = [*_ANY, *route.errors]
     if route.access is not Access.PUBLIC:
-        found += _WITH_CREDENTIALS
+        errors += _WITH_CREDENTIALS
     if "{" in route.path:
-        found.append(NotFound)
+        errors.append(NotFound)
     if route.gated or route.rate_limited:
-        found.append(TooManyRequests)
+        errors.append(TooManyRequests)
     if route.method != "GET":
-        found += _WITH_BODY
+        errors += _WITH_BODY
     if route.write or route.proposes:
-        found += _WITH_LOG
+        errors += _WITH_LOG
     if route.write:
-        found.append(KeyReused)
-    return tuple(dict.fromkeys(found))
+        errors.append(KeyReused)
+    return tuple(dict.fromkeys(errors))

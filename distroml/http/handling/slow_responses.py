@@ -1,8 +1,7 @@
-"""Responses that take longer than a client waits for the first byte.
+"""Keep-alive for JSON responses that take longer than a client waits for the first byte.
 
-JSON may begin with white space: while the work continues, a space is sent now and then, so that the client knows that this
-node lives. Once that has begun the status is 200; an error that comes later is a problem document in the body, and its
-``status`` member is what counts.
+JSON may start with whitespace, so a space is sent periodically while the work continues. The status is then already
+200. A later error is sent as a problem document in the body, whose ``status`` member is authoritative.
 """
 
 from __future__ import annotations
@@ -21,35 +20,35 @@ from distroml.http.server import limits, problems
 from distroml.http.server.connections import begin_stream
 
 FIRST_WORD_S = 1.0
-"""A response that is ready within this time is sent normally."""
+"""The delay before keep-alives start. A response that is ready sooner is sent normally."""
 BEAT_S = 2.0
 MAX_WORK_S = 4 * 3600.0
 
 
 async def respond_with_keepalive(call: Call, work: Coroutine[Any, Any, Any]) -> web.StreamResponse:
-    """The JSON of what ``work`` returns, however long that takes within ``MAX_WORK_S``."""
-    doing = asyncio.create_task(work)
+    """Run ``work`` for up to ``MAX_WORK_S`` and respond with its result as JSON, sending keep-alives meanwhile."""
+    task = asyncio.create_task(work)
     try:
-        await asyncio.wait([doing], timeout=FIRST_WORD_S)
-        if doing.done():
-            return json_response(doing.result())
-        return await _beating(call, doing)
+        await asyncio.wait([task], timeout=FIRST_WORD_S)
+        if task.done():
+            return json_response(task.result())
+        return await _beating(call, task)
     finally:
-        await cancel_all([doing])
+        await cancel_all([task])
 
 
-async def _beating(call: Call, doing: asyncio.Task[Any]) -> web.StreamResponse:
+async def _beating(call: Call, task: asyncio.Task[Any]) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": limits.JSON_TYPE})
     await begin_stream(call.request, response)
     closing = asyncio.create_task(call.closing_without_expiry.wait())
     try:
         async with asyncio.timeout(MAX_WORK_S):
-            while not doing.done() and not closing.done():
+            while not task.done() and not closing.done():
                 await response.write(b" ")
                 await asyncio.wait(
-                    [doing, closing], timeout=BEAT_S, return_when=asyncio.FIRST_COMPLETED
+                    [task, closing], timeout=BEAT_S, return_when=asyncio.FIRST_COMPLETED
                 )
-        body = _body(call.request, doing)
+        body = _body(call.request, task)
     except TimeoutError:
         body = _problem(call.request, DistroMLError(f"It was not done within {MAX_WORK_S:g} s."))
     finally:
@@ -57,15 +56,15 @@ async def _beating(call: Call, doing: asyncio.Task[Any]) -> web.StreamResponse:
     if body is not None:
         await response.write_eof(body)
     elif call.request.transport is not None:
-        call.request.transport.close()  # the client asks again, at another node if this one stops
+        call.request.transport.close()  # the client retries, at another node if this one stops
     return response
 
 
-def _body(request: web.Request, doing: asyncio.Task[Any]) -> bytes | None:
-    if not doing.done():
+def _body(request: web.Request, task: asyncio.Task[Any]) -> bytes | None:
+    if not task.done():
         return None
     try:
-        return msgspec.json.encode(doing.result())
+        return msgspec.json.encode(task.result())
     except DistroMLError as error:
         return _problem(request, error)
     except Exception as error:

@@ -1,7 +1,7 @@
-"""The route table as data: one record says how to serve a path and how to describe it.
+"""The types that declare routes, and helpers for their handlers.
 
-``app`` registers every ``Route``; ``openapi`` describes the same list. A path that is not in the table does not
-exist, and none is served that the document leaves out.
+``app`` serves the list of ``Route`` records and ``openapi`` documents the same list, so no served path can be missing
+from the document.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _NOTHING_YET = Newest()
 
 
 class Access(StrEnum):
-    """Who may use a route.
+    """The access level that a route requires.
 
-    A role counts in the project of the path's job, or in the project that the path names. On other
-    paths it has to be held in some project, and the handler asks ``project_of`` for the one that is meant.
+    A role must be held in the project of the path's job, or in the project that the path names. On other paths it must
+    be held in at least one project, and the handler calls ``project_of`` to check the specific one.
     """
 
     PUBLIC = "public"
@@ -53,7 +53,7 @@ class Access(StrEnum):
 
 
 class Shared(Struct, frozen=True, kw_only=True):
-    """What all requests of one server share."""
+    """The state shared by all requests of one HTTP server."""
 
     requests: Gate
     streams: Gate
@@ -65,18 +65,18 @@ class Shared(Struct, frozen=True, kw_only=True):
 
 
 class Call(Struct, frozen=True):
-    """One request in the hands of a handler."""
+    """The context passed to a route handler: the request, its caller and the node's services."""
 
     request: web.Request
     scope: ScopedServices
     shared: Shared
     caller: Caller
     address: str
-    """The client's, also behind a trusted proxy."""
+    """The client's address, resolved through trusted proxies."""
 
     @property
     def services(self) -> Services:
-        """The node as the caller may see it."""
+        """The node's services, restricted to the caller's projects."""
         return self.scope
 
     @property
@@ -86,12 +86,15 @@ class Call(Struct, frozen=True):
 
     @property
     def closing(self) -> Closing:
-        """Set once the node shuts down, or the caller's credentials are no longer accepted."""
+        """A signal that is set when the node shuts down or the caller's credentials are no longer accepted."""
         return self.shared.lasting.closing(self.request, self.caller)
 
     @property
     def closing_without_expiry(self) -> Closing:
-        """``closing`` for a response that cannot be resumed: a provider's token may live shorter than it takes."""
+        """The ``closing`` signal, but ignoring the caller's expiry time.
+
+        This is for responses that cannot be resumed, which may outlast an identity provider's short-lived token.
+        """
         return self.shared.lasting.closing(self.request, replace(self.caller, expires_at=None))
 
     @property
@@ -100,12 +103,12 @@ class Call(Struct, frozen=True):
 
     @property
     def job_id(self) -> str:
-        """The job id of the path, checked for form only."""
+        """The job id in the request's path. Only its syntax is validated."""
         return limits.job_id_of(self.request)
 
     @property
     def now(self) -> float:
-        """Unix seconds."""
+        """The current Unix time in seconds."""
         return time.time()
 
 
@@ -120,47 +123,47 @@ class ResponseSpec(Struct, frozen=True):
 
 
 class Route(Struct, frozen=True, kw_only=True):
-    """A method on a path, its handler and its description."""
+    """An API endpoint: its method and path, handler, access rules and OpenAPI description."""
 
     method: str
     path: str
     name: str
-    """operationId; also the label in ``/metrics``."""
+    """The OpenAPI operationId, which is also the route's label in ``/metrics``."""
     summary: str
     handler: Callable[[Call, Any], Awaitable[web.StreamResponse]]
-    """Called with the query Struct as its second argument."""
+    """The handler, called with the ``Call`` and the parsed query Struct."""
     responses: tuple[ResponseSpec, ...]
     tag: str
     access: Access
     parameters: dict[str, Any] = {}
-    """Types of the parameters in the path, for the description; those left out are strings."""
+    """The types of the path parameters, for OpenAPI. Unlisted parameters are strings."""
     query: type[Query] = Query
     body: Any = None
     """Struct of the JSON request body."""
     body_required: bool = True
-    """False: none is as good as an empty object."""
+    """Whether the body is required. If not, a missing body is treated as an empty object."""
     takes_bytes: bool = False
-    """The body is a stream of bytes, not JSON."""
+    """Whether the request body is a byte stream instead of JSON."""
     write: bool = False
-    """Takes an Idempotency-Key and needs the log."""
+    """Whether the route writes to the Raft log and accepts an Idempotency-Key."""
     proposes: bool = False
-    """Needs the log without taking a key: repeating it changes nothing."""
+    """Whether the route writes to the Raft log but needs no key, because it is idempotent."""
     errors: tuple[type[DistroMLError], ...] = ()
-    """The handler's own errors; ``refusals`` adds what may be refused around its handler."""
+    """The errors that the handler raises. ``refusals`` adds those of the surrounding layers."""
     gated: bool = True
-    """Counts against ``requests_max``; probes and streams do not."""
+    """Whether requests count against ``requests_max``. Probes and streams do not."""
     probe: bool = False
-    """For monitoring: served while the node catches up after its start."""
+    """Whether this is a monitoring route, which is served even while a starting node catches up."""
     stale_ok: bool = False
-    """Needed during an outage: goes by the tokens last known, however long the node is cut off."""
+    """Whether the route is needed in an outage, so that a partitioned node trusts its last known tokens."""
     rate_limited: bool = True
-    """False where a refusal would pass for a death: probes and heartbeats."""
+    """Whether rate limits apply. Probes and heartbeats are exempt, as a rejection would look like a failure."""
     head: bool = True
-    """A GET also serves HEAD."""
+    """Whether a GET route also serves HEAD."""
 
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:
-    """A JSON response of anything msgspec encodes; NaN and infinities become null."""
+    """Return a JSON response with any body that msgspec can encode. NaN and infinities become null."""
     response = web.Response(body=msgspec.json.encode(body), status=status, content_type=JSON_TYPE)
     for name, value in headers.items():
         response.headers[name.replace("_", "-")] = value
@@ -168,10 +171,10 @@ def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Respon
 
 
 def job_of(call: Call) -> Job:
-    """The job that the path names, even if it was evicted.
+    """Return the job named in the request's path, even if it was evicted.
 
     Raises:
-        NotFound: there is none of that id.
+        NotFound: the caller can see no job with that id.
     """
     job_id = call.request.match_info["job_id"]
     job = call.scope.job(job_id) or call.services.state().known_job(job_id)
@@ -181,21 +184,24 @@ def job_of(call: Call) -> Job:
 
 
 def file_owner_of(call: Call) -> Job:
-    """Find the record that lists the files of the path's job, even if that was removed. Raises as ``job_of``."""
+    """Return the record that lists the files of the path's job, even after its removal, or raise NotFound."""
     state = call.services.state()
     if (job := state.file_owner(call.job_id)) is not None:
         return job
-    if (left := state.leftovers.get(call.job_id)) is not None and left.size_bytes:
+    if (leftover := state.leftovers.get(call.job_id)) is not None and leftover.size_bytes:
         raise NotFound(
             f"Job '{call.job_id}' was removed by an earlier version, which kept no list of its files. An administrator "
-            f"makes its checkpoints readable with 'distroml checkpoint import {left.store} --job {call.job_id}'.",
+            f"makes its checkpoints readable with 'distroml checkpoint import {leftover.store} --job {call.job_id}'.",
             field="job_id",
         )
     return job_of(call)
 
 
 def project_of(call: Call, role: Role, named: str | None) -> str:
-    """The project that a request means: the named one, else the only one where the caller has ``role``, else the default.
+    """Return the project that a request applies to, checking that the caller has ``role`` in it.
+
+    If none is named, this is the default project if the caller has the role there, and otherwise the only project in
+    which the caller has it.
 
     Raises:
         NotFound: there is no such project, or the caller is no member of it.
@@ -203,24 +209,29 @@ def project_of(call: Call, role: Role, named: str | None) -> str:
     """
     caller, state = call.caller, call.services.state()
     if named is None and not caller.may(role, DEFAULT_PROJECT):
-        own = [name for name in state.projects if caller.may(role, name)]
-        if not own:
+        candidates = [name for name in state.projects if caller.may(role, name)]
+        if not candidates:
             raise PermissionDenied(
                 f"This needs the role '{role}', which you have in no project; ask an administrator."
             )
-        if len(own) > 1:
+        if len(candidates) > 1:
             raise NotFound(
-                f"Name a project. You have the role '{role}' in: {', '.join(own)}.",
+                f"Name a project. You have the role '{role}' in: {', '.join(candidates)}.",
                 field="project",
             )
-        return own[0]
+        return candidates[0]
     name = named or DEFAULT_PROJECT
     check_project_role(caller, role, name, state)
     return name
 
 
 def check_project_role(caller: Caller, role: Role, name: str, state: ClusterState) -> None:
-    """Raises as ``project_of``, unless the caller has ``role`` in that project."""
+    """Check that the caller has ``role`` in a project.
+
+    Raises:
+        NotFound: the project does not exist, or the caller is not a member.
+        PermissionDenied: the caller is a member with a lower role.
+    """
     if state.project(name) is None or not caller.may(Role.READ, name):
         raise NotFound(
             f"There is no project '{name[:100]}'; 'distroml project ls' lists yours.",
@@ -233,7 +244,7 @@ def check_project_role(caller: Caller, role: Role, name: str, state: ClusterStat
 
 
 async def newest_of(call: Call, job: Job) -> Newest:
-    """What a job's rank 0 reported last (``History.newest``); nothing before it started."""
+    """Return the latest metrics that a job's rank 0 reported. They are empty before the job starts."""
     if not job.started_at:
         return _NOTHING_YET
     return await call.services.history.newest(job.job_id)
@@ -242,7 +253,7 @@ async def newest_of(call: Call, job: Job) -> Newest:
 async def newest_of_all(
     call: Call, jobs: Sequence[Job], *, one_of_many: bool = False
 ) -> list[Newest]:
-    """The same for several jobs, in one query if this node has to ask another."""
+    """Return the latest metrics of several jobs, in a single query if another node stores them."""
     started = [job.job_id for job in jobs if job.started_at]
-    found = iter(await call.services.history.newest_of_all(started, one_of_many=one_of_many))
-    return [next(found) if job.started_at else _NOTHING_YET for job in jobs]
+    results = iter(await call.services.history.newest_of_all(started, one_of_many=one_of_many))
+    return [next(results) if job.started_at else _NOTHING_YET for job in jobs]

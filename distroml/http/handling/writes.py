@@ -1,4 +1,4 @@
-"""The steps that all writes share: read the body, name the request for retries, propose, report the outcome."""
+"""The steps that all write routes share: parse the body, identify retries, propose, and check the outcome."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _Body = TypeVar("_Body", bound=Struct)
 
 
 async def body_as(call: Call, kind: type[_Body]) -> _Body:
-    """The JSON body as ``kind``; none is as good as an empty object.
+    """Read the JSON request body and decode it as ``kind``. A missing body is treated as an empty object.
 
     Raises:
-        InvalidRequest: it is no JSON, or of another shape; names the field.
+        InvalidRequest: the body is not JSON or does not match ``kind``. The error names the invalid field.
     """
     body = await limits.read_body(call.request, call.settings)
     try:
@@ -46,21 +46,21 @@ def _wrong_shape(message: str, kind: type[Struct]) -> InvalidRequest:
 
 
 def request_digest(what: str, body: bytes = b"") -> str:
-    """What a request with a repeated Idempotency-Key must match."""
+    """Return the hash of a request, which a retry with the same Idempotency-Key must match."""
     return hashlib.sha256(what.encode(errors="surrogatepass") + b"\n" + body).hexdigest()
 
 
-def write_fields(call: Call, wish: object = None) -> dict[str, Any]:
-    """``key`` and ``request_sha256`` for a command, from the request and its decoded body."""
-    request, body = call.request, msgspec.json.encode(wish, order="deterministic")
+def write_fields(call: Call, body: object = None) -> dict[str, Any]:
+    """Return a command's ``key`` and ``request_sha256`` fields, given the request and its decoded body."""
+    request, encoded = call.request, msgspec.json.encode(body, order="deterministic")
     return {
         "key": limits.idempotency_key(request),
-        "request_sha256": request_digest(f"{request.method} {request.path_qs}", body),
+        "request_sha256": request_digest(f"{request.method} {request.path_qs}", encoded),
     }
 
 
 def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
-    """What a command about one job takes from a request without a body.
+    """Return a job command's ``key``, ``request_sha256`` and ``job_id`` fields for a request without a body.
 
     Args:
         path: the part after the job's path.
@@ -73,17 +73,17 @@ def write_of(call: Call, method: str, path: str = "") -> dict[str, Any]:
 
 
 async def proposed(call: Call, command: AnyCommand) -> Outcome:
-    """Put a command into the log. Raises the error that it was refused with."""
+    """Propose a command to the Raft log and return its outcome, or raise the error that it was rejected with."""
     return accepted(await call.services.propose(command, call.settings.write_timeout_s))
 
 
 def accepted(outcome: Outcome) -> Outcome:
-    """The outcome of a write. Raises the error that it stands for where it was refused."""
+    """Return the outcome of a write, or raise the corresponding error if the write was rejected."""
     if outcome.error:
         raise from_outcome(outcome.error, outcome.detail)
     return outcome
 
 
 def replayed(outcome: Outcome | None) -> dict[str, str]:
-    """The header that marks a replayed request."""
+    """Return the ``Idempotent-Replayed`` header if the outcome was replayed, and no headers otherwise."""
     return {REPLAYED_HEADER: "true"} if outcome is not None and outcome.replayed else {}

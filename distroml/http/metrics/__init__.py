@@ -1,1 +1,1 @@
-"""What a node reports to Prometheus."""
+"""The Prometheus metrics that a node exports."""

@@ -1,4 +1,7 @@
-"""Metrics of GPUs. Temperatures, power and the like are left to DCGM's exporter, whose ``UUID`` is ``gpu`` here."""
+"""Prometheus metrics of GPUs.
+
+Temperature, power and the like are left to DCGM's exporter, whose ``UUID`` label matches the ``gpu`` label here.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,10 @@ _GPU_LABELS = ("node", "gpu", "index")
 
 
 def gpu_metrics(services: Services) -> Iterator[Metric]:
-    """Of nodes that are not gone. A GPU's job is named only to those who may see it."""
+    """Yield metrics for the GPUs of nodes that are not ``GONE``. Job labels are empty for hidden jobs."""
     state = services.state()
-    listed = gpu_list(state, services.observed())
-    info, health, drained, in_use, total, used, use, errors = (
+    inventory = gpu_list(state, services.observed())
+    info, health, drained, in_use, total, used, utilization, errors = (
         GaugeMetricFamily(f"distroml_gpu_{name}", help_, labels=(*_GPU_LABELS, *more))
         for name, help_, more in (
             ("info", "The model of a GPU.", ("model",)),
@@ -31,35 +34,45 @@ def gpu_metrics(services: Services) -> Iterator[Metric]:
             ("uncorrectable_ecc_errors", "Since its last reset.", ()),
         )
     )
-    for gpu in listed.gpus:
+    for gpu in inventory.gpus:
         if state.nodes[gpu.node].status in GONE:
             continue
-        own = (gpu.node, gpu.uuid, str(gpu.index))
+        gpu_labels = (gpu.node, gpu.uuid, str(gpu.index))
         job = state.jobs.get(gpu.job_id or "")
-        user = (*job_labels(job), str(gpu.rank)) if job else ("",) * (len(JOB_LABELS) + 1)
-        info.add_metric((*own, gpu.model), 1.0)
-        health.add_metric((*own, gpu.state.value), 1.0)
-        drained.add_metric(own, float(gpu.drained))
-        in_use.add_metric(own, float(gpu.in_use))
+        rank_labels = (*job_labels(job), str(gpu.rank)) if job else ("",) * (len(JOB_LABELS) + 1)
+        info.add_metric((*gpu_labels, gpu.model), 1.0)
+        health.add_metric((*gpu_labels, gpu.state.value), 1.0)
+        drained.add_metric(gpu_labels, float(gpu.drained))
+        in_use.add_metric(gpu_labels, float(gpu.in_use))
         if gpu.memory_bytes is not None:
-            total.add_metric(own, gpu.memory_bytes)
+            total.add_metric(gpu_labels, gpu.memory_bytes)
         if gpu.memory_used_bytes is not None:
-            used.add_metric((*own, *user), gpu.memory_used_bytes)
+            used.add_metric((*gpu_labels, *rank_labels), gpu.memory_used_bytes)
         if gpu.utilization_percent is not None:
-            use.add_metric((*own, *user), gpu.utilization_percent / 100)
+            utilization.add_metric((*gpu_labels, *rank_labels), gpu.utilization_percent / 100)
         if gpu.ecc_errors is not None:
-            errors.add_metric(own, gpu.ecc_errors)
-    yield from (info, health, drained, in_use, total, used, use, errors, _failing(listed))
+            errors.add_metric(gpu_labels, gpu.ecc_errors)
+    yield from (
+        info,
+        health,
+        drained,
+        in_use,
+        total,
+        used,
+        utilization,
+        errors,
+        _failing(inventory),
+    )
 
 
-def _failing(listed: GpuList) -> Metric:
+def _failing(inventory: GpuList) -> Metric:
     gauge = GaugeMetricFamily(
         "distroml_node_gpu_query_failing",
         "1 where a node with GPUs gets no response from their driver.",
         labels=("node",),
     )
-    with_gpus = {gpu.node for gpu in listed.gpus}
-    for node in listed.nodes:
+    with_gpus = {gpu.node for gpu in inventory.gpus}
+    for node in inventory.nodes:
         if node.name in with_gpus and node.status not in GONE:
             gauge.add_metric((node.name,), float(bool(node.problem)))
     return gauge

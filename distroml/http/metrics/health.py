@@ -1,4 +1,4 @@
-"""Metrics of failures that do not crash, from the replicated state."""
+"""Prometheus metrics of anomalies (failures that crash nothing), read from the replicated state."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ MAX_REASON_BYTES = 300
 
 
 def node_marks(state: ClusterState, now: float) -> Metric:
-    """Jobs of all projects contribute to it."""
+    """Return a gauge of the unexpired anomalies attributed to each node, across all projects."""
     gauge = GaugeMetricFamily(
         "distroml_node_marks",
         "Anomalies that are blamed on a node, until they expire. Absent if there is none.",
         labels=("node", "kind"),
     )
     for name, node in sorted(state.nodes.items()):
-        for kind, count in Counter(one.kind for one in node.failures.marks_at(now)).items():
+        for kind, count in Counter(mark.kind for mark in node.failures.marks_at(now)).items():
             gauge.add_metric((name, kind.value), count)
     return gauge
 
 
 def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:
-    """Of the ``shown_jobs``. Most jobs never have an anomaly, and so no series here."""
+    """Yield the anomaly metrics of the given jobs. Most jobs never have an anomaly, and so have no series."""
     counts = CounterMetricFamily(
         "distroml_job_anomalies", "What health checks have found.", labels=(*JOB_LABELS, "kind")
     )
@@ -52,10 +52,18 @@ def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:
         labels = job_labels(job)
         for kind, count in job.health.counts.items():
             counts.add_metric((*labels, kind.value), count)
-        by_kind = {one.cause.kind: one for one in job.all_incidents if one.cause.kind in ANOMALIES}
-        for kind, one in by_kind.items():
-            told = (kind.value, one.cause.node or "", shortened(one.reason, MAX_REASON_BYTES))
-            newest.add_metric((*labels, *told), one.observed_at)
+        by_kind = {
+            incident.cause.kind: incident
+            for incident in job.all_incidents
+            if incident.cause.kind in ANOMALIES
+        }
+        for kind, incident in by_kind.items():
+            cause_labels = (
+                kind.value,
+                incident.cause.node or "",
+                shortened(incident.reason, MAX_REASON_BYTES),
+            )
+            newest.add_metric((*labels, *cause_labels), incident.observed_at)
         if ranges := skipped_steps(job):
             skipped.add_metric(labels, step_ranges.count(ranges))
         if audits_everything(job):

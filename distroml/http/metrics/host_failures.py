@@ -8,7 +8,7 @@ from distroml.consensus.state import ClusterState
 
 
 def set_aside(state: ClusterState) -> Metric:
-    """Jobs of all projects contribute to it."""
+    """Return a gauge of whether each node is set aside after failures in any project."""
     gauge = GaugeMetricFamily(
         "distroml_node_set_aside",
         "1 where some jobs get no new ranks, since different ones failed there or got wrong results.",

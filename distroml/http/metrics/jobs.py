@@ -1,4 +1,4 @@
-"""Metrics of active jobs and their ranks: progress, and what is saved."""
+"""Prometheus metrics of active jobs and their ranks: progress, step timing and checkpoints."""
 
 from __future__ import annotations
 
@@ -16,34 +16,37 @@ from distroml.model.reports import StepTiming
 from distroml.runtime.history.newest import Newest
 
 MAX_JOBS = 256
-"""Active jobs with series of their own. Projects take turns: each with those that have left the queue, then its oldest."""
+"""The maximum number of active jobs that get their own series."""
 MAX_RANKS = 1024
-"""Ranks with series of their own, of all active jobs together."""
+"""The maximum number of ranks, across all active jobs, that get their own series."""
 JOB_LABELS = ("project", "job_id", "name")
 _PROGRESS_LABELS = ("job", "job_id", "name")
-"""Prometheus has a label ``job`` of its own and renames ours, so ``job_id`` repeats it."""
+"""The labels of progress metrics. ``job_id`` repeats ``job``, which Prometheus renames as it has its own."""
 _JOB_METRICS = ("loss", "throughput", "accuracy", "data_wait")
 _STEP_PARTS = ("step", "data", "compute", "communication", "idle")
 
 
 def shown_jobs(state: ClusterState) -> list[Job]:
-    """The jobs that have series of their own."""
+    """Select up to ``MAX_JOBS`` active jobs that get their own series.
+
+    Jobs are taken round-robin from the projects. Within a project, jobs that hold slots come first, then the oldest.
+    """
     by_project: defaultdict[str, list[Job]] = defaultdict(list)
     for job in sorted(state.active_jobs(), key=lambda job: job.status in WITHOUT_SLOTS):
         by_project[job.project].append(job)
-    in_turns = (job for turn in zip_longest(*by_project.values()) for job in turn if job)
-    return list(islice(in_turns, MAX_JOBS))
+    round_robin = (job for turn in zip_longest(*by_project.values()) for job in turn if job)
+    return list(islice(round_robin, MAX_JOBS))
 
 
 def job_labels(job: Job) -> tuple[str, str, str]:
-    """The values of ``JOB_LABELS``."""
+    """Return a job's values for ``JOB_LABELS``."""
     return job.project, job.job_id, job.name
 
 
 def job_metrics(
     services: Services, jobs: Sequence[Job], newest: Sequence[Newest]
 ) -> Iterator[Metric]:
-    """How many jobs there are, and how far the ``shown_jobs`` have got, whose newest values are given."""
+    """Yield job counts, and the progress of ``jobs``, whose latest training metrics are in ``newest``."""
     state = services.state()
     by_status = GaugeMetricFamily("distroml_jobs", "Jobs by status.", labels=("status",))
     for status, count in state.counts().items():
@@ -132,11 +135,15 @@ def _progress(services: Services, jobs: Iterable[tuple[Job, Newest]]) -> Iterato
         position["generation"].add_metric(key, float(view.generation))
         position["restarts"].add_metric(key, float(view.restarts))
         position["workers"].add_metric(key, float(reporting))
-        waiting.add_metric(key, max((one.data_waiting_s for one in view.workers), default=0.0))
+        waiting.add_metric(
+            key, max((worker.data_waiting_s for worker in view.workers), default=0.0)
+        )
         for name, family in measured.items():
             if name in newest.values:
                 family.add_metric(key, newest.values[name])
-        timed += [((*key, str(one.rank)), one.timing) for one in view.workers if one.timing]
+        timed += [
+            ((*key, str(worker.rank)), worker.timing) for worker in view.workers if worker.timing
+        ]
     yield from (*position.values(), *measured.values(), waiting)
     yield from _steps_of_ranks(timed[:MAX_RANKS])
 

@@ -13,7 +13,7 @@ from distroml.security.renewal import TITLES
 
 
 def node_metrics(services: Services) -> Iterator[Metric]:
-    """What members of any project may know of the nodes."""
+    """Yield the Raft, status, load, disk and credential metrics of nodes, which members of any project may see."""
     yield from _raft(services)
     yield from _nodes(services)
     reports = _reports(services)
@@ -68,7 +68,7 @@ def _nodes(services: Services) -> Iterator[Metric]:
 
 
 def _reports(services: Services) -> dict[str, NodeReport]:
-    """Of the nodes that are not gone, by name."""
+    """Return the latest report of each node that is not ``GONE``, by node name."""
     observed = services.observed()
     nodes = sorted(services.state().nodes.items())
     return {
@@ -123,14 +123,14 @@ def _disks(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
 
 
 def _credentials(services: Services) -> Iterator[Metric]:
-    """This node's own. The end of the API's certificate is among the metrics of the server."""
-    own = services.newest_report(services.name)
+    """Yield metrics of this node's certificates and keys. The API certificate's expiry is a server metric."""
+    report = services.newest_report(services.name)
     refused = GaugeMetricFamily(
         "distroml_credentials_refused",
         "1 while the files of a certificate or key cannot be used, so that the previous one is.",
         labels=("use",),
     )
-    for fact in own.condition.credentials if own and own.condition else ():
+    for fact in report.condition.credentials if report and report.condition else ():
         refused.add_metric((fact.use,), float(bool(fact.refused)))
         if fact.use != "api" and fact.expires_at is not None:
             yield GaugeMetricFamily(

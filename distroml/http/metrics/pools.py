@@ -1,4 +1,4 @@
-"""Metrics of missing and idle slots, and of pools. Pure."""
+"""Prometheus metrics of autoscaling: missing and idle slots, and the hosts of pools."""
 
 from __future__ import annotations
 
@@ -14,15 +14,20 @@ from distroml.runtime.coordinator.autoscaling.forecast import Forecast
 
 
 def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
-    """The figures of ``distroml forecast``."""
+    """Yield gauges of the missing, idle and held slots that ``distroml forecast`` shows."""
     missing = GaugeMetricFamily(
         "distroml_slots_missing",
         "Slots that jobs would use and no running node has free.",
         labels=("selector", "gpus", "gpu_model", "outlook"),
     )
-    for one in forecast.missing:
-        kind = (one.selector, str(one.gpus).lower(), one.gpu_model, one.outlook.value)
-        missing.add_metric(kind, one.slots)
+    for shortage in forecast.missing:
+        labels = (
+            shortage.selector,
+            str(shortage.gpus).lower(),
+            shortage.gpu_model,
+            shortage.outlook.value,
+        )
+        missing.add_metric(labels, shortage.slots)
     idle = GaugeMetricFamily(
         "distroml_slots_idle",
         "Free slots that no waiting job will take.",
@@ -41,7 +46,7 @@ def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
 
 
 def pool_metrics(state: ClusterState) -> Iterator[Metric]:
-    """The figures of ``distroml pool ls``."""
+    """Yield gauges of each pool's hosts, limit and problems, as ``distroml pool ls`` shows them."""
     hosts = GaugeMetricFamily("distroml_pool_hosts", "Hosts of a pool.", labels=("pool", "status"))
     limit = GaugeMetricFamily(
         "distroml_pool_max_hosts", "The most hosts that a pool may have.", labels=("pool",)
@@ -67,12 +72,12 @@ def pool_metrics(state: ClusterState) -> Iterator[Metric]:
         labels=("pool",),
     )
     for name, pool in state.pools.items():
-        counts = Counter(one.status for one in pool.hosts.values())
+        counts = Counter(host.status for host in pool.hosts.values())
         for status in HostStatus:
             hosts.add_metric((name, status.value), counts[status])
         limit.add_metric((name,), pool.limits[1])
         failing.add_metric((name,), bool(pool.trouble or pool.failures))
-        kept.add_metric((name,), sum(bool(one.only_copy) for one in pool.hosts.values()))
+        kept.add_metric((name,), sum(bool(host.only_copy) for host in pool.hosts.values()))
         unknown.add_metric((name,), len(pool.strays))
         suspended.add_metric((name,), awaits_confirmation(state, pool))
     yield from (hosts, limit, failing, kept, unknown, suspended)

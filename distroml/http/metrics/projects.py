@@ -1,4 +1,4 @@
-"""Metrics of what projects use, beside their quotas. Pure."""
+"""Prometheus metrics of the usage and quotas of projects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ProjectJobs = Sequence[tuple[Project, Sequence[Job]]]
 def quota_metrics(
     projects: ProjectJobs, leftover_bytes: Counter[str], loose_bytes: Counter[str]
 ) -> Iterator[Metric]:
-    """The figures of ``distroml project ls``."""
+    """Yield gauges of each project's usage, quota and queued jobs, as ``distroml project ls`` shows them."""
     labels = ("project", "resource")
     used = GaugeMetricFamily(
         "distroml_project_usage", "What counts against a project's quota.", labels=labels

@@ -1,7 +1,7 @@
-"""Responses and their durations, for ``/metrics``.
+"""HTTP response counts and latencies for ``/metrics``.
 
-They are counted in plain dictionaries, since all happens in the event loop: the locks and label checks of
-prometheus_client cost more than a small handler does.
+Plain dictionaries suffice, because all updates happen in the event loop. The locks and label checks of
+prometheus_client would cost more than a small handler.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _Durations:
 
 
 class RequestCounts(Collector):
-    """Of one server."""
+    """Response counts and latencies of one HTTP server."""
 
     def __init__(self) -> None:
         self._requests: defaultdict[tuple[str, str, int], int] = defaultdict(int)

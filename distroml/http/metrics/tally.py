@@ -1,8 +1,8 @@
-"""What happens to jobs, counted as the log is applied, for ``/metrics``: failures, anomalies, commits and recoveries.
+"""Counters of job failures, anomalies, checkpoint commits and recoveries, updated as the log is applied.
 
-``node`` wires it to the replica: ``replica.listen(tally.applied)``. It counts occurrences, not what is kept of them:
-jobs are removed and checkpoints retired, and a counter that falls would pass for a restart. Every node counts for itself,
-from its start on; what a node missed, because it was down or was given a snapshot, it does not count.
+``node`` registers them with ``replica.listen(tally.applied)``. They count events instead of stored records, because
+jobs and checkpoints get removed, and Prometheus treats a falling counter as a restart. Each node counts from its own
+start, and misses whatever happened while it was down or reached it only in a Raft snapshot.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RECOVERY_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30
 
 
 class Tally(Collector):
-    """Counts what entries do to jobs.
+    """A Prometheus collector that counts the failures, anomalies, commits and recoveries in applied log entries.
 
     Args:
         state: the replicated state as of the entry being applied.
@@ -56,20 +56,23 @@ class Tally(Collector):
         self._undone = _by_kind("rolled_back_steps", "Steps that rollbacks undid")
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener. Without an entry a snapshot replaced the state, in which nothing happened."""
+        """Count the effects of an applied log entry. This is a replica listener.
+
+        ``entry`` is None when a Raft snapshot replaced the state; nothing is counted then.
+        """
         before, self._seen = self._seen, self._state()
         if entry is None or type(entry.command) is SubmitJob or not self._caught_up():
             return
         job = self._seen.jobs.get(outcome.job_id or "")
         if job is None:
             return
-        was = before.jobs.get(job.job_id)
-        self._incidents.inc(job.incident_count - (was.incident_count if was else 0))
+        previous = before.jobs.get(job.job_id)
+        self._incidents.inc(job.incident_count - (previous.incident_count if previous else 0))
         if isinstance(entry.command, CommitCheckpoint):
             self._committed.inc(sum(event.type == "checkpoint" for event in events))
         elif isinstance(entry.command, RecordAnomaly) and any(e.type == "anomaly" for e in events):
             self._count_anomaly(entry.command, job)
-        for incident in newly_closed(was, job):
+        for incident in newly_closed(previous, job):
             if incident.first_step_at is not None:
                 for phase, took_ms in incident.phases_ms.items():
                     self._recoveries.labels(phase).observe(took_ms / 1000)
@@ -83,12 +86,12 @@ class Tally(Collector):
 
     def collect(self) -> Iterator[Metric]:
         by_kind = (self._anomalies, self._rollbacks, self._undone)
-        for counted in (self._incidents, self._committed, self._recoveries, *by_kind):
-            yield from counted.collect()
+        for collector in (self._incidents, self._committed, self._recoveries, *by_kind):
+            yield from collector.collect()
 
 
 def _by_kind(name: str, what: str) -> Counter:
-    """Each kind starts at 0, since ``increase`` does not see the first value of a series."""
+    """Create a counter labeled by anomaly type. Series start at 0, since ``increase()`` ignores a first sample."""
     counter = Counter(
         f"distroml_{name}_total", f"{what} since this node started.", ("kind",), registry=None
     )

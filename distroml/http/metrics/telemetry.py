@@ -1,6 +1,6 @@
-"""Prometheus: what is counted as it happens (``request_counts``, ``tally``), and facts read at each scrape.
+"""Assembly of the ``/metrics`` response from running counters and from state that is read at each scrape.
 
-Labels are bounded: route names instead of paths, active jobs only, registered nodes only.
+Label cardinality is bounded: labels name routes instead of paths, and only active jobs and registered nodes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from distroml.spec.names import DEFAULT_PROJECT
 
 
 class Telemetry:
-    """The metrics of one node's HTTP server."""
+    """Collects and renders all Prometheus metrics that a node exports."""
 
     def __init__(self, throttles: Sequence[Gate | RateLimit]) -> None:
         disable_created_metrics()  # type: ignore[no-untyped-call]  # start times of series: a third more lines that nobody reads
@@ -43,21 +43,21 @@ class Telemetry:
         self._throttles = throttles
 
     async def exposition(self, services: Services, caller: Caller) -> bytes:
-        """What the caller may see, in the Prometheus text format. ``services`` are scoped to that caller."""
+        """Render the metrics visible to a caller in Prometheus text format. ``services`` must be scoped to it."""
         jobs = shown_jobs(services.state())
         newest = await services.history.newest_of_all(
             [job.job_id for job in jobs], one_of_many=True
         )
         texts = []
-        of_jobs = chain(job_metrics(services, jobs, newest), anomaly_metrics(jobs))
-        families = self._families(services, caller, of_jobs)
+        job_families = chain(job_metrics(services, jobs, newest), anomaly_metrics(jobs))
+        families = self._families(services, caller, job_families)
         for family in chain(families, await _scaling(services, caller)):
             texts.append(generate_latest(_Single(family)))
             await asyncio.sleep(0)  # a large cluster has tens of thousands of series
         return b"".join(texts)
 
     def _families(
-        self, services: Services, caller: Caller, of_jobs: Iterable[Metric]
+        self, services: Services, caller: Caller, job_families: Iterable[Metric]
     ) -> Iterator[Metric]:
         state, has_timesheets = services.state(), _has_current_timesheets(services)
         projects = _projects_of(state, caller)
@@ -66,7 +66,7 @@ class Telemetry:
         yield from quota_metrics(projects, leftover_bytes(state), loose_bytes(state))
         yield from node_metrics(services)
         yield from gpu_metrics(services)
-        yield from of_jobs
+        yield from job_families
         if not caller.may(Role.READ, ALL_PROJECTS):
             return  # other projects contribute to the rest
         if has_timesheets:
@@ -102,15 +102,18 @@ class _Single(Collector):
 
 
 async def _scaling(services: Services, caller: Caller) -> Iterable[Metric]:
-    """Only on the leader, so that a thousand nodes do not each compute the same forecast."""
+    """Return autoscaling metrics on the leader only, so that not every node computes the same forecast."""
     if services.raft().leader != services.name or not caller.may(Role.READ, ALL_PROJECTS):
         return ()
-    made = await services.forecaster.get()
-    return chain(forecast_metrics(made.forecast), pool_metrics(services.state()))
+    result = await services.forecaster.get()
+    return chain(forecast_metrics(result.forecast), pool_metrics(services.state()))
 
 
 def _has_current_timesheets(services: Services) -> bool:
-    """Counters must not fall. A node that replays its log would show too little, and one that is cut off too much."""
+    """Return whether this node's timesheets are current enough to export as counters, which must never fall.
+
+    A node that is replaying its log would report too little time, and a partitioned node too much.
+    """
     follows = services.caught_up() and services.raft().leader is not None
     return follows and services.state().level >= Feature.TIMESHEETS
 
@@ -128,11 +131,11 @@ def _projects_of(state: ClusterState, caller: Caller) -> ProjectJobs:
 
 def _counters(services: Services) -> Iterator[Metric]:
     families: dict[str, Metric] = {}
-    for one in services.counters():
-        kind = "counter" if one.name.endswith("_total") else "gauge"
-        name = one.name if one.name.startswith("distroml_") else f"distroml_{one.name}"
+    for counter in services.counters():
+        kind = "counter" if counter.name.endswith("_total") else "gauge"
+        name = counter.name if counter.name.startswith("distroml_") else f"distroml_{counter.name}"
         family = families.setdefault(
-            name, Metric(name.removesuffix("_total"), one.help or one.name, kind)
+            name, Metric(name.removesuffix("_total"), counter.help or counter.name, kind)
         )
-        family.add_sample(name, one.labels, one.value)
+        family.add_sample(name, counter.labels, counter.value)
     yield from families.values()

@@ -1,4 +1,4 @@
-"""Metrics from the replicated timesheets: where time goes, what failures cost, how long jobs wait. Pure."""
+"""Prometheus metrics from the replicated timesheets: time by activity, cost of failures, and queue waits."""
 
 from __future__ import annotations
 
@@ -26,17 +26,23 @@ from distroml.model.jobs.accounting.timesheets import (
 )
 
 LAG_S = 15.0
-"""A job's current part is counted up to this long ago. The entry that ends it arrives late, and with the time of
-another clock. Without the lag the counter would then fall, which Prometheus takes for a restart from zero."""
+"""How far the counter of a job's current activity lags behind the present.
+
+The log entry that ends the activity arrives late and is stamped by another clock. Without the lag the counter could
+then fall, which Prometheus treats as a restart from zero.
+"""
 
 _NO_TIME = Totals(seconds=dict.fromkeys(TimePart, 0.0))
 _NO_LOSSES = Totals(losses=dict.fromkeys(FailureKind, Loss()))
-"""``increase()`` misses the first failure unless the series was 0 before. Jobs are too many for that."""
+"""Zero losses for every cause, since ``increase()`` misses the first failure unless the series was 0 before.
+
+Only projects get these zeros; jobs would need too many series.
+"""
 _QUEUE_BOUNDS = (*map(str, QUEUE_BUCKETS_S), "+Inf")
 
 
 def timesheet_metrics(state: ClusterState, projects: ProjectJobs, now: float) -> Iterator[Metric]:
-    """For active jobs and for projects, at ``now`` in Unix seconds."""
+    """Yield the time and failure metrics of active jobs and of projects, as of the Unix time ``now``."""
     until, shown = now - LAG_S, shown_jobs(state)
     yield _current_parts(shown, now)
     by_job: dict[Sequence[str], Totals] = {
@@ -54,7 +60,7 @@ def timesheet_metrics(state: ClusterState, projects: ProjectJobs, now: float) ->
 
 
 def node_failures(state: ClusterState) -> Metric:
-    """Jobs of all projects contribute to it."""
+    """Return a counter of the job failures that originated on each node, across all projects."""
     failures = CounterMetricFamily(
         "distroml_node_failures_total", "Failures of jobs that began on a node.", labels=("node",)
     )

@@ -1,1 +1,1 @@
-"""Every path of the API, by noun; ``app`` serves them and ``openapi`` describes them."""
+"""The API's routes, one module per resource. ``app`` serves them and ``openapi`` documents them."""

@@ -1,4 +1,4 @@
-"""Runs in the database, including those whose jobs were deleted from the cluster."""
+"""Routes for runs archived in PostgreSQL, including those whose jobs were deleted from the cluster."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ArchiveQuery(Query, frozen=True, kw_only=True):
 
 
 class ArchivedRunView(JobView, frozen=True, kw_only=True):
-    """A job as the cluster last had it. In a list, its metrics are only those of its result."""
+    """The last archived state of a job. In lists, ``metrics`` holds only the metrics of its result."""
 
     forgotten_at: Timestamp | None
 
@@ -55,7 +55,10 @@ class ArchivedRunList(Struct, frozen=True):
 
 
 async def list_runs(call: Call, query: ArchiveQuery) -> web.StreamResponse:
-    """Runs, newest first."""
+    """List archived runs, newest first, including those whose jobs were deleted from the cluster.
+
+    Responds with 404 if the node was started without ``--database-url``.
+    """
     search = Search(
         projects=_projects(call, Role.READ),
         project=query.project,
@@ -64,20 +67,23 @@ async def list_runs(call: Call, query: ArchiveQuery) -> web.StreamResponse:
         submitted_before=query.cursor,
         limit=query.limit + 1,
     )
-    found = await _archive(call).runs(search)
-    page = found[: query.limit]
-    cursor = page[-1].job.submit_index if len(found) > len(page) else None
+    runs = await _archive(call).runs(search)
+    page = runs[: query.limit]
+    cursor = page[-1].job.submit_index if len(runs) > len(page) else None
     return json_response(ArchivedRunList([_view(run, {}) for run in page], cursor))
 
 
 async def get_run(call: Call, query: Query) -> web.StreamResponse:
-    """One run."""
+    """Return an archived run with the latest value of each metric."""
     run = await _run_of(call)
     return json_response(_view(run, await _archive(call).latest_metrics(run, MAX_NAMES)))
 
 
 async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
-    """Metrics over steps."""
+    """Return the metric series of an archived run.
+
+    The archive lags behind the cluster, so only the default ``consistency`` is accepted.
+    """
     if query.consistency != "local":
         raise InvalidRequest(
             "The archive lags behind the log; leave consistency out.", field="consistency"
@@ -90,19 +96,23 @@ async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
 
 
 async def get_incidents(call: Call, query: Query) -> web.StreamResponse:
-    """Failures and recoveries, oldest first."""
+    """List the failures and recoveries of an archived run, oldest first."""
     job = (await _run_of(call)).job
     return json_response(IncidentList(job.job_id, list(map(incident_view, job.all_incidents))))
 
 
 async def get_checkpoints(call: Call, query: Query) -> web.StreamResponse:
-    """The checkpoints that the run had last."""
+    """List the checkpoints that a run had when it was last archived."""
     run = await _run_of(call)
     return await checkpoints_response(run.job, _series_of(_archive(call), run))
 
 
 async def erase_run(call: Call, query: Query) -> web.StreamResponse:
-    """Erase the run of a deleted job, after the audit trail has recorded who asked for it."""
+    """Permanently erase a run from the archive.
+
+    Its job must already be deleted from the cluster. The request is recorded in the audit trail before anything is
+    erased.
+    """
     await limits.read_nothing(call.request, call.settings)
     job = (await _run_of(call)).job
     await call.services.read_barrier(call.settings.write_timeout_s)
@@ -132,23 +142,27 @@ def _archive(call: Call) -> Archive:
 
 
 def _projects(call: Call, role: Role) -> dict[str, str] | None:
-    """The uids of the projects where the caller has ``role``; None: all, removed ones too."""
+    """Map each project where the caller has ``role`` to its uid. None means all projects, even removed ones."""
     caller = call.caller
     if caller.may(role, ALL_PROJECTS):
         return None
     projects = map(call.services.state().project, caller.roles)
-    return {one.name: one.uid for one in projects if one and caller.may(role, one.name)}
+    return {
+        project.name: project.uid
+        for project in projects
+        if project and caller.may(role, project.name)
+    }
 
 
 async def _named(call: Call, role: Role) -> list[ArchivedRun]:
-    """The path's run, and the imports of its checkpoints, which have the same ids."""
+    """Return the archived run named in the path, and any imports of its checkpoints, which share its ids."""
     search = Search(projects=_projects(call, role), reference=call.request.match_info["run_id"])
     return await _archive(call).runs(search)
 
 
 async def _run_of(call: Call) -> ArchivedRun:
-    if found := await _named(call, Role.READ):
-        return min(found, key=lambda run: run.job.imported)
+    if runs := await _named(call, Role.READ):
+        return min(runs, key=lambda run: run.job.imported)
     raise NotFound(
         f"The archive has no run {call.request.match_info['run_id'][:100]!r}; see 'distroml archive ls'.",
         field="run_id",
@@ -163,13 +177,13 @@ def _series_of(archive: Archive, run: ArchivedRun) -> ReadSeries:
 
 
 def _view(run: ArchivedRun, metrics: dict[str, float]) -> ArchivedRunView:
-    shown = job_view(run.job, {}, Newest(step=run.step, values=metrics), run.job.changed_at)
-    step = shown.step if run.job.terminal else max(shown.step, run.step)
-    fields = asdict(shown) | {"step": step, "workers": [], "eta_s": None}
+    view = job_view(run.job, {}, Newest(step=run.step, values=metrics), run.job.changed_at)
+    step = view.step if run.job.terminal else max(view.step, run.step)
+    fields = asdict(view) | {"step": step, "workers": [], "eta_s": None}
     return ArchivedRunView(**fields, forgotten_at=timestamp_or_none(run.forgotten_at))
 
 
-def _read(path: str, name: str, summary: str, body: type, **more: Any) -> Route:
+def _read(path: str, name: str, summary: str, body: type, **options: Any) -> Route:
     return Route(
         method="GET",
         path=f"/api/archive/runs{path}",
@@ -179,7 +193,7 @@ def _read(path: str, name: str, summary: str, body: type, **more: Any) -> Route:
         access=Access.READ,
         responses=(ResponseSpec(200, summary, body),),
         errors=(NotFound,),
-        **more,
+        **options,
     )
 
 

@@ -1,4 +1,4 @@
-"""What needs attention, as far as the caller may see it."""
+"""The route that lists the problems of jobs and of the cluster that need attention."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distroml.model.accounts import ALL_PROJECTS, Role
 
 
 class AttentionQuery(Read, frozen=True, kw_only=True):
-    """How far back failures count."""
+    """Query parameters of ``GET /api/attention``."""
 
     failed_within_s: Annotated[
         int, Meta(ge=0, le=366 * 86_400, description="jobs that failed earlier are left out")
@@ -24,7 +24,10 @@ class AttentionQuery(Read, frozen=True, kw_only=True):
 
 
 async def diagnosis_for(call: Call) -> Diagnosis | None:
-    """None unless the caller is an admin of the cluster. It examines every GPU, so it runs in a thread."""
+    """Return the cluster's diagnosis, or None unless the caller is a cluster admin.
+
+    The diagnosis examines every GPU, so it runs in a thread.
+    """
     if not call.caller.may(Role.ADMIN, ALL_PROJECTS):
         return None
     node = call.services
@@ -35,18 +38,22 @@ async def diagnosis_for(call: Call) -> Diagnosis | None:
 
 
 async def get_attention(call: Call, query: AttentionQuery) -> web.StreamResponse:
-    """Jobs that have failed or make no progress, and for admins of the cluster its diagnosis."""
-    found = await diagnosis_for(call)
+    """List the problems that need attention, errors first.
+
+    The list includes jobs that have failed or make no progress. Cluster admins also get the findings of the cluster's
+    diagnosis.
+    """
+    report = await diagnosis_for(call)
     state, observed, now = call.services.state(), dict(call.services.observed()), call.now
 
     def listed() -> views.AttentionList:
         cluster = (
-            views.of_cluster(found, state, now)
-            if found
+            views.of_cluster(report, state, now)
+            if report
             else views.of_nodes_for_member(state, call.caller)
         )
         jobs = views.of_jobs(state, observed, now=now, failed_within_s=query.failed_within_s)
-        return views.attention_list([*cluster, *jobs], cluster_checked=found is not None)
+        return views.attention_list([*cluster, *jobs], cluster_checked=report is not None)
 
     return json_response(await asyncio.to_thread(listed))
 

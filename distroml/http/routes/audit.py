@@ -1,4 +1,4 @@
-"""The audit trail. An admin of a project reads its records, and an admin of all projects reads all."""
+"""The route for reading the audit trail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _Text = Annotated[str, Meta(min_length=1, max_length=200)]
 
 
 class AuditQuery(Read, frozen=True, kw_only=True):
-    """Parameters of the audit trail; a record has to match all that are given."""
+    """Query parameters that filter the audit trail. A record must match all that are given."""
 
     project: _Text | None = None
     who: Annotated[_Text, Meta(description="a caller's name, or the id of a token")] | None = None
@@ -35,7 +35,7 @@ class AuditQuery(Read, frozen=True, kw_only=True):
     ) = None
 
     def matches(self, record: AuditRecord) -> bool:
-        """Whether a record passes the filters and comes after the cursor."""
+        """Return whether a record passes the filters and comes after the cursor."""
         return (
             (self.cursor is None or record.number < int(self.cursor))
             and self.project in (None, record.project)
@@ -48,7 +48,7 @@ class AuditQuery(Read, frozen=True, kw_only=True):
 
 
 class AuditRow(Struct, frozen=True, kw_only=True):
-    """One change that somebody asked for. What does not apply is empty."""
+    """An audit trail record: a requested change and its outcome. Fields that do not apply are empty."""
 
     index: Annotated[int, Meta(description="of its entry in the replicated log")]
     at: Timestamp
@@ -62,26 +62,29 @@ class AuditRow(Struct, frozen=True, kw_only=True):
 
 
 class AuditPage(Struct, frozen=True, kw_only=True):
-    """Records, newest first."""
+    """A page of audit trail records, newest first."""
 
     records: list[AuditRow]
     next_cursor: str | None
 
 
 async def list_records(call: Call, query: AuditQuery) -> web.StreamResponse:
-    """Who asked for which change, and what came of it."""
+    """List the audit trail, newest first: who requested each change, and with what outcome.
+
+    A project admin sees that project's records, and a cluster admin sees all records.
+    """
     state = call.services.state()
-    found = [
+    matches = [
         record
         for scope, buckets in state.audit.scopes.items()
         if call.caller.may(Role.ADMIN, scope if state.project(scope) else ALL_PROJECTS)
         for records in buckets.values()
         for record in filter(query.matches, records)
     ]
-    found.sort(key=attrgetter("number"), reverse=True)
-    page = found[: query.limit]
-    cursor = str(page[-1].number) if len(found) > len(page) else None
-    return json_response(AuditPage(records=[_row(one) for one in page], next_cursor=cursor))
+    matches.sort(key=attrgetter("number"), reverse=True)
+    page = matches[: query.limit]
+    cursor = str(page[-1].number) if len(matches) > len(page) else None
+    return json_response(AuditPage(records=[_row(record) for record in page], next_cursor=cursor))
 
 
 def _row(record: AuditRecord) -> AuditRow:

@@ -1,4 +1,4 @@
-"""Backups: a client downloads one, verifies it, and then has the cluster note it. An admin confirms a restore."""
+"""Routes to download a backup, record it once the client has verified it, and confirm a restore."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from distroml.model.commands.cluster import IdentifyCluster
 
 
 class BackupQuery(Read, frozen=True, kw_only=True):
-    """What a backup is to have. It is always linearizable."""
+    """Query parameters of a backup. A backup is linearizable regardless of ``consistency``."""
 
     files: Annotated[bool, Meta(description="the files on the nodes' disks too")] = False
 
 
 class BackupNote(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A backup that was written and verified, by its ``backup.json``."""
+    """A backup that the client has written and verified. The values come from its ``backup.json``."""
 
     at: Annotated[float, Meta(ge=0, le=2**40)]
     index: Annotated[int, Meta(ge=0, le=2**62)]
@@ -48,7 +48,7 @@ class LastBackupView(Struct, frozen=True, kw_only=True):
 
 
 class BackupState(Struct, frozen=True, kw_only=True):
-    """What the cluster knows of its backups."""
+    """The cluster's record of its most recent backup."""
 
     recorded: Annotated[bool, Meta(description="false: the cluster's level does not record them")]
     last: LastBackupView | None
@@ -63,13 +63,13 @@ class UnconfirmedRestoreView(Struct, frozen=True, kw_only=True):
 
 
 class RestoreState(Struct, frozen=True, kw_only=True):
-    """Whether the cluster waits for the confirmation of a restore."""
+    """The confirmation status of a restore. ``unconfirmed`` is null if no confirmation is pending."""
 
     unconfirmed: UnconfirmedRestoreView | None
 
 
 async def get_restore_state(call: Call, query: Read) -> web.StreamResponse:
-    """Show whether a restore awaits its confirmation, and what that would set off."""
+    """Return whether a restore awaits confirmation, and the effects that confirming it would have."""
     state, view = call.services.state(), None
     if restore := state.unconfirmed_restore:
         effects = effects_of_confirming(state, has_archive=call.services.archive is not None)
@@ -80,7 +80,11 @@ async def get_restore_state(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def confirm_restore(call: Call, query: Query) -> web.StreamResponse:
-    """Let a restored cluster take over the hosts, stores, database, trackers and webhooks of the original."""
+    """Confirm that the original of a restored cluster is gone.
+
+    The restored cluster then takes over the original's hosts, stores, database, trackers and webhooks. The request has
+    no effect if no restore awaits confirmation.
+    """
     await read_nothing(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     if call.services.state().unconfirmed_restore:
@@ -89,7 +93,7 @@ async def confirm_restore(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def get_backup_state(call: Call, query: Read) -> web.StreamResponse:
-    """When the last backup was made."""
+    """Return when the last verified backup was taken, and whether a new one is overdue."""
     state, view = call.services.state(), None
     if last := state.last_backup:
         view = LastBackupView(
@@ -102,18 +106,19 @@ async def get_backup_state(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def get_backup(call: Call, query: BackupQuery) -> web.StreamResponse:
-    """A tar archive of the replicated state. One that breaks off lacks its last member, SHA256SUMS."""
+    """Download a backup of the cluster's replicated state as a tar archive.
+
+    The last member of the archive is ``SHA256SUMS``. If it is missing, the download was truncated.
+    """
     services = call.services
 
     async def begin() -> None:
         if levels.knows(services.state().level, BeginBackup):
-            if (
-                not services.state().uid
-            ):  # by which a client tells the backups of two clusters apart
+            if not services.state().uid:  # identifies the cluster in its backups
                 identify = IdentifyCluster(uid=secrets.token_hex(8))
                 await services.propose(identify, call.settings.write_timeout_s)
             await proposed(call, BeginBackup(with_files=query.files))
-        else:  # before an upgrade is finished, a backup is wanted most
+        else:  # backups must also work during an unfinished upgrade
             await services.read_barrier(call.settings.write_timeout_s)
 
     response = attachment("distroml-backup.tar", None)
@@ -125,7 +130,7 @@ async def get_backup(call: Call, query: BackupQuery) -> web.StreamResponse:
 
 
 async def note_backup(call: Call, query: Query) -> web.StreamResponse:
-    """Note a backup, so that its age can be watched."""
+    """Record that a backup was written and verified, so that the cluster can warn when the next is overdue."""
     note = await body_as(call, BackupNote)
     backup = LastBackup(at=note.at, index=note.index, with_files=note.with_files)
     await proposed(call, RecordBackup(backup=backup))

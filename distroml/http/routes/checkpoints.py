@@ -1,6 +1,6 @@
-"""Checkpoints: list, show, ask for, verify, export, remove; and import those of a cluster that is lost.
+"""Routes to list, inspect, request, verify, export, remove and import checkpoints.
 
-What is listed is in the log. Files are read by the node that is asked, through the store that the checkpoint names.
+Lists come from the replicated state. The node that receives a request reads files from the checkpoint's store.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ IMPORT_BATCH_BYTES = 16 * 1024
 """Limit on the encoded checkpoints in one log entry."""
 EXPORT_CHUNK_BYTES = 1024 * 1024
 MAX_POINTS = 10_000
-"""Values of a metric that are looked through for those of checkpoints."""
+"""The maximum number of points of a metric that are searched for its values at checkpoints."""
 
 
 class ExportQuery(Read, frozen=True, kw_only=True):
-    """Parameters of an export."""
+    """Query parameters of a checkpoint export."""
 
     format: Annotated[Literal["safetensors"], Meta(description="safetensors")] = "safetensors"
     all: Annotated[
@@ -77,7 +77,7 @@ class ExportQuery(Read, frozen=True, kw_only=True):
 
 
 class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Which store to scan."""
+    """A request to import the checkpoints found in a store."""
 
     store: Annotated[
         str,
@@ -116,18 +116,20 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
 
 async def get_checkpoints(call: Call, query: Read) -> web.StreamResponse:
-    """Checkpoints whose commit is in the log and that are kept, oldest first."""
+    """List a job's committed checkpoints that are still retained, oldest first."""
     job = file_owner_of(call)
     return await checkpoints_response(job, partial(call.services.history.metric_series, job.job_id))
 
 
 async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
-    """The checkpoints of a job of the cluster or the archive."""
+    """Build the response that lists the checkpoints of a live or archived job."""
     diverged, policy = await _diverged_metrics(job, read), job.spec.checkpointing
     return json_response(
         views.CheckpointList(
             job_id=job.job_id,
-            checkpoints=[views.checkpoint_view(one, diverged) for one in job.checkpoints],
+            checkpoints=[
+                views.checkpoint_view(checkpoint, diverged) for checkpoint in job.checkpoints
+            ],
             save_request=job.save_request,
             saved_request=job.saved_request,
             verified_step=job_views.verified_step(job),
@@ -139,35 +141,45 @@ async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
 
 
 async def get_checkpoint(call: Call, query: Read) -> web.StreamResponse:
-    """One checkpoint with its files and tensors, read from the store and verified against the log."""
+    """Return a checkpoint with the list of its files and tensors.
+
+    The manifest is read from the store and verified against the committed hash.
+    """
     job = file_owner_of(call)
-    one = _checkpoint_of(call, job)
-    async with _read_of(call, one):
-        manifest = await call.services.files.describe(one)
+    checkpoint = _checkpoint_of(call, job)
+    async with _read_of(call, checkpoint):
+        manifest = await call.services.files.describe(checkpoint)
     diverged = await _diverged_metrics(
         job, partial(call.services.history.metric_series, job.job_id)
     )
-    return json_response(views.checkpoint_detail(job, one, manifest, diverged))
+    return json_response(views.checkpoint_detail(job, checkpoint, manifest, diverged))
 
 
 async def _diverged_metrics(job: Job, read: ReadSeries) -> dict[int, str]:
-    if all(one.metric is not None for one in job.checkpoints):
+    if all(checkpoint.metric is not None for checkpoint in job.checkpoints):
         return {}
-    name, newest = job.spec.checkpointing.best_metric, max(one.step for one in job.checkpoints)
+    name, newest = (
+        job.spec.checkpointing.best_metric,
+        max(checkpoint.step for checkpoint in job.checkpoints),
+    )
     series = await read(name, 0, newest, MAX_POINTS)
     return views.diverged_metrics(job, series)
 
 
 async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
-    """One verified safetensors file that any tool can open: the model's weights under their own names."""
+    """Download a checkpoint as a single standard safetensors file.
+
+    The data is verified first. The file holds the model's weights under their original names; ``all`` adds the
+    optimizer's tensors, and ``values`` adds those of the adapter's state.
+    """
     job = file_owner_of(call)
-    one = _checkpoint_of(call, job)
+    checkpoint = _checkpoint_of(call, job)
     async with (
-        _read_of(call, one),
-        call.services.files.export(one, everything=query.all, values=query.values) as path,
+        _read_of(call, checkpoint),
+        call.services.files.export(checkpoint, everything=query.all, values=query.values) as path,
     ):
         with path.open("rb") as file:
-            response = attachment(_file_name(job, one), path.stat().st_size)
+            response = attachment(_file_name(job, checkpoint), path.stat().st_size)
             await begin_stream(call.request, response)
             while chunk := await asyncio.to_thread(file.read, EXPORT_CHUNK_BYTES):
                 await send(call, response, chunk)
@@ -175,24 +187,28 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
     return response
 
 
-def _file_name(job: Job, one: Checkpoint) -> str:
-    return f"{job.job_id}-step-{one.step}.safetensors"
+def _file_name(job: Job, checkpoint: Checkpoint) -> str:
+    return f"{job.job_id}-step-{checkpoint.step}.safetensors"
 
 
 async def verify(call: Call, query: Query) -> web.StreamResponse:
-    """Read every byte of a checkpoint and compare it with what was committed. Changes nothing."""
+    """Verify a checkpoint by reading every byte and comparing it with the committed hashes.
+
+    Nothing is modified. A slow response starts with status 200 and whitespace; an error after that point arrives as a
+    problem document in the body.
+    """
     await limits.read_nothing(call.request, call.settings)
     job = file_owner_of(call)
-    one = _checkpoint_of(call, job)
+    checkpoint = _checkpoint_of(call, job)
 
     async def work() -> views.VerificationView:
-        async with _read_of(call, one):
-            checks = await call.services.files.verify(one, job.checkpoints)
+        async with _read_of(call, checkpoint):
+            checks = await call.services.files.verify(checkpoint, job.checkpoints)
         if any(check.problem for check in checks):
-            await _refuse_if_retired(call, one)
+            await _refuse_if_retired(call, checkpoint)
         return views.VerificationView(
             job_id=job.job_id,
-            step=one.step,
+            step=checkpoint.step,
             ok=not any(check.problem for check in checks),
             files=[
                 views.FileView(path=check.path, size_bytes=check.size_bytes, problem=check.problem)
@@ -204,33 +220,36 @@ async def verify(call: Call, query: Query) -> web.StreamResponse:
 
 
 @asynccontextmanager
-async def _read_of(call: Call, one: Checkpoint) -> AsyncIterator[None]:
-    """Wrap reads of a checkpoint, so that files missing because it was retired do not count as a
-    store failure."""
+async def _read_of(call: Call, checkpoint: Checkpoint) -> AsyncIterator[None]:
+    """Turn a store error into NotFound if the checkpoint was retired while it was being read."""
     try:
         yield
     except StoreError:
-        await _refuse_if_retired(call, one)
+        await _refuse_if_retired(call, checkpoint)
         raise
 
 
-async def _refuse_if_retired(call: Call, one: Checkpoint) -> None:
-    """Raises NotFound where a checkpoint that was listed when the call began is not kept any more.
+async def _refuse_if_retired(call: Call, checkpoint: Checkpoint) -> None:
+    """Raise NotFound if the checkpoint has been retired or replaced since the request started.
 
-    Other nodes may have deleted their copies before this one heard of it.
+    Other nodes may delete their copies before this node learns of the retirement, hence the read barrier.
     """
-    with contextlib.suppress(Unavailable):  # then what was found has to do
+    with contextlib.suppress(Unavailable):  # fall back to the local state
         await call.services.read_barrier(call.settings.write_timeout_s)
-    kept = _checkpoint_of(call, file_owner_of(call))
-    if kept.manifest_sha256 != one.manifest_sha256:
-        raise NotFound(f"The checkpoint of step {one.step} was replaced while it was read.")
+    current = _checkpoint_of(call, file_owner_of(call))
+    if current.manifest_sha256 != checkpoint.manifest_sha256:
+        raise NotFound(f"The checkpoint of step {checkpoint.step} was replaced while it was read.")
 
 
 # --- writes ------------------------------------------------------------------------------------------------------
 
 
 async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
-    """Have a running job save a checkpoint at the next step boundary; it is committed once ``saved_request`` says so."""
+    """Request that a running job save a checkpoint at its next step boundary.
+
+    The response does not wait for the save. The checkpoint is committed once ``saved_request`` in the job's checkpoint
+    list reaches the returned ``save_request``.
+    """
     await limits.read_nothing(call.request, call.settings)
     command = RequestCheckpoint(**write_of(call, "POST", "/checkpoint"))
     outcome = await proposed(call, command)
@@ -249,7 +268,10 @@ async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def remove_checkpoint(call: Call, query: Query) -> web.StreamResponse:
-    """Remove a checkpoint and delete its files soon; not the newest of a job that keeps running, nor one that is needed."""
+    """Remove a checkpoint. Its files are deleted in the background.
+
+    The newest checkpoint of an unfinished job cannot be removed, nor can a checkpoint that is still needed.
+    """
     await limits.read_nothing(call.request, call.settings)
     step = _step(call)
     command = RemoveCheckpoint(**write_of(call, "DELETE", f"/checkpoints/{step}"), step=step)
@@ -258,69 +280,74 @@ async def remove_checkpoint(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
-    """Register the checkpoints that a store has, as those of jobs which have ended.
+    """Scan a store and register its checkpoints as those of finished jobs.
 
-    For when all data directories of a cluster are lost: ``init_from`` can then use them. Repeating it adds what is
-    new. A job that this cluster knows as its own is left as it is. Each job goes to the project that its files name.
+    Use this after all data directories of a cluster were lost, so that ``init_from`` can use the checkpoints. Repeating
+    the import adds only what is new. Jobs that this cluster ran itself are left unchanged. Each job is assigned to the
+    project named in its files.
     """
-    wanted = await body_as(call, ImportRequest)
-    parse_store(wanted.store, "store")
-    if wanted.from_project is not None and wanted.project is None:
+    body = await body_as(call, ImportRequest)
+    parse_store(body.store, "store")
+    if body.from_project is not None and body.project is None:
         raise InvalidRequest("from_project needs the project that gets its jobs.", field="project")
-    project_of(call, Role.ADMIN, wanted.project)
-    return await respond_with_keepalive(call, _import(call, wanted))
+    project_of(call, Role.ADMIN, body.project)
+    return await respond_with_keepalive(call, _import(call, body))
 
 
-async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
-    survey = await call.services.files.survey(wanted.store, thorough=wanted.verify)
-    shown: list[views.ImportedJobView] = []
+async def _import(call: Call, body: ImportRequest) -> views.ImportView:
+    survey = await call.services.files.survey(body.store, thorough=body.verify)
+    imported: list[views.ImportedJobView] = []
     projects: dict[str, str] = {}
     assumed: list[str] = []
-    of_run = sorted(survey.found, key=lambda one: (one.job_id, one.run_id, one.checkpoint.step))
-    for (job_id, run_id), group in groupby(of_run, key=lambda one: (one.job_id, one.run_id)):
-        found, state = list(group), call.services.state()
-        owners = owners_of(state, job_id, (one.project for one in found))
-        if wanted.job not in (None, job_id) or wanted.from_project not in (None, *owners):
+    by_run = sorted(
+        survey.found, key=lambda entry: (entry.job_id, entry.run_id, entry.checkpoint.step)
+    )
+    for (job_id, run_id), group in groupby(by_run, key=lambda entry: (entry.job_id, entry.run_id)):
+        entries, state = list(group), call.services.state()
+        owners = owners_of(state, job_id, (entry.project for entry in entries))
+        if body.job not in (None, job_id) or body.from_project not in (None, *owners):
             continue
-        to = destination(state, owners, wanted.project, wanted.from_project)
-        view = views.ImportedJobView(job_id=job_id, run_id=run_id, steps=[], problem=to.problem)
-        if to.project:
-            view = await _import_run(call, wanted, to.project, job_id, run_id, found)
+        target = destination(state, owners, body.project, body.from_project)
+        view = views.ImportedJobView(job_id=job_id, run_id=run_id, steps=[], problem=target.problem)
+        if target.project:
+            view = await _import_run(call, body, target.project, job_id, run_id, entries)
         if view.steps:
-            projects[job_id] = to.project
-            assumed += [job_id] if to.assumed else []
-        shown.append(view)
+            projects[job_id] = target.project
+            assumed += [job_id] if target.assumed else []
+        imported.append(view)
     unusable = [
-        views.UnusableView(directory=one.directory, reason=one.reason)
-        for one in survey.unusable
-        if wanted.job is None or one.directory.startswith(f"{wanted.job}/")
+        views.UnusableView(directory=entry.directory, reason=entry.reason)
+        for entry in survey.unusable
+        if body.job is None or entry.directory.startswith(f"{body.job}/")
     ]
     return views.ImportView(
-        store=wanted.store, jobs=shown, unusable=unusable, projects=projects, assumed=assumed
+        store=body.store, jobs=imported, unusable=unusable, projects=projects, assumed=assumed
     )
 
 
 async def _import_run(
-    call: Call, wanted: ImportRequest, project: str, job_id: str, run_id: str, found: list[Found]
+    call: Call, body: ImportRequest, project: str, job_id: str, run_id: str, entries: list[Found]
 ) -> views.ImportedJobView:
-    """One entry per batch; a crash in between is repaired by the next import."""
-    at, steps = time.time(), [one.checkpoint.step for one in found]
-    spec = JobSpec(
-        name="imported", checkpointing=Checkpointing(store=wanted.store), project=project
-    )
-    if wanted.from_project is not None:
+    """Import one run's checkpoints, with one log entry per batch. The next import completes a partial one."""
+    at, steps = time.time(), [entry.checkpoint.step for entry in entries]
+    spec = JobSpec(name="imported", checkpointing=Checkpointing(store=body.store), project=project)
+    if body.from_project is not None:
         spec = replace(
-            spec, notes=f"Given to this project by an import from project '{wanted.from_project}'."
+            spec, notes=f"Given to this project by an import from project '{body.from_project}'."
         )
     problem = ""
-    for batch in _batches([replace(one.checkpoint, committed_at=at) for one in found]):
+    for batch in _batches([replace(entry.checkpoint, committed_at=at) for entry in entries]):
         command = ImportCheckpoints(job_id=job_id, run_id=run_id, spec=spec, checkpoints=batch)
         outcome = await call.services.propose(command, call.settings.write_timeout_s)
         if outcome.error:
             problem = from_outcome(outcome.error, outcome.detail).detail
             break
     job = call.services.state().jobs.get(job_id)
-    known = {one.step for one in job.checkpoints} if job and job.run_id == run_id else set()
+    known = (
+        {checkpoint.step for checkpoint in job.checkpoints}
+        if job and job.run_id == run_id
+        else set()
+    )
     return views.ImportedJobView(
         job_id=job_id,
         run_id=run_id,
@@ -329,15 +356,15 @@ async def _import_run(
     )
 
 
-def _batches(found: list[Checkpoint]) -> Iterator[tuple[Checkpoint, ...]]:
+def _batches(checkpoints: list[Checkpoint]) -> Iterator[tuple[Checkpoint, ...]]:
     batch: list[Checkpoint] = []
     size = 0
-    for one in found:
-        count = len(msgspec.msgpack.encode(one))
+    for checkpoint in checkpoints:
+        count = len(msgspec.msgpack.encode(checkpoint))
         if batch and size + count > IMPORT_BATCH_BYTES:
             yield tuple(batch)
             batch, size = [], 0
-        batch.append(one)
+        batch.append(checkpoint)
         size += count
     if batch:
         yield tuple(batch)
@@ -352,9 +379,9 @@ def _step(call: Call) -> int:
 
 def _checkpoint_of(call: Call, job: Job) -> Checkpoint:
     step = _step(call)
-    for one in job.checkpoints:
-        if one.step == step:
-            return one
+    for checkpoint in job.checkpoints:
+        if checkpoint.step == step:
+            return checkpoint
     raise NotFound(
         f"Job '{job.job_id}' has no checkpoint of step {step} (it may have been retired).",
         field="step",

@@ -1,4 +1,4 @@
-"""The cluster: workers, resources, nodes and the leader, as the responding node knows them."""
+"""Routes for the cluster's workers, resources, nodes and leader, as the responding node sees them."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.runtime.coordinator.scheduling.demand import demand_of, pool_demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
-"""Time within which another leader must be seen; shorter than clients wait for a response."""
+"""How long to wait for a new leader. This is shorter than the clients' request timeout."""
 RECORD_GRACE_S = 0.5
-"""How much longer than that its audit record may take."""
+"""The extra time allowed for recording a leadership transfer in the audit trail."""
 _log = logging.getLogger(__name__)
 _Wish = TypeVar("_Wish", bound=Struct)
 
 
 async def get_workers(call: Call, query: Read) -> web.StreamResponse:
-    """All worker processes."""
+    """List the worker processes that the nodes report, in the caller's projects."""
     return json_response(views.worker_list(call.services.state(), call.services.observed()))
 
 
 async def get_resources(call: Call, query: Read) -> web.StreamResponse:
-    """Slots in total and by node."""
+    """Return the cluster's worker slots and their usage, in total and per node."""
     return json_response(views.resources_view(call.services.state(), call.services.observed()))
 
 
 class DemandQuery(Read, frozen=True, kw_only=True):
-    """How far an autoscaler would go."""
+    """Query parameters that describe an autoscaler's limits. Jobs beyond them do not count as demand."""
 
     max_slots: Annotated[
         int,
@@ -68,7 +68,7 @@ class DemandQuery(Read, frozen=True, kw_only=True):
 
 
 class DemandView(Struct, frozen=True, omit_defaults=True):
-    """What jobs would use, within their quotas, if there were enough nodes."""
+    """The slots that jobs would use, within their quotas, if there were enough nodes."""
 
     slots: Annotated[int, Meta(description="those in use included")]
     one_node: Annotated[
@@ -86,9 +86,13 @@ class DemandView(Struct, frozen=True, omit_defaults=True):
 
 
 async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
-    """The slots that jobs want. It examines every job, so it runs in a thread."""
+    """Return the number of slots that jobs would use, within their quotas, if there were enough nodes.
+
+    An external autoscaler can use this as its target. The parameters exclude jobs that its nodes could not run.
+    """
     state = call.services.state()
     bounds = (state, query.max_slots, query.node_slots)
+    # Computing the demand examines every job, so it runs in a thread.
     if query.node_prefix is None:
         return json_response(DemandView(*await asyncio.to_thread(demand_of, *bounds)))
     observed = call.services.observed()
@@ -99,34 +103,37 @@ async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
         and node.status not in GONE
         and (not node.drained or name.startswith(query.node_prefix))
     }
-    found = await asyncio.to_thread(pool_demand_of, *bounds, query.node_prefix, up)
-    return json_response(DemandView(*found.demand, found.pool_slots, found.unsuited))
+    result = await asyncio.to_thread(pool_demand_of, *bounds, query.node_prefix, up)
+    return json_response(DemandView(*result.demand, result.pool_slots, result.unsuited))
 
 
 async def get_nodes(call: Call, query: Read) -> web.StreamResponse:
-    """All nodes."""
+    """List all nodes with their status and last heartbeat."""
     services = call.services
     raft = services.raft()
-    shown = views.node_views(
+    nodes = views.node_views(
         services.state(), services.observed(), raft, services.name, call.caller, call.now
     )
-    return json_response(shown)
+    return json_response(nodes)
 
 
 async def get_leader(call: Call, query: Read) -> web.StreamResponse:
-    """Who leads."""
+    """Return the Raft leader, its term and its address, as the responding node knows them."""
     services = call.services
     return json_response(views.leader_view(services.state(), services.raft(), services.name))
 
 
 async def get_digest(call: Call, query: Read) -> web.StreamResponse:
-    """A digest of the replicated state, to compare nodes: at the same index all of them have the same one."""
+    """Return a SHA-256 digest of the responding node's replicated state.
+
+    Use it to compare nodes: all nodes have the same digest at the same log index.
+    """
     index, sha256 = await call.services.state_digest()
     return json_response(views.DigestView(self=call.services.name, index=index, sha256=sha256))
 
 
 async def _wish(call: Call, kind: type[_Wish], *, shape: str, field: str) -> _Wish:
-    """The body as ``kind``; an empty one is all defaults."""
+    """Decode the JSON request body as ``kind``. An empty body means all defaults."""
     body = await limits.read_body(call.request, call.settings)
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
@@ -135,23 +142,28 @@ async def _wish(call: Call, kind: type[_Wish], *, shape: str, field: str) -> _Wi
 
 
 class LeaderRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Who shall lead."""
+    """A request to transfer leadership to ``node``, or to the most up-to-date other voter if that is null."""
 
     node: str | None = None
-    """Null: any other voter; the leader takes the one that knows most."""
 
 
 async def post_leader(call: Call, query: Query) -> web.StreamResponse:
-    """Hand leadership over; asking for the node that leads already changes nothing."""
-    wish = await _wish(call, LeaderRequest, shape='{"node": "name"}', field="node")
+    """Transfer Raft leadership to another voter, and return the new leader.
+
+    Any node accepts this request. Naming the current leader has no effect.
+    """
+    body = await _wish(call, LeaderRequest, shape='{"node": "name"}', field="node")
     deadline_s = time.monotonic() + TRANSFER_TIMEOUT_S
-    leader = await call.services.transfer_leadership(wish.node, TRANSFER_TIMEOUT_S)
+    leader = await call.services.transfer_leadership(body.node, TRANSFER_TIMEOUT_S)
     await _record_transfer(call, leader, max(0, deadline_s - time.monotonic()) + RECORD_GRACE_S)
     return await get_leader(call, Read())
 
 
 async def _record_transfer(call: Call, leader: str, timeout_s: float) -> None:
-    """Afterwards, since a leader that cannot write is a reason to hand over."""
+    """Record a completed leadership transfer in the audit trail, logging a warning on failure.
+
+    The record is written after the transfer, because the old leader may have been unable to write.
+    """
     if not levels.knows(call.services.state().level, TransferLeadership):
         return
     try:
@@ -166,23 +178,25 @@ async def _record_transfer(call: Call, leader: str, timeout_s: float) -> None:
 
 
 class DrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether the node is to have ranks."""
+    """A request to drain a node or, with ``drain`` set to false, to return it to service."""
 
     drain: bool = True
-    """False: it gets work again."""
+    """True to drain the node, False to return it to service."""
     deadline_s: Annotated[float, Meta(ge=0, le=MAX_DEADLINE_S)] | None = None
-    """Seconds after which it has no ranks, also if they have nowhere to go; they may use them to save."""
+    """Seconds until the ranks are stopped even if they cannot be moved. They may use this time to save."""
 
 
 async def post_drain(call: Call, query: Query) -> web.StreamResponse:
-    """Have a node's ranks moved elsewhere at a step boundary, or let it have some again if it is drained or set aside.
+    """Drain a node, or return it to service.
 
-    Both hold for a node that is down, when it comes back.
+    Draining moves the node's ranks to other nodes at a step boundary. With ``deadline_s``, the ranks leave within that
+    time even if they have nowhere to go. ``{"drain": false}`` lets a node that was drained or set aside run ranks
+    again. For a node that is down, the change applies when it returns.
     """
     shape = '{"drain": true} or {"drain": false}'
-    wish = await _wish(call, DrainRequest, shape=shape, field="drain")
+    body = await _wish(call, DrainRequest, shape=shape, field="drain")
     services, name = call.services, call.request.match_info["name"]
-    # This node may not have applied a restart of that one yet. It has once its command is refused.
+    # This node may not know yet that the target has restarted. After a rejected command it does, so retry once.
     for _ in range(2):
         node = services.state().nodes.get(name)
         if node is None:
@@ -191,10 +205,10 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
         command = SetNodeStatus(
             name=name,
             incarnation=node.incarnation,
-            status=NodeStatus.DRAINING if wish.drain else NodeStatus.ALIVE,
-            reason="drained by request" if wish.drain else "drained no longer, by request",
-            drained=wish.drain,
-            deadline=deadline_of(services, name, wish.deadline_s, drain=wish.drain),
+            status=NodeStatus.DRAINING if body.drain else NodeStatus.ALIVE,
+            reason="drained by request" if body.drain else "drained no longer, by request",
+            drained=body.drain,
+            deadline=deadline_of(services, name, body.deadline_s, drain=body.drain),
         )
         outcome = await services.propose(command, call.settings.write_timeout_s)
         if not outcome.error:

@@ -1,4 +1,4 @@
-"""Code for jobs: a client offers a list of files, and sends those that the cluster is missing."""
+"""Routes for uploading code: a client offers a list of files, then sends those that the cluster is missing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from distroml.spec import JobSpec
 
 
 async def offer(call: Call, query: Query) -> web.StreamResponse:
-    """Name a list of files, sorted by path, and tell which of their contents are to be sent to this node."""
+    """Start a code upload by offering a list of files, sorted by path.
+
+    The response has the name to use as a job's ``code``, and lists the file contents that are missing. Send those to
+    the same node with ``PUT /api/code/{name}``.
+    """
     body = await limits.read_large_body(call.request, call.settings, trees.MAX_TREE_BYTES)
     if not body:
         raise InvalidRequest("The body is empty; send a list of files as a JSON object.")
@@ -27,7 +31,10 @@ async def offer(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def upload(call: Call, query: Query) -> web.StreamResponse:
-    """Take contents of files: for each a line with its BLAKE3, a space and its size, and then its bytes."""
+    """Upload the file contents that ``POST /api/code`` reported as missing.
+
+    For each file, the body has one line with its BLAKE3 hash, a space and its size, followed by its bytes.
+    """
     name, uploads = call.request.match_info["name"], call.services.uploads
     if not trees.is_name(name):
         raise InvalidRequest(
@@ -37,7 +44,7 @@ async def upload(call: Call, query: Query) -> web.StreamResponse:
     received = await uploads.receive(name, limits.body_chunks(call.request, call.settings), sender)
 
     async def secured() -> Upload:
-        # The submit would do it too, but cannot keep its client waiting for as long as large code takes.
+        # Submitting a job also replicates its code, but that request would time out on large code.
         if not received.missing:
             await uploads.secure(name, sender=sender)
         return received
@@ -46,7 +53,7 @@ async def upload(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _refuse_while_upgrading(call: Call) -> None:
-    """No job could name the code, and nodes of the older version would take no copy."""
+    """Reject an upload if the cluster's level predates uploaded code. Older nodes could not use or store it."""
     submit = SubmitJob(job_id="", run_id="", spec=JobSpec(code="."))
     if refusal := levels.refusal(call.services.state().level, submit):
         raise refusal

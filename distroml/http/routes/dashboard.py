@@ -1,4 +1,4 @@
-"""The dashboard's page and the files that it loads. They are public: all that it shows comes from the API.
+"""Routes for the dashboard's page and static files. They are public, since all data comes from the API.
 
 ``make dashboard`` builds them from ``dashboard/`` of the repository.
 """
@@ -28,12 +28,12 @@ class _File(Struct, frozen=True):
 
 
 async def get_dashboard(call: Call, query: Query) -> web.StreamResponse:
-    """The dashboard: one page that needs nothing but this node."""
+    """Serve the dashboard, a single-page application that loads everything from this node."""
     return _respond(call.request, (await asyncio.to_thread(_files))[PAGE])
 
 
 async def get_dashboard_file(call: Call, query: Query) -> web.StreamResponse:
-    """A script, stylesheet or image of the dashboard. Their names may change with any version."""
+    """Serve a script, stylesheet or image of the dashboard. File names may change between versions."""
     name = call.request.match_info["name"]
     file = (await asyncio.to_thread(_files)).get(name)
     if file is None:
@@ -47,7 +47,7 @@ def _respond(request: web.Request, file: _File) -> web.Response:
     headers = {
         "Content-Security-Policy": POLICY,
         "Referrer-Policy": "no-referrer",
-        "Cache-Control": "no-cache",  # asked for each time, so that an upgrade shows at once
+        "Cache-Control": "no-cache",  # always revalidate, so that an upgrade shows at once
         "ETag": f'"{etag}"',
         "Vary": hdrs.ACCEPT_ENCODING,
     }
@@ -60,20 +60,23 @@ def _respond(request: web.Request, file: _File) -> web.Response:
 
 
 def _accepts_gzip(accepted: str) -> bool:
-    codings = (one.partition(";") for one in accepted.lower().replace(" ", "").split(","))
+    codings = (coding.partition(";") for coding in accepted.lower().replace(" ", "").split(","))
     return any(name == "gzip" and weight.rstrip("0.") != "q=" for name, _, weight in codings)
 
 
 @cache
 def _files() -> dict[str, _File]:
-    """All are read at once: they belong to one version, and no name from a request reaches the disk."""
-    found = {}
+    """Load and compress all dashboard files, keyed by name.
+
+    Loading them together ensures that they belong to one version, and that no name from a request is used as a path.
+    """
+    files = {}
     for name, body in built_files().items():
         path, etag = PurePath(name), hashlib.sha256(body).hexdigest()[:32]
-        found[path.name] = _File(
+        files[path.name] = _File(
             body, gzip.compress(body, mtime=0), CONTENT_TYPES[path.suffix], etag
         )
-    return found
+    return files
 
 
 _UNCHANGED = ResponseSpec(304, "The same as If-None-Match names")

@@ -1,4 +1,4 @@
-"""Which host has which files of a dataset, in the cluster or in one job."""
+"""The route that shows how a dataset's files are assigned to hosts, in the cluster or in one job."""
 
 from __future__ import annotations
 
@@ -42,12 +42,16 @@ class PlacementQuery(DatasetQuery, frozen=True, kw_only=True):
 
 
 async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse:
-    """It follows from the log and the index, so all nodes give the same response."""
+    """Return how the files of a dataset are assigned to hosts.
+
+    With ``job``, the response shows what that job's ranks read. With ``host``, it includes a page of that host's files.
+    The placement is computed from the replicated state and the dataset's index, so every node gives the same response.
+    """
     job, generation = (None, None) if query.job is None else _ranks_of(call, query.job)
     pinned = None if job is None else _pinned(call, job, query.project)
     version = await version_of(call) if pinned is None else pinned.dataset
     index = await call.services.datasets.index(version)
-    # A node without slots may lack numpy, and has to start all the same.
+    # Imported late, because a node without slots must start even if numpy is not installed.
     from distroml.runtime.datasets.registry.holdings import placed, read_by
 
     nodes = _nodes_of_shards(job, generation) if job and generation else ()
@@ -72,7 +76,7 @@ async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse
 
 
 def _ranks_of(call: Call, job_id: str) -> tuple[Job, Generation]:
-    """A job, and the generation that trains or did so last."""
+    """Return a job and its current or most recent generation, or raise Conflict if it has not started."""
     job = call.scope.job(job_id)
     if job is None:
         raise NotFound(f"There is no job '{job_id}'.", field="job")
@@ -82,14 +86,14 @@ def _ranks_of(call: Call, job_id: str) -> tuple[Job, Generation]:
 
 
 def _pinned(call: Call, job: Job, project: str | None) -> PinnedDataset:
-    """The path's dataset as the job has it: a name without a version means the one that it trains on."""
+    """Return the job's pinned version of the dataset named in the path, or raise NotFound."""
     name = call.request.match_info["name"]
     project = project_of(call, Role.READ, project or job.project)
     for pinned in job.datasets:
         version = pinned.dataset
         if version.project == project and name in (version.name, version.reference):
             return pinned
-    names = ", ".join(one.dataset.reference for one in job.datasets) or "no registered dataset"
+    names = ", ".join(pin.dataset.reference for pin in job.datasets) or "no registered dataset"
     raise NotFound(
         f"Job '{job.job_id}' of project '{job.project}' does not train on this dataset: its specification names {names}.",
         field="job",
@@ -97,7 +101,7 @@ def _pinned(call: Call, job: Job, project: str | None) -> PinnedDataset:
 
 
 def _nodes_of_shards(job: Job, generation: Generation) -> tuple[str, ...]:
-    """A script has one shard for each of the ranks that there are."""
+    """Return the node that owns each logical shard. A script has one shard per current rank."""
     members = generation.members
     count = job.spec.resources.workers if job.spec.script is None else len(members)
     return tuple(members[rank].node for rank in generation.owners_of(count))
@@ -109,8 +113,10 @@ def _page(
     if query.host is None:
         return [], None
     if query.host not in holdings:
-        why = "has no rank of this job" if query.job else "is no live node with slots"
-        raise NotFound(f"'{query.host}' {why}; leave out 'host' to list the hosts.", field="host")
+        reason = "has no rank of this job" if query.job else "is no live node with slots"
+        raise NotFound(
+            f"'{query.host}' {reason}; leave out 'host' to list the hosts.", field="host"
+        )
     holding, end = holdings[query.host], query.at + query.n
     files = views.placed_files(holding, names, slice(query.at, end))
     return files, end if end < len(holding.files) else None

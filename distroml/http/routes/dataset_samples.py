@@ -31,13 +31,13 @@ class SamplesQuery(DatasetQuery, frozen=True, kw_only=True):
 
 
 async def get_samples(call: Call, query: SamplesQuery) -> web.StreamResponse:
-    """The fields and some samples, shortened for people."""
+    """Preview a dataset: return its fields and a few samples, with long values truncated."""
     version = await version_of(call)
     for name, value, which in (("at", query.at, "first"), ("seed", query.seed, "random")):
         if value and query.which != which:
             raise InvalidRequest(f"'{name}' has an effect only with which={which}.", field=name)
-    wanted = Wanted(which=query.which, count=query.n, at=query.at, seed=query.seed)
-    return json_response(await call.services.datasets.preview(version, wanted))
+    selection = Wanted(which=query.which, count=query.n, at=query.at, seed=query.seed)
+    return json_response(await call.services.datasets.preview(version, selection))
 
 
 ROUTES = (

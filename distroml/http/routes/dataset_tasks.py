@@ -1,4 +1,4 @@
-"""Datasets are registered, verified and prepared. Each request makes a task with its job, which the client then follows."""
+"""Routes that register, verify and prepare datasets. Each creates a task and a job, which the client polls."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ _Count = Annotated[int, Meta(ge=1, le=2**62)]
 
 
 class Registration(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Files that are to become a version of a dataset."""
+    """A request to register files as a version of a dataset."""
 
     name: _Name
     url: _Place
@@ -84,13 +84,13 @@ class Registration(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
 
 class Verification(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """How the files of a version are compared with its index."""
+    """Options for verifying the files of a dataset version against its index."""
 
     workers: _Workers | None = None
 
 
 class PrepareRequest(Preparation, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A dataset that is to be made of another."""
+    """A request to derive a new dataset from an existing one."""
 
     name: _Name = field(name="as")
     to: Annotated[_Place, Meta(title="where the new files go; null: below the source")] | None = (
@@ -104,47 +104,57 @@ class PrepareRequest(Preparation, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 async def register(call: Call, query: Query) -> web.StreamResponse:
-    """Begin to index files. The same files, place and options again give the same version."""
-    wish = await body_as(call, Registration)
+    """Start a task that indexes files and registers them as a version of a dataset.
+
+    Poll the URL in the ``Location`` header for the result. Registering the same files again, at the same URL and with
+    the same options, yields the same version.
+    """
+    body = await body_as(call, Registration)
     order = Order(
         kind="index",
-        project=await project_to_write(call, wish.project),
-        name=_checked_name(wish.name, "name"),
-        url=data_url(parse_data_url(wish.url, "url")),
-        parsing=wish.parsing,
-        total_samples=wish.total_samples,
-        shard_size=wish.shard_size,
-        shuffle=wish.shuffle,
+        project=await project_to_write(call, body.project),
+        name=_checked_name(body.name, "name"),
+        url=data_url(parse_data_url(body.url, "url")),
+        parsing=body.parsing,
+        total_samples=body.total_samples,
+        shard_size=body.shard_size,
+        shuffle=body.shuffle,
     )
     check_place(call.caller, call.services.state(), order.project, order.url, "url")
-    if not wish.reread:
+    if not body.reread:
         order = await _with_previous(call, order)
-    return await _started(call, order, _as_hashed(wish))
+    return await _started(call, order, _as_hashed(body))
 
 
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
-    """Begin to compare every byte of a version's files with its index."""
-    wish = await body_as(call, Verification)
-    if (reply := await _replayed_response(call, wish)) is not None:
+    """Start a task that verifies every byte of a dataset version's files against its index.
+
+    Poll the URL in the ``Location`` header for the result.
+    """
+    body = await body_as(call, Verification)
+    if (reply := await _replayed_response(call, body)) is not None:
         return reply
-    return await _started(call, verification(named_version(call, Role.SUBMIT)), wish)
+    return await _started(call, verification(named_version(call, Role.SUBMIT)), body)
 
 
 async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
-    """Begin to make a new dataset by tokenising, filtering or splitting the samples of a version."""
-    wish = await body_as(call, PrepareRequest)
-    name = _checked_name(wish.name, "as")
-    to = None if wish.to is None else data_url(parse_data_url(wish.to, "to"))
-    hashed = levels.sparing_preparation(wish)  # as a node of an older version would
+    """Start a task that creates a new dataset by tokenizing, filtering or splitting an existing one.
+
+    Poll the URL in the ``Location`` header for the result.
+    """
+    body = await body_as(call, PrepareRequest)
+    name = _checked_name(body.name, "as")
+    target_url = None if body.to is None else data_url(parse_data_url(body.to, "to"))
+    hashed = levels.sparing_preparation(body)  # hash the request as older nodes do
     if (reply := await _replayed_response(call, hashed)) is not None:
         return reply
-    order = preparing(named_version(call, Role.SUBMIT), name, wish.preparation, to)
+    order = preparing(named_version(call, Role.SUBMIT), name, body.preparation, target_url)
     check_place(call.caller, call.services.state(), order.project, order.url, "to")
     return await _started(call, order, hashed)
 
 
 async def get_task(call: Call, query: Read) -> web.StreamResponse:
-    """One task. It outlives its job."""
+    """Return a dataset task by the id of its job. The task remains available after the job is deleted."""
     task = call.services.state().dataset_tasks.get(call.job_id)
     if task is None:
         raise NotFound(
@@ -160,54 +170,69 @@ def _checked_name(name: str, where: str) -> str:
     return name
 
 
-def _as_hashed(wish: Registration) -> Registration:
-    """A retry is known by its hash, also at a node of an older version: what is newer and not set is left out."""
-    parsing: object = levels.sparing_parsing(wish.parsing)
-    if isinstance(parsing, dict):  # its keys would be sorted, as the fields of a struct are not
+def _as_hashed(body: Registration) -> Registration:
+    """Return the form of a registration that is hashed to recognize retries.
+
+    Newer fields are omitted unless they are set, so that nodes of an older version compute the same hash.
+    """
+    parsing: object = levels.sparing_parsing(body.parsing)
+    if isinstance(parsing, dict):  # keep the field order; a dict's keys would be sorted
         parsing = Raw(json.encode(parsing))
-    return replace(wish, parsing=parsing, reread=wish.reread or UNSET)
+    return replace(body, parsing=parsing, reread=body.reread or UNSET)
 
 
 async def _with_previous(call: Call, order: Order) -> Order:
-    """The order with the newest version of this name at this place, if all nodes can build on one."""
+    """Add the dataset's newest version at the same location to the order, so that its index can be reused.
+
+    The order is unchanged if some nodes do not support reuse yet.
+    """
     if call.services.state().level < Feature.REUSED_SCANS:
         return order
-    # It may have been committed at another node a moment ago.
+    # That version may have just been committed through another node.
     await call.services.read_barrier(call.settings.write_timeout_s)
     versions = versions_of(call.services.state().datasets, order.project, order.name)
-    here = (one for one in reversed(versions) if _is_same_place(one.url, order.url))
-    return replace(order, previous=next(here, None))
+    candidates = (
+        version for version in reversed(versions) if _is_same_place(version.url, order.url)
+    )
+    return replace(order, previous=next(candidates, None))
 
 
 def _is_same_place(url: str, other: str) -> bool:
-    """Each commit on a hub has a URL of its own, and the stamps there are hashes, which hold anywhere."""
-    return url == other or all(one.startswith("hf://") for one in (url, other))
+    """Return whether file stamps recorded for one URL are valid for the other.
+
+    All hub URLs match: each commit has its own URL, but the stamps are content hashes.
+    """
+    return url == other or all(location.startswith("hf://") for location in (url, other))
 
 
-async def _replayed_response(call: Call, wish: object) -> web.Response | None:
-    """Catch up with the log, and respond to a retry: its source may be gone by now, or its name may mean another."""
+async def _replayed_response(call: Call, body: object) -> web.Response | None:
+    """Catch up with the log, and return the original response if the request is a retry.
+
+    A retry must not resolve its source dataset again, which may have been removed or have a newer version by now.
+    """
     # The first attempt, and the newest version of a name, may have been committed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
-    first = call.scope.first_outcome(**write_fields(call, wish))
+    first = call.scope.first_outcome(**write_fields(call, body))
     return None if first is None else _task_response(call, first)
 
 
 async def _started(
-    call: Call, order: Order, wish: Registration | Verification | PrepareRequest
+    call: Call, order: Order, body: Registration | Verification | PrepareRequest
 ) -> web.Response:
+    """Propose a dataset task with its job, and return the 202 response."""
     if order.kind == "index" and order.url.startswith(f"{HUB}://"):
-        # All ranks, and whoever reads the version, need one commit. A retry must not depend on the hub.
-        if (reply := await _replayed_response(call, wish)) is not None:
+        # Pin one commit for all ranks and later readers. A retry must not depend on the hub.
+        if (reply := await _replayed_response(call, body)) is not None:
             return reply
         order = replace(order, url=await asyncio.to_thread(at_commit, order.url))
     state = call.services.state()
-    alive = (one for one in state.nodes.values() if one.status is NodeStatus.ALIVE)
-    hosts = sum(one.slots > 0 and not one.drained for one in alive)
+    alive = (node for node in state.nodes.values() if node.status is NodeStatus.ALIVE)
+    hosts = sum(node.slots > 0 and not node.drained for node in alive)
     command = StartDatasetTask(
-        **write_fields(call, wish),
+        **write_fields(call, body),
         job_id=f"job-{secrets.token_hex(8)}",
         run_id=f"run-{secrets.token_hex(8)}",
-        spec=spec_of(order, hosts=hosts, workers=wish.workers),
+        spec=spec_of(order, hosts=hosts, workers=body.workers),
         traceparent=call.request.get(REQUEST_SPAN, ""),
         order=order,
     )

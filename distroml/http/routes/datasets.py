@@ -1,4 +1,4 @@
-"""Registered datasets: list, show, remove. ``dataset_tasks`` makes them."""
+"""Routes that list, show and remove registered datasets. ``dataset_tasks`` creates them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from distroml.model.datasets.dataset import DatasetVersion, resolve
 from distroml.spec.names import MAX_REFERENCE_CHARACTERS
 
 CATCH_UP_S: Final = 1.0
-"""How long a read waits to learn whether a name that this node does not know was registered a moment ago."""
+"""How long a read of an unknown dataset waits for this node to catch up with the log."""
 INDEX_TYPE: Final = "application/octet-stream"
 
 _Reference = Annotated[
@@ -43,11 +43,11 @@ _Project = Annotated[
 ]
 DATASET_PARAMETERS: Final = {"name": _Reference}
 READ_ERRORS: Final = (NotFound, FilesAway, FilesLost, NotBuilt)
-"""Of a route that finds a version and reads its index."""
+"""The errors of a route that looks up a dataset version and reads its index."""
 
 
 class DatasetQuery(Read, frozen=True, kw_only=True):
-    """Parameters of a read of one dataset."""
+    """Query parameters for reading one dataset."""
 
     project: _Project | None = None
 
@@ -66,7 +66,7 @@ class WriteQuery(Query, frozen=True, kw_only=True):
 
 
 class RemoveQuery(WriteQuery, frozen=True, kw_only=True):
-    """Parameters of a removal."""
+    """Query parameters for removing a dataset."""
 
     all: Annotated[bool, Meta(description="a name without a version means all of its versions")] = (
         False
@@ -74,26 +74,26 @@ class RemoveQuery(WriteQuery, frozen=True, kw_only=True):
 
 
 async def version_of(call: Call) -> DatasetVersion:
-    """The version that the path's ``{name}`` means, in the project of the query.
+    """Resolve the path's ``{name}`` to a dataset version, catching up with the log if it is unknown.
 
     Raises:
         NotFound: there is no such version or project for this caller.
     """
     with contextlib.suppress(NotFound):
         return named_version(call, Role.READ)
-    with contextlib.suppress(Unavailable):  # then what is known here has to do
+    with contextlib.suppress(Unavailable):  # fall back to the local state
         await call.services.read_barrier(CATCH_UP_S)
     return named_version(call, Role.READ)
 
 
 def named_version(call: Call, role: Role) -> DatasetVersion:
-    """As ``version_of``, by what this node knows now, for a caller who needs ``role`` in its project."""
+    """Resolve the path's ``{name}`` to a dataset version from local state, requiring ``role`` in its project."""
     project = project_of(call, role, call.request.query.get("project"))
     return resolve(call.services.state().datasets, project, call.request.match_info["name"])
 
 
 async def list_datasets(call: Call, query: ListQuery) -> web.StreamResponse:
-    """The versions and tasks of the caller's projects."""
+    """List the dataset versions and dataset tasks in the caller's projects."""
     state = call.services.state()
     if query.project is not None:
         project_of(call, Role.READ, query.project)
@@ -104,9 +104,9 @@ async def list_datasets(call: Call, query: ListQuery) -> web.StreamResponse:
             if query.name in (None, name):
                 datasets += map(views.dataset_view, versions)
     tasks = [
-        views.task_view(one)
-        for one in sorted(state.dataset_tasks.values(), key=lambda one: -one.created_at)
-        if query.project in (None, one.project) and query.name in (None, one.order.name)
+        views.task_view(task)
+        for task in sorted(state.dataset_tasks.values(), key=lambda task: -task.created_at)
+        if query.project in (None, task.project) and query.name in (None, task.order.name)
     ]
     response = json_response(views.DatasetList(datasets=datasets, tasks=tasks))
     response.headers[limits.INDEX_HEADER] = str(state.index)
@@ -114,20 +114,20 @@ async def list_datasets(call: Call, query: ListQuery) -> web.StreamResponse:
 
 
 async def get_dataset(call: Call, query: DatasetQuery) -> web.StreamResponse:
-    """One version, with its fields and what was left out of it."""
+    """Return a dataset version, with its fields and the data that was skipped during indexing."""
     version = await version_of(call)
     index = await call.services.datasets.index(version)
     return json_response(views.dataset_details(version, index.summary))
 
 
 async def get_index(call: Call, query: DatasetQuery) -> web.StreamResponse:
-    """The index, with which a program outside of the cluster reads the files itself."""
+    """Download the index of a dataset version, so that a program outside the cluster can read its files."""
     encoded = await call.services.datasets.encoded(await version_of(call))
     return web.Response(body=encoded, content_type=INDEX_TYPE)
 
 
 async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
-    """Remove a version that no active job uses. Its files stay where they are."""
+    """Unregister a dataset version that no active job uses. Its files are not deleted."""
     await limits.read_nothing(call.request, call.settings)
     command = RemoveDataset(
         **write_fields(call),
@@ -139,7 +139,7 @@ async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
 
 
 async def project_to_write(call: Call, named: str | None) -> str:
-    """As ``project_of``, also for a project that was made at another node a moment ago."""
+    """Return the project for a write, requiring the submit role. Catch up with the log first if it is unknown."""
     if named is not None and call.services.state().project(named) is None:
         await call.services.read_barrier(call.settings.write_timeout_s)
     return project_of(call, Role.SUBMIT, named)

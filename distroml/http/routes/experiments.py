@@ -1,4 +1,4 @@
-"""Experiments: one run with its artifacts, and runs side by side."""
+"""Routes that show a run with its artifacts and compare runs."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from distroml.model import Job
 MAX_RUNS = 32
 MAX_METRICS = 32
 MAX_POINTS = 200_000
-"""Points of all curves of one comparison together."""
+"""The maximum total number of points in all curves of one comparison."""
 
 _MetricName = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What to compare."""
+    """The runs and metrics to compare."""
 
     run_ids: Annotated[
         list[str],
@@ -70,7 +70,7 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
 
 async def get_run(call: Call, query: Read) -> web.StreamResponse:
-    """One run, by its id or that of its job, with its checkpoints and files."""
+    """Return a run with its parameters, metrics, checkpoints and files. The id of its job is also accepted."""
     [job] = await _jobs_of(call, [call.request.match_info["run_id"]], "run_id")
     [run] = await _runs_with_all_metrics(call, [job])
     try:
@@ -81,58 +81,61 @@ async def get_run(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def compare(call: Call, query: Read) -> web.StreamResponse:
-    """Parameters that differ, final and best values of metrics, and their curves. It changes nothing."""
-    wish = await body_as(call, CompareRequest)
-    check_steps(wish.from_step, wish.to_step)
-    jobs = await _jobs_of(call, wish.run_ids, "run_ids")
+    """Compare runs by their parameters and by the final value, best value and curve of each metric.
+
+    This request is read-only.
+    """
+    body = await body_as(call, CompareRequest)
+    check_steps(body.from_step, body.to_step)
+    jobs = await _jobs_of(call, body.run_ids, "run_ids")
     runs = await _runs_with_all_metrics(call, jobs)
-    names = _chosen_metrics(wish, runs)
+    names = _chosen_metrics(body, runs)
     specs = [job.spec for job in jobs]
     directions = {
-        name: wish.best_is.get(name) or comparison.direction_of(name, specs) for name in names
+        name: body.best_is.get(name) or comparison.direction_of(name, specs) for name in names
     }
-    max_points = min(wish.max_points, MAX_POINTS // max(1, len(runs) * len(names)))
-    wish = replace(wish, max_points=max_points)
-    # Run by run, since history keeps the index of only so many long jobs in memory.
-    found = [await _metrics_of(call, run, directions, wish) for run in runs]
+    max_points = min(body.max_points, MAX_POINTS // max(1, len(runs) * len(names)))
+    body = replace(body, max_points=max_points)
+    # Read one run at a time, since the history caches the indexes of only a few long jobs.
+    per_run = [await _metrics_of(call, run, directions, body) for run in runs]
     metrics = [
-        comparison.compared_metric(name, best_is, [of_run.get(name) for of_run in found])
+        comparison.compared_metric(name, best_is, [of_run.get(name) for of_run in per_run])
         for name, best_is in directions.items()
     ]
     return json_response(comparison.comparison(runs, metrics))
 
 
-def _chosen_metrics(wish: CompareRequest, runs: Sequence[RunView]) -> list[str]:
+def _chosen_metrics(body: CompareRequest, runs: Sequence[RunView]) -> list[str]:
     known = comparison.metric_names(runs)
-    if all(run.outcome for run in runs):  # an active one may yet report it
-        for field, names in (("metrics", wish.metrics), ("best_is", list(wish.best_is))):
-            if name := next((one for one in names if one not in known), None):
+    if all(run.outcome for run in runs):  # an active run may still report the metric
+        for field, names in (("metrics", body.metrics), ("best_is", list(body.best_is))):
+            if name := next((metric for metric in names if metric not in known), None):
                 raise InvalidRequest(
                     f"{field}: none of these runs has {name!r}{meant(name, known)}; they have: "
                     f"{', '.join(known[:MAX_METRICS]) or 'none'}.",
                     field=field,
                 )
-    return wish.metrics or known[: wish.max_metrics]
+    return body.metrics or known[: body.max_metrics]
 
 
 async def _metrics_of(
-    call: Call, run: RunView, directions: dict[str, Direction], wish: CompareRequest
+    call: Call, run: RunView, directions: dict[str, Direction], body: CompareRequest
 ) -> dict[str, comparison.RunMetric]:
-    history, found = call.services.history, {}
+    history, metrics = call.services.history, {}
     for name in directions.keys() & run.metrics.keys():
         curve = await history.metric_series(
-            run.job_id, name, wish.from_step, wish.to_step, max(1, wish.max_points)
+            run.job_id, name, body.from_step, body.to_step, max(1, body.max_points)
         )
-        if not wish.max_points:
+        if not body.max_points:
             curve = replace(curve, steps=(), values=(), times=(), means=())
         best = await history.metric_extreme(run.job_id, name, highest=directions[name] == "max")
-        found[name] = comparison.run_metric(run, name, curve, best)
+        metrics[name] = comparison.run_metric(run, name, curve, best)
         await asyncio.sleep(0)
-    return found
+    return metrics
 
 
 async def _runs_with_all_metrics(call: Call, jobs: Sequence[Job]) -> list[RunView]:
-    """Runs with all of their metrics, also those that were last reported long before their end."""
+    """Return the jobs' runs with all metrics, including those last reported long before the latest step."""
     history = call.services.history
     await asyncio.gather(*(history.caught_up(job.job_id) for job in jobs))
     runs = []
@@ -154,13 +157,13 @@ async def _jobs_of(call: Call, ids: Sequence[str], field: str) -> list[Job]:
 def _find(call: Call, ids: Sequence[str], field: str) -> list[Job]:
     jobs, wanted = call.services.state().jobs, set(ids)
     by_run = {job.run_id: job for job in jobs.values() if job.run_id in wanted}
-    for one in ids:
-        if one not in by_run and one not in jobs:
+    for identifier in ids:
+        if identifier not in by_run and identifier not in jobs:
             raise NotFound(
-                f"There is no run {one[:100]!r}; GET /api/experiments or 'distroml experiments' lists them.",
+                f"There is no run {identifier[:100]!r}; GET /api/experiments or 'distroml experiments' lists them.",
                 field=field,
             )
-    return [by_run.get(one) or jobs[one] for one in ids]
+    return [by_run.get(identifier) or jobs[identifier] for identifier in ids]
 
 
 ROUTES = (

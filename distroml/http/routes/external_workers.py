@@ -1,7 +1,7 @@
-"""What a worker that others have started asks for. Every request may be repeated, at any node.
+"""Routes for externally launched workers. Every request may be retried, at any node.
 
-None counts against ``requests_max``: waiting workers must not keep other clients out. Heartbeats have no rate limit
-either, since a refused one would kill a living worker.
+These routes do not count against ``requests_max``, so that waiting workers cannot lock out other clients. Heartbeats
+are also exempt from rate limits, since rejecting them would get a live worker declared lost.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from distroml.model.worker_groups import ExternalWorker, RankFile, WorkerGroup
 from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat
 
 CONFIRM_TIMEOUT_S = 2.0
-"""A node that is cut off from the leader sends workers elsewhere after this."""
+"""The read barrier timeout, after which a partitioned node returns 503 so that workers try another node."""
 
 _Arrival = TypeVar("_Arrival", c.ArriveAtRound, c.ReportRankFile)
 
@@ -52,7 +52,10 @@ _Arrival = TypeVar("_Arrival", c.ArriveAtRound, c.ReportRankFile)
 async def register(
     call: Call, project: str, body: views.RegistrationRequest
 ) -> views.RegistrationView:
-    """The process that held the rank is fenced. If the group has made progress, a new generation begins."""
+    """Register a worker for a rank in a group, and return the session for its later requests.
+
+    Any process that previously held the rank is fenced. If the group has made progress, a new generation starts.
+    """
     worker = ExternalWorker(
         worker_id=body.worker_id,
         session=body.session or secrets.token_hex(16),
@@ -83,7 +86,10 @@ async def register(
 
 
 async def heartbeat(call: Call, project: str, body: views.WorkerRequest) -> views.HeartbeatView:
-    """Send several within each heartbeat_timeout_s. After a 503, send it to another node."""
+    """Report that a worker is alive, and return the group's generation and lost ranks.
+
+    Send several heartbeats per ``heartbeat_timeout_s``. After a 503, retry at another node.
+    """
     call.services.groups.heartbeat(Heartbeat(**_sender(call, project, body)))
     await call.services.read_barrier(CONFIRM_TIMEOUT_S)
     group = _group(call, project)
@@ -92,13 +98,16 @@ async def heartbeat(call: Call, project: str, body: views.WorkerRequest) -> view
 
 
 async def leave(call: Call, project: str, body: views.WorkerRequest) -> views.WorkerGroupRow:
-    """Ranks that wait for this one are notified at once."""
+    """Report that a worker is leaving its group. Ranks that are waiting for it are notified immediately."""
     await _propose(call, c.LeaveGroup(**_sender(call, project, body)))
     return views.group_row(_group(call, project))
 
 
 async def meet(call: Call, project: str, body: views.BarrierRequest) -> views.WaitView:
-    """Done when all ranks have arrived; until then, repeat the request."""
+    """Arrive at a round, and wait up to ``wait_s`` for all other ranks of the group.
+
+    Repeat the request until ``done`` is true. For an agreement, ``value`` then holds the agreed value.
+    """
     command = c.ArriveAtRound(**_sender(call, project, body), round=body.round, name=body.name)
     if isinstance(body, views.AgreementRequest):
         value = msgspec.json.encode(body.value).decode()
@@ -114,7 +123,10 @@ async def meet(call: Call, project: str, body: views.BarrierRequest) -> views.Wa
 
 
 async def report_file(call: Call, project: str, body: views.RankFileRequest) -> views.WaitView:
-    """Done when all ranks have reported this step, which commits it; until then, repeat the request."""
+    """Report a rank's durable checkpoint file, and wait up to ``wait_s`` for the checkpoint to be committed.
+
+    The checkpoint is committed when all ranks have reported the same step. Repeat the request until ``done`` is true.
+    """
     file = RankFile(path=body.path, sha256=body.sha256, size_bytes=body.size_bytes)
     command = c.ReportRankFile(**_sender(call, project, body), step=body.step, file=file)
 
@@ -134,19 +146,19 @@ async def _arrive_and_wait(
     view: Callable[[WorkerGroup], views.WaitView],
     wait_s: float,
 ) -> views.WaitView:
-    """Put an arrival into the log unless it is there, and wait once for news.
+    """Record a worker's arrival in the log unless it is already there, then wait once for the group to change.
 
-    Nothing is proposed after the wait: only another request shows that the worker still lives.
+    Nothing is proposed after the wait, because only another request proves that the worker is still alive.
     """
 
     def is_news() -> bool:
         group = _group(call, command.project)
         return record(group, command) is not group
 
-    news = False
+    unrecorded = False
     with contextlib.suppress(Refused):  # this node may be behind
-        news = is_news()
-    if not news:
+        unrecorded = is_news()
+    if not unrecorded:
         await call.services.read_barrier(CONFIRM_TIMEOUT_S)
     if is_news():
         await _propose(call, command)
@@ -157,7 +169,7 @@ async def _arrive_and_wait(
     if call.closing.is_set():
         raise call.closing.refusal or Unavailable("This node is stopping; ask another one.")
     group = _group(call, command.project)
-    record(group, command)  # raises if the news is a lost worker
+    record(group, command)  # raises if a worker was lost meanwhile
     return view(group)
 
 

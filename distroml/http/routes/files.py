@@ -1,4 +1,4 @@
-"""The files that a job's script wrote, as they were last committed."""
+"""Routes that list and download the last committed files of a job's script."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ class FilesQuery(Read, frozen=True, kw_only=True):
 
 
 async def list_files(call: Call, query: FilesQuery) -> web.StreamResponse:
-    """What is kept of the working directory of a job's script, from all of its nodes."""
+    """List the committed files in the working directory of a job's script, merged from all of its nodes."""
     job = file_owner_of(call)
     tree = await call.services.job_files.tree(job)
     return json_response(await file_page(job.job_id, tree, query))
 
 
 async def file_page(job_id: str, tree: Tree, query: FilesQuery) -> file_views.JobFileList:
-    """Select the page of a tree that a query asks for."""
+    """Return the page of a file tree that the query selects."""
     return await asyncio.to_thread(
         file_views.file_list,
         job_id,
@@ -69,7 +69,11 @@ async def file_page(job_id: str, tree: Tree, query: FilesQuery) -> file_views.Jo
 
 
 async def get_file(call: Call, query: Read) -> web.StreamResponse:
-    """One file, verified: where a copy turns out damaged on the way, the connection breaks before the last byte."""
+    """Download a committed file from the working directory of a job's script.
+
+    The contents are verified while they are sent. If they turn out to be corrupt, the connection is closed before the
+    last byte.
+    """
     job, path, files = file_owner_of(call), call.request.match_info["path"], call.services.job_files
     if len(path) > MAX_PATH_BYTES:
         raise InvalidRequest(
@@ -80,7 +84,7 @@ async def get_file(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def file_response(call: Call, job: Job | None, entry: Entry, path: str) -> web.StreamResponse:
-    """Send a file as an attachment. Without a job, it is looked for on the nodes only."""
+    """Send a file as an attachment. If ``job`` is None, only the nodes are searched for its contents."""
     response = attachment(path.rstrip("/").rpartition("/")[2], entry.size_bytes)
     response.etag = entry.blob
     if call.request.method == "HEAD":

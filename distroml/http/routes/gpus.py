@@ -1,4 +1,4 @@
-"""The cluster's GPUs: listing them, and taking one out of use."""
+"""Routes that list the cluster's GPUs and drain individual GPUs."""
 
 from __future__ import annotations
 
@@ -24,41 +24,46 @@ _ALL_GPUS: Final = ResponseSpec(200, "All GPUs, and the drivers of their nodes",
 
 
 async def get_gpus(call: Call, query: Read) -> web.StreamResponse:
-    """All GPUs. There may be thousands, so they are listed in a thread."""
+    """List all GPUs with their state, utilization and jobs, and the GPU driver of each node."""
     facts = call.services.state(), dict(call.services.observed())
+    # There may be thousands of GPUs, so they are listed in a thread.
     return json_response(await asyncio.to_thread(gpu_list, *facts))
 
 
 class GpuDrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether a GPU is to have a rank."""
+    """A request to drain a GPU or, with ``drain`` set to false, to return it to service."""
 
     drain: bool = True
-    """False: it gets work again, also if it is quarantined."""
+    """True to drain the GPU, False to return it to service and lift any quarantine."""
     reason: Annotated[str, Meta(max_length=MAX_REASON_CHARACTERS)] = ""
-    """Shown with the GPU, to all projects."""
+    """The reason that is shown with the GPU, to members of all projects."""
 
 
 async def post_gpu_drain(call: Call, query: Query) -> web.StreamResponse:
-    """Have the rank on a GPU moved at a step boundary, or let the GPU have one again. Its node may be down."""
-    wish = await body_as(call, GpuDrainRequest)
-    if wish.reason and not wish.reason.isprintable():
+    """Drain a GPU, or return it to service.
+
+    Draining moves the GPU's rank elsewhere at a step boundary. ``{"drain": false}`` also lifts a quarantine. The GPU's
+    node may be down. The ``reason`` is visible to members of all projects.
+    """
+    body = await body_as(call, GpuDrainRequest)
+    if body.reason and not body.reason.isprintable():
         raise InvalidRequest("reason: give one line of text.", field="reason")
-    node, named = call.request.match_info["name"], call.request.match_info["gpu"]
-    gpu = _find(call.services.state(), node, named)
-    done = "drained by request" if wish.drain else "undrained by request"
+    node, reference = call.request.match_info["name"], call.request.match_info["gpu"]
+    gpu = _find(call.services.state(), node, reference)
+    action = "drained by request" if body.drain else "undrained by request"
     command = SetGpuState(
         node=node,
         uuid=gpu.uuid,
-        reason=f"{done}: {wish.reason}" if wish.reason else done,
-        state=None if wish.drain else GpuState.HEALTHY,
-        drained=wish.drain,
+        reason=f"{action}: {body.reason}" if body.reason else action,
+        state=None if body.drain else GpuState.HEALTHY,
+        drained=body.drain,
     )
     await proposed(call, command)
     return await get_gpus(call, Read())
 
 
-def _find(state: ClusterState, name: str, named: str) -> Gpu:
-    """The GPU with this index, or whose UUID begins so."""
+def _find(state: ClusterState, name: str, reference: str) -> Gpu:
+    """Find a node's GPU by its index or by a prefix of its UUID."""
     if state.level < Feature.GPU_ASSIGNMENT:
         raise NotBuilt(
             f"Single GPUs can be drained from level {Feature.GPU_ASSIGNMENT} on, and the cluster is at {state.level}: "
@@ -69,16 +74,21 @@ def _find(state: ClusterState, name: str, named: str) -> Gpu:
         raise NotFound(f"There is no node '{name[:100]}'; there are: {known}.")
     if not node.gpus:
         raise NotFound(f"Node '{name}' has registered no GPUs; 'distroml gpus' may tell why.")
-    found = [
+    matches = [
         gpu
         for gpu in node.gpus
-        if named == str(gpu.device.index) or (named[3:4] == "-" and gpu.uuid.startswith(named))
+        if reference == str(gpu.device.index)
+        or (reference[3:4] == "-" and gpu.uuid.startswith(reference))
     ]
-    if not found:
-        raise NotFound(f"Node '{name}' has no GPU '{named[:100]}'; it has: {_listed(node.gpus)}.")
-    if len(found) > 1:
-        raise Conflict(f"'{named}' names several GPUs of '{name}'; give a UUID: {_listed(found)}.")
-    return found[0]
+    if not matches:
+        raise NotFound(
+            f"Node '{name}' has no GPU '{reference[:100]}'; it has: {_listed(node.gpus)}."
+        )
+    if len(matches) > 1:
+        raise Conflict(
+            f"'{reference}' names several GPUs of '{name}'; give a UUID: {_listed(matches)}."
+        )
+    return matches[0]
 
 
 def _listed(gpus: Iterable[Gpu]) -> str:

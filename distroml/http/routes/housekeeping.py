@@ -1,4 +1,4 @@
-"""Keeping the list of jobs in order: changing tags, notes and group, and purging ended jobs."""
+"""Routes that change a job's tags, notes and group, and that purge finished jobs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _SOME = Meta(max_length=2 * MAX_TAGS)
 
 
 class LabelRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """What to change, as a JSON Merge Patch: what is left out stays, and null removes."""
+    """A JSON Merge Patch of a job's tags, notes and group. Omitted values are unchanged, and null removes one."""
 
     tags: (
         Annotated[dict[str, str | int | float | bool | None], _SOME]
@@ -64,7 +64,7 @@ class LabelRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
 
 class PurgeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Which ended jobs to remove: those that meet all conditions that are given."""
+    """The conditions that select finished jobs for deletion. A job must meet all that are given."""
 
     status: Annotated[
         str | Annotated[list[str], Meta(min_length=1)] | None,
@@ -82,7 +82,7 @@ class PurgeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
 
 class PurgeView(Struct, frozen=True):
-    """What a purge has removed, or would remove."""
+    """The jobs that a purge deleted or, in a dry run, would delete."""
 
     removed: Annotated[list[str], Meta(description="ids of jobs, the oldest first")]
     count: int
@@ -90,12 +90,12 @@ class PurgeView(Struct, frozen=True):
 
 
 async def label(call: Call, query: Query) -> web.StreamResponse:
-    """Change tags, notes or group of a job, active or not. Tags that are not named stay."""
-    wish = await body_as(call, LabelRequest)
+    """Change the tags, notes or group of an active or finished job. Tags that are not named are unchanged."""
+    body = await body_as(call, LabelRequest)
     change = LabelChange(
-        tags=plain_tags(wish.tags),
-        notes=None if wish.notes is msgspec.UNSET else wish.notes or "",
-        group=None if wish.group is msgspec.UNSET else wish.group or "",
+        tags=plain_tags(body.tags),
+        notes=None if body.notes is msgspec.UNSET else body.notes or "",
+        group=None if body.group is msgspec.UNSET else body.group or "",
     )
     command = LabelJob(**write_fields(call, change), job_id=call.job_id, change=change)
     outcome = await proposed(call, command)
@@ -103,23 +103,27 @@ async def label(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def purge(call: Call, query: Query) -> web.StreamResponse:
-    """Delete ended jobs, as DELETE does for one, in the projects where the caller may submit. Active jobs stay."""
-    wish = await body_as(call, PurgeRequest)
-    if replace(wish, dry_run=False) == PurgeRequest():
+    """Delete all finished jobs that match the conditions, in the projects where the caller may submit.
+
+    Each job is deleted as by ``DELETE /api/jobs/{job_id}``. Active jobs are never affected. Use ``dry_run`` to preview
+    the result. If a purge is interrupted, repeat the request to finish it.
+    """
+    body = await body_as(call, PurgeRequest)
+    if replace(body, dry_run=False) == PurgeRequest():
         raise InvalidRequest(
             'Specify which ended jobs to remove, by status, older_than_s, name, project, group or tags; {"all": true} means all of them.'
         )
     command = PurgeJobs(
-        **write_fields(call, wish),
-        selection=_selection(call, wish),
+        **write_fields(call, body),
+        selection=_selection(call, body),
         # An age of 0 must not depend on whether the clocks of two nodes agree.
-        ended_before=call.now - wish.older_than_s if wish.older_than_s else None,
+        ended_before=call.now - body.older_than_s if body.older_than_s else None,
     )
-    if wish.dry_run:
+    if body.dry_run:
         state = call.services.state()
         needed, jobs = needed_jobs(state), in_turns(state.jobs.values())
-        doomed = [job.job_id async for job in jobs if command.removes(job, needed)]
-        return json_response(PurgeView(doomed, len(doomed), dry_run=True))
+        job_ids = [job.job_id async for job in jobs if command.removes(job, needed)]
+        return json_response(PurgeView(job_ids, len(job_ids), dry_run=True))
     outcomes = await _in_batches(call, command)
     removed = [job_id for outcome in outcomes for job_id in outcome.job_ids]
     response = json_response(PurgeView(removed, len(removed), dry_run=False))
@@ -128,9 +132,9 @@ async def purge(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def _in_batches(call: Call, command: PurgeJobs) -> list[Outcome]:
-    """Propose a purge until a batch is not full.
+    """Propose a purge repeatedly until a batch is not full, and return the outcomes.
 
-    Each batch has a key of its own. So a retry, at any node, is told what the earlier batches removed and does the rest.
+    Each batch has its own idempotency key, so a retry at any node replays the finished batches and performs the rest.
     """
     outcomes: list[Outcome] = []
     for number in range(MAX_BATCHES):
@@ -150,19 +154,19 @@ async def _in_batches(call: Call, command: PurgeJobs) -> list[Outcome]:
     return outcomes
 
 
-def _selection(call: Call, wish: PurgeRequest) -> Selection:
-    given = [wish.status] if isinstance(wish.status, str) else wish.status or ()
+def _selection(call: Call, body: PurgeRequest) -> Selection:
+    names = [body.status] if isinstance(body.status, str) else body.status or ()
     return Selection(
-        statuses=statuses(given, _OUTCOMES),
-        name=wish.name,
-        projects=_projects(call, wish.project),
-        group=wish.group,
-        tags=tuple(map(split_tag, wish.tags)),
+        statuses=statuses(names, _OUTCOMES),
+        name=body.name,
+        projects=_projects(call, body.project),
+        group=body.group,
+        tags=tuple(map(split_tag, body.tags)),
     )
 
 
 def _projects(call: Call, named: str | None) -> tuple[str, ...] | None:
-    """The projects to purge; None: all."""
+    """Return the projects to purge, or None for all projects."""
     if named is not None:
         return (project_of(call, Role.SUBMIT, named),)
     if call.caller.may(Role.SUBMIT, ALL_PROJECTS):

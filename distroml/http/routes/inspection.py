@@ -1,6 +1,7 @@
-"""Looking into a running job: the stacks of its ranks, and commands beside them.
+"""Routes that inspect a running job: the Python stacks of its ranks, and commands run next to them.
 
-The streams of a command are polled by offset. So each request may go to any node, through any proxy, and may be repeated.
+A command's input and output are addressed by byte offset, so each request can go to any node, through any proxy, and
+can be retried.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _EXEC_ID = re.compile(rf"([0-9a-f]{{{TOKEN_CHARS}}})-(.+)")
 
 
 class StacksView(Struct, frozen=True, kw_only=True):
-    """The Python stacks of all ranks. Main threads come first, and of those the ones that fewest ranks share."""
+    """The Python stacks of all ranks, with identical ones grouped. Main threads come first, the rarest at the top."""
 
     job_id: str
     generation: int
@@ -43,6 +44,8 @@ class StacksView(Struct, frozen=True, kw_only=True):
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A command to run next to one of a job's ranks."""
+
     command: Annotated[
         tuple[str, ...],
         Meta(min_length=1, max_length=MAX_WORDS, description="program and arguments; no shell"),
@@ -65,13 +68,15 @@ class ExecView(Struct, frozen=True, kw_only=True):
 
 
 class OutputRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many bytes of each stream have arrived; those are then forgotten."""
+    """The number of bytes already received from each output stream. The node then discards those bytes."""
 
     stdout_offset: wire.Offset = 0
     stderr_offset: wire.Offset = 0
 
 
 class OutputView(Struct, frozen=True, kw_only=True):
+    """The next output of a command, base64-encoded, and its exit code once it has finished."""
+
     stdout: bytes
     stderr: bytes
     exit_code: Annotated[
@@ -80,59 +85,70 @@ class OutputView(Struct, frozen=True, kw_only=True):
 
 
 class InputRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Base64-encoded data for a command's standard input, starting at ``offset``. ``eof`` closes the input."""
+
     offset: wire.Offset = 0
     data: wire.Chunk = b""
     eof: bool = False
 
 
 class InputView(Struct, frozen=True, kw_only=True):
+    """The state of a command's standard input after a write."""
+
     offset: Annotated[int, Meta(description="bytes taken so far; send the rest again")]
     closed: Annotated[bool, Meta(description="nothing more is taken")]
 
 
 async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
-    """Ask every rank now. One that cannot respond is named with the reason."""
+    """Capture the current Python stacks of all ranks of a running job.
+
+    Identical stacks are grouped. Ranks that cannot respond are listed in ``unanswered`` with the reason.
+    """
     job, now = job_of(call), call.now
-    if why := without_ranks(job):
-        raise Conflict(why)
+    if reason := without_ranks(job):
+        raise Conflict(reason)
     assert job.at_work is not None
-    taken = await call.services.inspection.stacks(job)
+    capture = await call.services.inspection.stacks(job)
     return json_response(
         StacksView(
             job_id=job.job_id,
             generation=job.at_work.number,
             taken_at=timestamp(now),
             nodes=[member.node for member in job.at_work.members],
-            stacks=taken.stacks,
-            unanswered=taken.unanswered,
-            left_out=taken.left_out,
+            stacks=capture.stacks,
+            unanswered=capture.unanswered,
+            left_out=capture.left_out,
         )
     )
 
 
 async def start_exec(call: Call, query: Query) -> web.StreamResponse:
-    """Run a command in the job's directory and environment, as its user and within its limits."""
-    asked = await body_as(call, ExecRequest)
-    if not asked.command[0] or any("\0" in word for word in asked.command):
+    """Start a command next to a rank, with the job's directory, environment, user and resource limits.
+
+    Use the returned ``exec_id`` to read its output and send input. The command is terminated after ``lease_s`` seconds
+    without a request.
+    """
+    body = await body_as(call, ExecRequest)
+    if not body.command[0] or any("\0" in word for word in body.command):
         raise InvalidRequest(
             "command must begin with a program, and no word may have a NUL character.",
             field="command",
         )
-    await proposed(call, ExecInJob(job_id=call.job_id, rank=asked.rank))
+    await proposed(call, ExecInJob(job_id=call.job_id, rank=body.rank))
     job = job_of(call)
     generation = job.at_work
-    if without_ranks(job) or generation is None or asked.rank >= len(generation.members):
+    if without_ranks(job) or generation is None or body.rank >= len(generation.members):
         raise Conflict(f"The ranks of job '{job.job_id}' have just changed; try again.")
-    node = generation.members[asked.rank].node
-    unique = msgspec.json.encode(asked) if asked.key else secrets.token_bytes()
+    node = generation.members[body.rank].node
+    unique = msgspec.json.encode(body) if body.key else secrets.token_bytes()
     token = hashlib.sha256(unique).hexdigest()[:TOKEN_CHARS]
     name = wire.ExecName(job.job_id, call.caller.subject, token)
-    start = wire.StartExec(name, generation.number, asked.rank, asked.command)
+    start = wire.StartExec(name, generation.number, body.rank, body.command)
     await call.services.inspection.start_exec(node, start)
     started = ExecView(
         job_id=job.job_id,
         exec_id=f"{token}-{node}",
-        rank=asked.rank,
+        rank=body.rank,
         node=node,
         lease_s=wire.LEASE_S,
     )
@@ -140,10 +156,13 @@ async def start_exec(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def read_output(call: Call, query: Query) -> web.StreamResponse:
-    """What a command has written after these offsets, with secrets masked; waits two seconds at most for some."""
-    asked = await body_as(call, OutputRequest)
+    """Read a command's output from the given offsets, with secrets masked.
+
+    The request waits up to two seconds for new output. The exit code is returned with the last bytes.
+    """
+    body = await body_as(call, OutputRequest)
     node, name = _exec_of(call)
-    read = wire.ReadOutput(name, asked.stdout_offset, asked.stderr_offset)
+    read = wire.ReadOutput(name, body.stdout_offset, body.stderr_offset)
     output = await call.services.inspection.read_output(node, read)
     return json_response(
         OutputView(stdout=output.stdout, stderr=output.stderr, exit_code=output.exit_code)
@@ -151,16 +170,16 @@ async def read_output(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def write_input(call: Call, query: Query) -> web.StreamResponse:
-    """Add to a command's standard input, or close it. An empty body only renews the lease."""
-    asked = await body_as(call, InputRequest)
+    """Write to a command's standard input, or close it. An empty body only renews the command's lease."""
+    body = await body_as(call, InputRequest)
     node, name = _exec_of(call)
-    write = wire.WriteInput(name, asked.offset, asked.data, asked.eof)
+    write = wire.WriteInput(name, body.offset, body.data, body.eof)
     written = await call.services.inspection.write_input(node, write)
     return json_response(InputView(offset=written.offset, closed=written.closed))
 
 
 async def end_exec(call: Call, query: Query) -> web.StreamResponse:
-    """End a command with all that it has started, and discard its output."""
+    """Terminate a command and all processes that it started, and discard its output."""
     await limits.read_nothing(call.request, call.settings)
     node, name = _exec_of(call)
     await call.services.inspection.end_exec(node, wire.EndExec(name))
@@ -168,11 +187,11 @@ async def end_exec(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _exec_of(call: Call) -> tuple[str, wire.ExecName]:
-    """The node and the name of the command in the path."""
-    job, found = job_of(call), _EXEC_ID.fullmatch(call.request.match_info["exec_id"])
-    if found is None:
+    """Parse the path's ``exec_id`` into the command's node and name."""
+    job, match = job_of(call), _EXEC_ID.fullmatch(call.request.match_info["exec_id"])
+    if match is None:
         raise NotFound("There is no such command.", field="exec_id")
-    return found[2], wire.ExecName(job.job_id, call.caller.subject, found[1])
+    return match[2], wire.ExecName(job.job_id, call.caller.subject, match[1])
 
 
 ROUTES = (

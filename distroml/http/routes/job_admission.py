@@ -1,6 +1,6 @@
-"""The API's part of admitting a job: all that needs the caller, this node's observations, or I/O.
+"""The job admission checks that need the caller, this node's observations, or I/O.
 
-Before it, ``distroml.spec`` checks the specification by itself. After it, the state machine decides
+``distroml.spec`` first validates the specification on its own. The state machine makes the final decision
 (``consensus/handlers/admission.py``).
 """
 
@@ -46,18 +46,23 @@ _ALWAYS_SENT = {
 
 
 class Admission(NamedTuple):
-    """A job that may be proposed."""
+    """The result of admitting a job: the command to propose, and any deferred error or warning."""
 
     command: SubmitJob
     unresolved: InvalidSpec | None
-    """A job or dataset that it names and that was not found. To be raised only if the log refuses the job too, because
-    for a retry the log has the first outcome."""
+    """The error for a referenced job or dataset that could not be resolved.
+
+    Raise it only if the state machine rejects the job too, because a retry must get its original outcome.
+    """
     may_spread: bool
-    """It asks for one node, which the cluster cannot promise."""
+    """Whether the job's implied ``one_node`` was dropped because the cluster cannot satisfy it."""
 
 
 class _ReadBarrier:
-    """At most one for a request: after it, this node has all that was acknowledged before the request arrived."""
+    """A read barrier that runs at most once per request.
+
+    After ``wait``, this node has applied every write that was acknowledged before the request arrived.
+    """
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -70,43 +75,47 @@ class _ReadBarrier:
 
 
 async def admit(call: Call, body: bytes, document: Any) -> Admission:
-    """Validate a specification, choose its project, check the caller's rights, resolve references and pin datasets.
+    """Validate a specification, choose its project, check permissions, resolve references and pin datasets.
 
     Args:
-        document: the ``plain_document`` of ``body``. Only it tells a default from a value that was chosen.
+        document: the ``plain_document`` of ``body``, which distinguishes explicit values from defaults.
     """
     barrier = _ReadBarrier(call)
-    spec = asked = parse_spec(body, document)
+    spec = parsed = parse_spec(body, document)
     if call.services.state().level < Feature.ONE_NODE:
-        spec = without_implied_one_node(asked, document)
+        spec = without_implied_one_node(parsed, document)
     # A retry must have the same digest, even if the nodes have changed meanwhile.
     requested = spec
     if spec.resources.one_node and _exceeds_every_node(call, spec):
         await barrier.wait()  # a larger node may have joined a moment ago
         if _exceeds_every_node(call, spec):
-            spec = without_implied_one_node(asked, document)
+            spec = without_implied_one_node(parsed, document)
     is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, document)
     chosen = spec.project if is_chosen else None
     if chosen is not None and call.services.state().project(chosen) is None:
-        # It may have been made at another node a moment ago.
+        # The project may have just been created through another node.
         await barrier.wait()
-    placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
+    with_project = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
     if spec.after or spec.continues:
         # That job may have been submitted at another node a moment ago.
         await barrier.wait()
     state = call.services.state()
-    check_store(call.caller, state, placed)
-    named, unknown = with_origin(state, placed)
-    if named.init_from and not unknown and (origin := state.known_job(named.init_from.job or "")):
-        check_same_base(named, origin.spec)
-    named, unresolved = with_predecessors(state, named)
+    check_store(call.caller, state, with_project)
+    resolved, origin_error = with_origin(state, with_project)
+    if (
+        resolved.init_from
+        and not origin_error
+        and (origin := state.known_job(resolved.init_from.job or ""))
+    ):
+        check_same_base(resolved, origin.spec)
+    resolved, unresolved = with_predecessors(state, resolved)
     key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
     command = SubmitJob(
         key=key,
         request_sha256="" if key is None else request_digest("POST /api/jobs", bytes_of(requested)),
         job_id=f"job-{digits[:16]}",
         run_id=f"run-{digits[16:]}",
-        spec=named,
+        spec=resolved,
         traceparent=call.request.get(REQUEST_SPAN, ""),
     )
     supported = not levels.refusal(state.level, command)
@@ -115,53 +124,53 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
     if spec.webhook is not None and supported:
         await check_receiver(call, spec.webhook)
     if spec.tracking is not None and supported:
-        # They may have been allowed at another node a moment ago.
+        # The trackers may have just been allowed through another node.
         await barrier.wait()
         for tracker, target in targets_of(spec.tracking).items():
-            check_target(call.services.state(), placed.project, tracker, target)
-    # Also for a job that is not supported yet: an upgrade may finish before it is proposed.
+            check_target(call.services.state(), with_project.project, tracker, target)
+    # Replicate the code even if the job is not supported yet: an upgrade may finish before it is proposed.
     if spec.code is not None and state.level >= levels.of_field(JobSpec, "code"):
         sender = sender_of(call.caller, state)
         uploads, replicas = call.services.uploads, spec.checkpointing.replicas
         command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
-    pins, unpinned = await _pins(call, named, barrier)
-    no_origin = InvalidSpec(unknown, field="init_from.job") if unknown else None
+    pins, unpinned = await _pins(call, resolved, barrier)
+    no_origin = InvalidSpec(origin_error, field="init_from.job") if origin_error else None
     return Admission(
         command=replace(command, datasets=pins),
         unresolved=unresolved or unpinned or no_origin,
-        may_spread=spec is not asked and spec.resources.workers > 1,
+        may_spread=spec is not parsed and spec.resources.workers > 1,
     )
 
 
 def bytes_of(spec: JobSpec) -> bytes:
-    """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
-    another one."""
+    """Serialize a specification canonically, so that a retry has the same hash on a node of any version."""
     return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
 
 
 def _exceeds_every_node(call: Call, spec: JobSpec) -> bool:
-    inventories = {name: one.report.inventory for name, one in call.services.observed().items()}
+    inventories = {name: node.report.inventory for name, node in call.services.observed().items()}
     return exceeds_every_node(spec, call.services.state(), inventories)
 
 
 def _check_framework(call: Call, spec: JobSpec) -> None:
     observed = call.services.observed()
-    # A node that is away counts too: it may be the one that has the framework.
+    # Include unreachable nodes, since one of them may have the framework.
     nodes = {
         name: observed[name].report.inventory if name in observed else Inventory()
         for name, node in call.services.state().nodes.items()
         if node.slots
     }
-    if why := missing_framework(spec, nodes):
-        raise InvalidSpec(why, field="framework")
+    if reason := missing_framework(spec, nodes):
+        raise InvalidSpec(reason, field="framework")
 
 
 async def _pins(
     call: Call, spec: JobSpec, barrier: _ReadBarrier
 ) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
-    """The versions that ``dataset`` means, or why it means none.
+    """Resolve the spec's ``dataset`` to pinned versions, and return them with any error.
 
-    Without its pins the log refuses the job. Only then is the error reported, since for a retry the log has the first outcome.
+    The error is reported only once the state machine rejects the job for its missing pins, because a retry must get its
+    original outcome.
     """
     services = call.services
     if is_built_in(spec.dataset):
@@ -177,11 +186,14 @@ async def _pins(
         check_caches(services.state(), services.observed(), spec, pinned)
     except InvalidSpec as error:
         return (), error
-    return tuple(one.pin for one in pinned), None
+    return tuple(dataset.pin for dataset in pinned), None
 
 
 def _names_project(request: web.Request, document: dict[str, Any]) -> bool:
-    """Earlier clients, which have no User-Agent of their own, send all fields of a JobSpec, chosen or not."""
+    """Return whether the user chose the project explicitly.
+
+    Older clients, recognized by aiohttp's default User-Agent, send every field of a JobSpec, including defaults.
+    """
     if "project" not in document:
         return False
     is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")

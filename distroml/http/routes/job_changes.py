@@ -1,4 +1,4 @@
-"""The stream that tells lists of jobs when to ask again."""
+"""The stream of job changes, which notifies clients when to refresh their job lists."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from distroml.http.streams.sending import AS_WEBSOCKET, send
 
 
 class ChangesQuery(Read, frozen=True, kw_only=True):
-    """The parameters of a job's stream, so that one reader serves both. Each has one value here."""
+    """Query parameters of the change stream. They mirror those of a job's stream, so one client can read both."""
 
     cursor: Annotated[Literal["now"], Meta(description="this stream is not resumed")] = "now"
     types: Literal["changes"] = "changes"
 
 
 async def stream_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
-    """The ids of your jobs that have changed, at most once a second. The first message says that any may have."""
+    """Stream the ids of the caller's jobs as they change, with at most one message per second.
+
+    The first message indicates that any job may have changed. This stream cannot be resumed from a cursor.
+    """
     return await send(call, partial(call.shared.job_changes.follow, call.caller))
 
 

@@ -1,4 +1,4 @@
-"""What a job leaves behind and does right now: metrics, incidents, and the streams."""
+"""Routes for a job's metrics, incidents and event streams."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from distroml.model import Job
 MAX_METRIC_NAMES = 64
 MAX_RANKS = 32
 MAX_POINTS = MAX_METRIC_NAMES * 10_000
-"""Points of all series of one response together."""
+"""The maximum total number of points in all series of one response."""
 
 
 class MetricsQuery(Read, frozen=True, kw_only=True):
@@ -44,7 +44,7 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
 
 
 class RankMetricsQuery(MetricsQuery, frozen=True, kw_only=True):
-    """Parameters of the metrics of a job that the cluster still has."""
+    """Query parameters for the metrics of a job in the cluster, which can be selected by rank."""
 
     rank: Annotated[
         tuple[Annotated[int, Meta(ge=0, le=65_535)], ...],
@@ -57,6 +57,8 @@ class RankMetricsQuery(MetricsQuery, frozen=True, kw_only=True):
 
 
 class MetricsView(Struct, frozen=True, kw_only=True):
+    """A job's metrics: their names, their latest values and the requested series."""
+
     job_id: str
     names: Annotated[list[str], Meta(description="all metrics this job has, at most 1024")]
     names_complete: Annotated[
@@ -75,7 +77,10 @@ class MetricsView(Struct, frozen=True, kw_only=True):
 
 
 async def get_metrics(call: Call, query: RankMetricsQuery) -> web.StreamResponse:
-    """Metrics over steps."""
+    """Return a job's metrics as series over steps, with the latest value of each.
+
+    A series with more than ``max_points`` points is downsampled.
+    """
     job, history = job_of(call), call.services.history
     known = await history.latest_metrics(job.job_id)
     ranks = query.rank or (None,)
@@ -86,10 +91,10 @@ async def get_metrics(call: Call, query: RankMetricsQuery) -> web.StreamResponse
 async def metrics_response(
     job: Job, query: MetricsQuery, known: LatestMetrics, readers: Mapping[int | None, ReadSeries]
 ) -> web.Response:
-    """The metrics of a job of the cluster or the archive.
+    """Build the metrics response for a live or archived job.
 
     Args:
-        readers: by rank; None stands for all ranks together.
+        readers: the function that reads a series for each rank. The key None means all ranks merged.
     """
     check_steps(query.from_step, query.to_step)
     names = list(known.values)
@@ -97,8 +102,8 @@ async def metrics_response(
     wanted = list(product(dict.fromkeys(query.name or names[:MAX_METRIC_NAMES]), readers))
     max_points = min(query.max_points, MAX_POINTS // max(1, len(wanted)))
     for name, rank in wanted:
-        one = await readers[rank](name, query.from_step, query.to_step, max_points)
-        series.append(series_view(name, one, rank, times=query.times))
+        points = await readers[rank](name, query.from_step, query.to_step, max_points)
+        series.append(series_view(name, points, rank, times=query.times))
         await asyncio.sleep(0)
     latest = views.with_result(job, known.values)
     return json_response(
@@ -115,10 +120,10 @@ async def metrics_response(
 
 
 async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
-    """Failures and recoveries, oldest first."""
+    """List a job's failures and the recoveries from them, oldest first."""
     job = job_of(call)
-    shown = [incident_view(one) for one in job.all_incidents]
-    return json_response(IncidentList(job.job_id, shown))
+    incidents = [incident_view(incident) for incident in job.all_incidents]
+    return json_response(IncidentList(job.job_id, incidents))
 
 
 ROUTES = (

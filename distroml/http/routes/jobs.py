@@ -1,7 +1,7 @@
-"""Jobs: submit, list, show, cancel, stop, remove.
+"""Routes that submit, list, show, cancel, stop and remove jobs.
 
-Writes are judged by the state machine, not by this node's possibly older view: the route only chooses which
-command to propose. A retry under the same ``Idempotency-Key`` gets the first outcome, whatever happened since.
+The state machine validates writes, since this node's view may be stale; a route only chooses which command to propose.
+A retry with the same ``Idempotency-Key`` gets the original outcome, whatever has happened since.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from distroml.spec.messages import plain_document
 from distroml.spec.scripts import MAY_SPREAD
 
 JOBS_PER_TURN = 100
-"""Job bodies made before the event loop gets its turn again."""
+"""The number of jobs that are serialized before yielding to the event loop."""
 
 
 class DeleteQuery(Query, frozen=True, kw_only=True):
-    """Parameters of a deletion."""
+    """Query parameters for cancelling or removing a job."""
 
     only: (
         Annotated[
@@ -69,7 +69,10 @@ class DeleteQuery(Query, frozen=True, kw_only=True):
 
 
 async def submit(call: Call, query: Query) -> web.StreamResponse:
-    """Queue a job; the same key and specification respond with the job made the first time."""
+    """Validate a job specification and add the job to the queue.
+
+    A retry with the same ``Idempotency-Key`` and specification returns the job that the first request created.
+    """
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest("The body is empty; send a job specification as a JSON object.")
@@ -95,14 +98,18 @@ async def submit_spec(call: Call, body: bytes, document: Any) -> web.Response:
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:
-    """Cancel an active job (202) or delete a finished one (204); with ``only`` never the other of the two."""
+    """Cancel an active job (202), or remove a finished job (204).
+
+    Set ``only`` to allow just one of the two actions. If the job's state does not permit that action, the response is
+    409.
+    """
     await limits.read_nothing(call.request, call.settings)
     command = _deletion(call, query.only)
     outcome = await proposed(call, command)
-    left = call.services.state().jobs.get(call.job_id)
-    if left is None:
+    job = call.services.state().jobs.get(call.job_id)
+    if job is None:
         return web.Response(status=204, headers=replayed(outcome))
-    return await job_response(call, left, status=202, outcome=outcome)
+    return await job_response(call, job, status=202, outcome=outcome)
 
 
 def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
@@ -115,7 +122,7 @@ def _deletion(call: Call, only: str | None) -> CancelJob | RemoveJob:
 
 
 async def stop(call: Call, query: Query) -> web.StreamResponse:
-    """End an active job after a final checkpoint; one that was stopped is left as it is."""
+    """Stop an active job after it saves a final checkpoint. Stopping a stopped job has no effect."""
     await limits.read_nothing(call.request, call.settings)
     reason = "stopped by the user, after a final checkpoint"
     command = _stop_of(call.services.state(), call.job_id)(
@@ -129,7 +136,7 @@ async def stop(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]:
-    """Which command stops a job. Nodes that are yet to be upgraded know no way to stop one after it has recovered."""
+    """Return the command type that stops a job: ``StopRecovering`` during a recovery, if all nodes support it."""
     job = state.jobs.get(job_id)
     recovers = job is not None and job.status is JobStatus.RECOVERING
     return StopRecovering if recovers and levels.knows(state.level, StopRecovering) else StopJob
@@ -139,7 +146,7 @@ def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]
 
 
 async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
-    """Jobs, newest first."""
+    """List the jobs in the caller's projects, newest first. Pass ``next_cursor`` as ``cursor`` for the next page."""
     state = call.services.state()
     page, cursor = page_of(call, query)
     parts: list[bytes] = []
@@ -155,7 +162,7 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
 
 
 async def get_job(call: Call, query: Read) -> web.StreamResponse:
-    """One job."""
+    """Return a job with its status, progress, workers and latest metrics."""
     return await job_response(call, job_of(call))
 
 
@@ -165,7 +172,7 @@ async def get_job(call: Call, query: Read) -> web.StreamResponse:
 async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
-    """A job as it stands, also as the response to a write."""
+    """Build a response with the job's current state. Pass ``outcome`` when responding to a write."""
     body = call.shared.job_bodies.of(job, await newest_of(call, job), keep=outcome is None)
     response = web.Response(body=body, status=status, content_type=JSON_TYPE)
     if outcome is not None:

@@ -1,4 +1,4 @@
-"""The files that deleted jobs have left in stores: list them, and have them deleted."""
+"""Routes that list and delete leftovers: the files that deleted jobs still have in stores."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from distroml.spec.store_urls import LOCAL
 
 
 class LeftoverQuery(Read, frozen=True, kw_only=True):
-    """Whose leftovers to list."""
+    """Query parameters for listing the files of deleted jobs."""
 
     project: ProjectName | None = None
 
 
 class FreeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Whose files to delete."""
+    """The deleted jobs whose files are to be deleted. Set either ``jobs`` or ``all``."""
 
     jobs: Annotated[
         list[Annotated[str, Meta(max_length=63)]],
@@ -63,7 +63,7 @@ class LeftoverView(Struct, frozen=True, kw_only=True):
 
 
 class DroppedView(Struct, frozen=True, kw_only=True):
-    """The jobs of one project whose records were dropped at the limit on leftovers."""
+    """A project's deleted jobs whose files are no longer tracked, because the limit on records was reached."""
 
     project: str
     jobs: int
@@ -72,14 +72,14 @@ class DroppedView(Struct, frozen=True, kw_only=True):
 
 
 class LeftoverList(Struct, frozen=True):
-    """In the order in which their jobs were deleted."""
+    """The files that deleted jobs left in stores, in the order in which the jobs were deleted."""
 
     leftovers: list[LeftoverView]
     dropped: list[DroppedView] = []
 
 
 class FreedView(Struct, frozen=True, kw_only=True):
-    """What no longer counts, and is deleted soon."""
+    """The jobs whose files are scheduled for deletion and no longer count against quotas."""
 
     jobs: list[str]
     size_bytes: int
@@ -90,60 +90,67 @@ class FreedView(Struct, frozen=True, kw_only=True):
 
 
 async def list_leftovers(call: Call, query: LeftoverQuery) -> web.StreamResponse:
-    """What removed and evicted jobs of the caller's projects still have in stores."""
+    """List the files that removed and evicted jobs of the caller's projects still have in stores."""
     state = call.services.state()
     views = [
         LeftoverView(
             job_id=job_id,
-            name=one.name,
-            project=one.project,
-            store=one.store,
-            size_bytes=one.size_bytes,
-            forgotten_at=timestamp(one.forgotten_at),
-            deleting=is_going(state, one),
-            evicted=one.evicted,
+            name=leftover.name,
+            project=leftover.project,
+            store=leftover.store,
+            size_bytes=leftover.size_bytes,
+            forgotten_at=timestamp(leftover.forgotten_at),
+            deleting=is_going(state, leftover),
+            evicted=leftover.evicted,
         )
-        for job_id, one in _leftovers(call, Role.READ, query.project).items()
-        if one.size_bytes or is_going(state, one)
+        for job_id, leftover in _leftovers(call, Role.READ, query.project).items()
+        if leftover.size_bytes or is_going(state, leftover)
     ]
     dropped = [
         DroppedView(
-            project=name, jobs=one.jobs, size_bytes=one.size_bytes, last_at=timestamp(one.last_at)
+            project=name,
+            jobs=totals.jobs,
+            size_bytes=totals.size_bytes,
+            last_at=timestamp(totals.last_at),
         )
-        for name, one in state.dropped_leftovers.items()
+        for name, totals in state.dropped_leftovers.items()
         if query.project in (None, name) and call.caller.may(Role.READ, name)
     ]
     return json_response(LeftoverList(views, dropped))
 
 
 async def free(call: Call, query: Query) -> web.StreamResponse:
-    """Delete the files of deleted jobs permanently, in the projects where the caller may submit."""
-    wish = await body_as(call, FreeRequest)
-    if bool(wish.jobs) == wish.all:
+    """Permanently delete the files of removed and evicted jobs, in the projects where the caller may submit.
+
+    With ``all``, files that another job still needs are skipped and listed in ``in_use``. Naming such a job explicitly
+    is an error.
+    """
+    body = await body_as(call, FreeRequest)
+    if bool(body.jobs) == body.all:
         raise InvalidRequest('Name deleted jobs in "jobs", or send {"all": true}; not both.')
-    # They may have been removed at another node a moment ago.
+    # The jobs may have just been removed through another node.
     await call.services.read_barrier(call.settings.write_timeout_s)
-    own = _leftovers(call, Role.SUBMIT, wish.project)
-    if unknown := [job_id for job_id in wish.jobs if job_id not in own]:
+    leftovers = _leftovers(call, Role.SUBMIT, body.project)
+    if unknown := [job_id for job_id in body.jobs if job_id not in leftovers]:
         raise NotFound(
             f"No files of a removed job '{unknown[0]}' are known in a project where you may submit; 'distroml checkpoint "
             "leftovers' lists them. Those of a job that is still listed go with 'distroml checkpoint rm'.",
             field="jobs",
         )
-    chosen = wish.jobs or [job_id for job_id, one in own.items() if one.size_bytes]
-    # One that is named is not left out: the log refuses it, and says which job needs it.
+    chosen = body.jobs or [job_id for job_id, leftover in leftovers.items() if leftover.size_bytes]
+    # Do not skip explicitly named jobs: the state machine rejects them and reports which job needs their files.
     state = call.services.state()
-    in_use = {*begun_with_jobs(state), *needed_jobs(state)} & set(chosen) if wish.all else set()
+    in_use = {*begun_with_jobs(state), *needed_jobs(state)} & set(chosen) if body.all else set()
     freed = [job_id for job_id in dict.fromkeys(chosen) if job_id not in in_use]
     by_project: defaultdict[str, list[str]] = defaultdict(list)
     for job_id in freed:
-        by_project[own[job_id].project].append(job_id)
+        by_project[leftovers[job_id].project].append(job_id)
     for project, job_ids in by_project.items():
         for start in range(0, len(job_ids), PURGE_BATCH):
             batch = tuple(job_ids[start : start + PURGE_BATCH])
             await proposed(call, DeleteLeftovers(project=project, job_ids=batch))
-    size_bytes = sum(own[job_id].size_bytes for job_id in freed)
-    waits = not state.may_act_outside and any(own[job_id].store != LOCAL for job_id in freed)
+    size_bytes = sum(leftovers[job_id].size_bytes for job_id in freed)
+    waits = not state.may_act_outside and any(leftovers[job_id].store != LOCAL for job_id in freed)
     return json_response(
         FreedView(
             jobs=freed, size_bytes=size_bytes, in_use=sorted(in_use), awaits_confirmation=waits
@@ -152,13 +159,13 @@ async def free(call: Call, query: Query) -> web.StreamResponse:
 
 
 def _leftovers(call: Call, role: Role, project: str | None) -> dict[str, Leftover]:
-    """Those of the named project, or of all in which the caller has ``role``."""
+    """Return the leftovers, by job id, of the given project or of all projects where the caller has ``role``."""
     if project is not None:
         project_of(call, role, project)
     return {
-        job_id: one
-        for job_id, one in call.services.state().leftovers.items()
-        if project in (None, one.project) and call.caller.may(role, one.project)
+        job_id: leftover
+        for job_id, leftover in call.services.state().leftovers.items()
+        if project in (None, leftover.project) and call.caller.may(role, leftover.project)
     }
 
 

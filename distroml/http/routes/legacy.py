@@ -1,4 +1,4 @@
-"""The routes under ``/jobs`` that clients of an older coordinator call. They are those of ``/api/jobs``."""
+"""Aliases of the ``/api/jobs`` routes under ``/jobs``, for clients of an older coordinator."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class LegacyJobSpec(JobSpec, frozen=True, gc=False, kw_only=True):
 
 
 async def submit(call: Call, query: Query) -> web.StreamResponse:
-    """Queue a job. With nothing but world_size it trains the default model."""
+    """Submit a job, accepting ``world_size`` as an alias of ``resources.workers``.
+
+    A body with only ``world_size`` trains the default model.
+    """
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest('The body is empty; send {"world_size": 4}, or a job specification.')
@@ -40,15 +43,15 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
 
 def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
     spec = dict(document)
-    given = spec.pop("world_size")
+    world_size = spec.pop("world_size")
     try:
-        workers = msgspec.convert(given, WorldSize, strict=False)
+        workers = msgspec.convert(world_size, WorldSize, strict=False)
     except msgspec.ValidationError:
         raise InvalidSpec(
-            f"world_size must be an integer from 1 to {MAX_WORKERS}, not {given!r:.100}.",
+            f"world_size must be an integer from 1 to {MAX_WORKERS}, not {world_size!r:.100}.",
             field="world_size",
         ) from None
-    # These clients know nothing of slots, and a built-in model ends with the same bits on fewer workers.
+    # Legacy clients do not know about slots, and a built-in model has bitwise identical results on fewer workers.
     is_built_in = not (spec.get("script") or spec.get("entrypoint"))
     resources = spec.get("resources", {"min_workers": 1} if is_built_in else {})
     if not isinstance(resources, dict):
@@ -63,7 +66,9 @@ def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
 
 def _copy(name: str, **changes: Any) -> Route:
     modules = (jobs, job_records, logs, summaries, housekeeping)
-    route: Route = next(one for module in modules for one in module.ROUTES if one.name == name)
+    route: Route = next(
+        candidate for module in modules for candidate in module.ROUTES if candidate.name == name
+    )
     path = route.path.removeprefix("/api")
     return replace(
         route, path=path, name=f"legacy{name[0].upper()}{name[1:]}", tag="legacy", **changes

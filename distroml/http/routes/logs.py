@@ -1,4 +1,4 @@
-"""What the workers of a job wrote."""
+"""Routes that read, search, download and follow the logs of a job's workers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class LogsQuery(Read, frozen=True, kw_only=True):
 
 
 class LogFilter(Read, frozen=True, kw_only=True):
-    """Which lines of a log are meant."""
+    """Query parameters that filter log lines by rank, text and time."""
 
     rank: Annotated[int, Meta(ge=0, le=65_535)] | None = None
     text: Annotated[
@@ -45,7 +45,7 @@ class LogFilter(Read, frozen=True, kw_only=True):
 
 
 class LogPageQuery(LogFilter, frozen=True, kw_only=True):
-    """A page begins at one of ``cursor``, ``line`` and ``at``."""
+    """Query parameters for a page of log lines. At most one of ``cursor``, ``line`` and ``at`` sets its start."""
 
     direction: Annotated[
         Literal["backward", "forward"],
@@ -70,6 +70,8 @@ class LogPageQuery(LogFilter, frozen=True, kw_only=True):
 
 
 class LogLineView(Struct, frozen=True, kw_only=True):
+    """One line of a worker's output."""
+
     generation: int
     rank: int
     at: views.Timestamp
@@ -77,18 +79,20 @@ class LogLineView(Struct, frozen=True, kw_only=True):
 
 
 class LogsView(Struct, frozen=True, kw_only=True):
-    """The newest lines in the order of their times."""
+    """The most recent lines of a job's log, in chronological order."""
 
     job_id: str
     lines: list[LogLineView]
 
 
 class LogPageLine(LogLineView, frozen=True, kw_only=True):
+    """One line of a worker's output, with an id at which a page can start."""
+
     id: Annotated[str, Meta(description="the same at every node")]
 
 
 class LogPageView(Struct, frozen=True, kw_only=True):
-    """Lines by generation, and by time within one."""
+    """A page of log lines, ordered by generation and then by time."""
 
     job_id: str
     lines: Annotated[list[LogPageLine], Meta(description="oldest first, in either direction")]
@@ -108,25 +112,32 @@ class LogPageView(Struct, frozen=True, kw_only=True):
 
 
 async def get_logs(call: Call, query: LogsQuery) -> web.StreamResponse:
-    """The newest lines of all ranks or one."""
+    """Return the last lines of a job's log, from all ranks or from one."""
     job = job_of(call)
     lines = await call.services.history.log_lines(job.job_id, query.rank, query.tail)
-    shown = [
+    line_views = [
         LogLineView(
-            generation=one.generation, rank=one.rank, at=views.timestamp(one.at), line=one.line
+            generation=entry.generation,
+            rank=entry.rank,
+            at=views.timestamp(entry.at),
+            line=entry.line,
         )
-        for one in lines
+        for entry in lines
     ]
-    return json_response(LogsView(job_id=job.job_id, lines=shown))
+    return json_response(LogsView(job_id=job.job_id, lines=line_views))
 
 
 async def read_logs(call: Call, query: LogPageQuery) -> web.StreamResponse:
-    """A page of lines, or of those that match."""
+    """Return a page of a job's log, optionally filtered by rank, text and time.
+
+    Use at most one of ``cursor``, ``line`` and ``at`` to choose where the page starts. A search can return few or no
+    lines and still have ``more`` set; continue with the returned cursor.
+    """
     job = job_of(call)
-    places = [name for name in ("cursor", "line", "at") if getattr(query, name) is not None]
-    if len(places) > 1:
+    starts = [name for name in ("cursor", "line", "at") if getattr(query, name) is not None]
+    if len(starts) > 1:
         raise InvalidRequest(
-            f"A page begins at one place; give only one of {' and '.join(places)}.", field=places[1]
+            f"A page begins at one place; give only one of {' and '.join(starts)}.", field=starts[1]
         )
     request = replace(
         _request(query),
@@ -141,7 +152,7 @@ async def read_logs(call: Call, query: LogPageQuery) -> web.StreamResponse:
 
 
 async def download_logs(call: Call, query: LogFilter) -> web.StreamResponse:
-    """All lines that are kept, as text without colours."""
+    """Download the retained lines of a job's log as plain text, without color codes."""
     job, history = job_of(call), call.services.history
     request = replace(_request(query), limit=MAX_PAGE_LINES)
     page = await history.log_page(job.job_id, request)
@@ -150,12 +161,12 @@ async def download_logs(call: Call, query: LogFilter) -> web.StreamResponse:
     await begin_stream(call.request, response)
     if not page.complete:
         await send(call, response, b"--- older lines were dropped to save space ---\n")
-    left, generation = page.kept, None  # a job that writes on must not make it endless
+    remaining, generation = page.kept, None  # bounds the download if the job keeps logging
     while True:
         await send(call, response, await asyncio.to_thread(_as_text, page.lines, generation))
         generation = page.lines[-1].key.generation if page.lines else generation
-        left -= len(page.lines)
-        if not page.more or left <= 0:
+        remaining -= len(page.lines)
+        if not page.more or remaining <= 0:
             return response
         page = await history.log_page(job.job_id, replace(request, cursor=page.after))
 
@@ -176,7 +187,10 @@ def _request(query: LogFilter) -> LogRequest:
 
 
 def _seconds(moment: datetime | None) -> float | None:
-    """Half a microsecond early: a line's time is shown rounded to microseconds, and that time must find it."""
+    """Convert a datetime to Unix seconds, minus half a microsecond.
+
+    A line's time is displayed rounded to microseconds, and searching for the displayed time must find the line.
+    """
     return None if moment is None else moment.timestamp() - 5e-7
 
 
@@ -185,13 +199,13 @@ def _page_view(job_id: str, page: LogPage) -> LogPageView:
         job_id=job_id,
         lines=[
             LogPageLine(
-                id=one.id,
-                generation=one.key.generation,
-                rank=one.key.rank,
-                at=views.timestamp(one.at),
-                line=one.text,
+                id=line.id,
+                generation=line.key.generation,
+                rank=line.key.rank,
+                at=views.timestamp(line.at),
+                line=line.text,
             )
-            for one in page.lines
+            for line in page.lines
         ],
         before=page.before,
         after=page.after,
@@ -204,12 +218,12 @@ def _page_view(job_id: str, page: LogPage) -> LogPageView:
 
 def _as_text(lines: list[Line], generation: int | None) -> bytes:
     parts = []
-    for one in lines:
-        if one.key.generation != generation:
-            generation = one.key.generation
+    for line in lines:
+        if line.key.generation != generation:
+            generation = line.key.generation
             parts.append(f"--- generation {generation} ---\n")
-        text = one.text if one.text.isprintable() else printable(SEQUENCE.sub("", one.text))
-        parts.append(f"{views.timestamp(one.at)} [{one.key.rank}] {text}\n")
+        text = line.text if line.text.isprintable() else printable(SEQUENCE.sub("", line.text))
+        parts.append(f"{views.timestamp(line.at)} [{line.key.rank}] {text}\n")
     return "".join(parts).encode()
 
 

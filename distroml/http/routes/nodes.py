@@ -1,4 +1,4 @@
-"""One node: its details, its load over time, and removing it once it is gone."""
+"""Routes that show a node's details and load history, and remove a node that is gone."""
 
 from __future__ import annotations
 
@@ -35,10 +35,11 @@ def _name_of(call: Call, state: ClusterState) -> str:
 
 
 async def get_node(call: Call, query: Read) -> web.StreamResponse:
-    """One node in detail. Finding its incidents examines every job, so that runs in a thread."""
+    """Return a node with its disks, GPUs, certificates, workers and incidents."""
     services = call.services
     state = services.state()
     facts = (_name_of(call, state), state, dict(services.observed()), services.raft())
+    # Finding the node's incidents examines every job, so it runs in a thread.
     detail = await asyncio.to_thread(
         views.node_detail,
         *facts,
@@ -51,7 +52,7 @@ async def get_node(call: Call, query: Read) -> web.StreamResponse:
 
 
 class HistoryQuery(Read, frozen=True, kw_only=True):
-    """How far back."""
+    """Query parameters of a node's load history."""
 
     span: Annotated[
         Literal["hour", "day"],
@@ -60,7 +61,10 @@ class HistoryQuery(Read, frozen=True, kw_only=True):
 
 
 async def get_node_history(call: Call, query: HistoryQuery) -> web.StreamResponse:
-    """A node's load, as the responding node has heard of it since its own start."""
+    """Return a node's resource usage over the last hour or day.
+
+    The responding node records this history itself, so it reaches back only to that node's last start.
+    """
     services, means = call.services, query.span == "day"
     name, loads = _name_of(call, services.state()), services.loads
     history = views.node_history(
@@ -76,7 +80,7 @@ async def get_node_history(call: Call, query: HistoryQuery) -> web.StreamRespons
 
 
 async def delete_node(call: Call, query: Query) -> web.StreamResponse:
-    """Remove a learner that has left or is lost. If it is started again, it joins as a new node."""
+    """Remove a learner (a non-voting node) that has left or is lost. If restarted, it joins as a new node."""
     await limits.read_nothing(call.request, call.settings)
     services = call.services
     await services.read_barrier(call.settings.write_timeout_s)

@@ -1,4 +1,4 @@
-"""Operations: health, readiness, a diagnosis, Prometheus metrics, the API's own description, problem types."""
+"""Operational routes: health, readiness, diagnosis, Prometheus metrics, OpenAPI and problem types."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ EXPOSITION_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def _readiness(services: Services) -> tuple[bool, str]:
-    """Whether the node serves and is not broken, or why not."""
+    """Return whether this node is ready and can write to its disks, and the reason if not."""
     ready, reason = services.ready()
-    own = services.newest_report(services.name)
-    return (False, own.broken) if ready and own and own.broken else (ready, reason)
+    report = services.newest_report(services.name)
+    return (False, report.broken) if ready and report and report.broken else (ready, reason)
 
 
 async def get_health(call: Call, query: Query) -> web.StreamResponse:
-    """200 as long as the process serves; says in detail how it is."""
+    """Report this node's health, for use as a liveness probe.
+
+    The response is 200 as long as the process serves requests. Its ``status`` field is ``ok`` or ``degraded``.
+    """
     services = call.services
     raft, (ready, reason) = services.raft(), _readiness(services)
     healthy = raft.healthy and ready
-    shown = HealthView(
+    health = HealthView(
         status="ok" if healthy else "degraded",
         reason="" if healthy else raft.reason or reason,
         ready=ready,
@@ -43,11 +46,11 @@ async def get_health(call: Call, query: Query) -> web.StreamResponse:
         applied_index=raft.applied_index,
         details=dict(services.health()),
     )
-    return json_response(shown)
+    return json_response(health)
 
 
 class ReadyQuery(Query, frozen=True, kw_only=True):
-    """What a node has to be ready for."""
+    """Query parameters of the readiness probe."""
 
     leader: Annotated[
         Literal["required", "optional"],
@@ -58,9 +61,9 @@ class ReadyQuery(Query, frozen=True, kw_only=True):
 
 
 async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
-    """200 when this node can serve, else 503 with the reason."""
+    """Report whether this node can serve requests: 200 if it is ready, otherwise 503 with the reason."""
     services = call.services
-    # A load balancer that asks so keeps a node with a full disk: a job is cancelled through it.
+    # With leader=optional, a node with a full disk stays in the load balancer, so jobs can still be cancelled.
     optional = query.leader == "optional"
     ready, reason = services.ready(leader_optional=True) if optional else _readiness(services)
     if not ready:
@@ -70,7 +73,7 @@ async def get_ready(call: Call, query: ReadyQuery) -> web.StreamResponse:
 
 
 async def get_diagnosis(call: Call, query: Query) -> web.StreamResponse:
-    """What is wrong with the cluster, as far as this node knows. It needs no leader."""
+    """Check the cluster for problems and suggest remedies, from this node's view. This works without a leader."""
     node = call.services
     facts = (node.state(), node.observed(), node.raft(), node.differing())
     return json_response(
@@ -79,20 +82,20 @@ async def get_diagnosis(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
-    """Prometheus text format. Counts over all projects need a role in all of them."""
+    """Return metrics in the Prometheus text format. Metrics that span all projects require a role in all of them."""
     body = await call.shared.telemetry.exposition(call.services, call.caller)
     return web.Response(body=body, headers={"Content-Type": EXPOSITION_TYPE})
 
 
 async def get_openapi(call: Call, query: Query) -> web.StreamResponse:
-    """The description of this API."""
+    """Return the OpenAPI 3.1 document of this API."""
     response = web.Response(body=call.shared.openapi, content_type="application/json")
-    response.enable_compression()  # the dashboard makes its form from it
+    response.enable_compression()  # the dashboard loads it to build its submit form
     return response
 
 
 async def get_problem(call: Call, query: Query) -> web.StreamResponse:
-    """What a problem type means."""
+    """Explain an error type. The ``type`` of every problem document links here."""
     slug = call.request.match_info["slug"]
     known = problems.explanations()
     if slug not in known:

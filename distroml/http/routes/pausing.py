@@ -15,12 +15,15 @@ from distroml.model.commands.pausing import PauseJob, ResumeJob
 
 
 async def pause(call: Call, query: Query) -> web.StreamResponse:
-    """Have a job save at a step boundary and free its slots; it is PAUSED then. Asking again changes nothing."""
+    """Pause a job: it saves its state at a step boundary, releases its slots and becomes PAUSED.
+
+    Repeating the request has no effect.
+    """
     return await _ask(call, PauseJob)
 
 
 async def resume(call: Call, query: Query) -> web.StreamResponse:
-    """Put a paused job back at its place in the queue; one that is not paused is left as it is."""
+    """Return a paused job to its former position in the queue. This has no effect on a job that is not paused."""
     return await _ask(call, ResumeJob)
 
 

@@ -1,4 +1,4 @@
-"""Which versions a submitted job's ``dataset`` means, and in which order it reads them. Pure."""
+"""Pinning of the dataset versions and sample order of a submitted job. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -17,31 +17,35 @@ from distroml.spec.datasets import Mix, held_out_of
 
 
 def pins_for(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:
-    """By name and version, so that the order in which a mix was written says nothing.
+    """Resolve the registered datasets of a specification to pinned versions.
+
+    The result is sorted by name and version, so that the order in which a mix was written does not matter.
 
     Raises:
-        InvalidSpec: it names a dataset that is not there, or one twice.
+        InvalidSpec: a dataset does not exist or is named twice.
     """
     inherited = _inherited(state, spec)
-    found: dict[tuple[str, int], PinnedDataset] = {}
+    pins: dict[tuple[str, int], PinnedDataset] = {}
     for reference, weight in registered_in(spec, state.datasets).items():
         field = f"dataset.mix.{reference}" if isinstance(spec.dataset, Mix) else "dataset"
         version = _version(state, spec, reference, inherited, field)
-        if (version.name, version.version) in found:
+        if (version.name, version.version) in pins:
             raise InvalidSpec(
                 f"dataset.mix has {version.reference} twice, by its name alone and with its version; keep one.",
                 field=field,
             )
-        same = (one.lanes for one in inherited if _is_read_alike(one.dataset, version))
-        lanes = next(same, None) or lanes_for(
+        inherited_lanes = (
+            pinned.lanes for pinned in inherited if _is_read_alike(pinned.dataset, version)
+        )
+        lanes = next(inherited_lanes, None) or lanes_for(
             version.extent, workers=spec.resources.workers, shuffle=version.shuffle
         )
-        found[version.name, version.version] = PinnedDataset(
+        pins[version.name, version.version] = PinnedDataset(
             dataset=version, lanes=lanes, weight=weight
         )
-    if found and (held_out := held_out_of(spec)):
+    if pins and (held_out := held_out_of(spec)):
         _version(state, spec, held_out, (), "dataset_options.evaluate_on")
-    return tuple(found[key] for key in sorted(found))
+    return tuple(pins[key] for key in sorted(pins))
 
 
 def check_caches(
@@ -50,18 +54,21 @@ def check_caches(
     spec: JobSpec,
     pinned: tuple[PinnedDataset, ...],
 ) -> None:
-    """Raises InvalidSpec where the nodes' caches cannot hold what the job would have in play."""
+    """Raise InvalidSpec if the nodes' dataset caches cannot hold the job's working set."""
     rooms = {
         name: budget.Room(slots=node.slots, cache_bytes=observed[name].report.data_cache_bytes)
         for name, node in state.nodes.items()
         if name in observed and node.slots and node.status is NodeStatus.ALIVE and not node.drained
     }
-    if pinned and (why := budget.refusal(pinned, spec, rooms)):
-        raise InvalidSpec(why, field="dataset")
+    if pinned and (reason := budget.refusal(pinned, spec, rooms)):
+        raise InvalidSpec(reason, field="dataset")
 
 
 def _inherited(state: ClusterState, spec: JobSpec) -> tuple[PinnedDataset, ...]:
-    """The datasets of the job from whose step this one goes on. A step is a place in their order, and in no other."""
+    """Return the pinned datasets of the job that this one resumes from, if any.
+
+    The new job must reuse them, because a step number is a position in their sample order only.
+    """
     start = spec.init_from
     origin = state.known_job(
         (start.job if start and not start.weights_only else spec.continues) or ""
@@ -76,17 +83,19 @@ def _version(
     inherited: tuple[PinnedDataset, ...],
     field: str,
 ) -> DatasetVersion:
-    kept = [one.dataset.reference for one in inherited if one.dataset.name == reference]
+    previous = [
+        pinned.dataset.reference for pinned in inherited if pinned.dataset.name == reference
+    ]
     try:
-        return resolve(state.datasets, spec.project, kept[-1] if kept else reference)
+        return resolve(state.datasets, spec.project, previous[-1] if previous else reference)
     except NotFound as error:
-        why = (
-            f" The job {'that it continues' if spec.continues else 'of init_from'} trained on {kept[-1]}; name a version with its files."
-            if kept
+        hint = (
+            f" The job {'that it continues' if spec.continues else 'of init_from'} trained on {previous[-1]}; name a version with its files."
+            if previous
             else ""
         )
-        raise InvalidSpec(f"{field}: {error.detail}{why}", field=field) from None
+        raise InvalidSpec(f"{field}: {error.detail}{hint}", field=field) from None
 
 
-def _is_read_alike(one: DatasetVersion, other: DatasetVersion) -> bool:
-    return (one.digest, one.shuffle) == (other.digest, other.shuffle)
+def _is_read_alike(version: DatasetVersion, other: DatasetVersion) -> bool:
+    return (version.digest, version.shuffle) == (other.digest, other.shuffle)

@@ -1,4 +1,4 @@
-"""Autoscaling: the forecast of missing and idle slots, and the pools that grow and shrink by it."""
+"""Autoscaling routes: the forecast of missing and idle slots, and the pools of hosts that follow it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAX_NAMED = 20
 
 
 class ForecastQuery(Read, frozen=True, kw_only=True):
-    """Nodes that the caller scales itself. They are then listed like a pool, under their prefix."""
+    """Query parameters that describe externally scaled nodes, which the forecast then treats as a pool."""
 
     node_prefix: (
         Annotated[str, Meta(min_length=1, max_length=63, description="how their names begin")]
@@ -36,7 +36,7 @@ class ForecastQuery(Read, frozen=True, kw_only=True):
 
 
 class RemovalQuery(Query, frozen=True, kw_only=True):
-    """How to remove a pool."""
+    """Query parameters for removing a pool."""
 
     force: Annotated[
         bool, Meta(description="at once; its hosts are not terminated, and become ordinary nodes")
@@ -44,17 +44,21 @@ class RemovalQuery(Query, frozen=True, kw_only=True):
 
 
 async def get_forecast(call: Call, query: ForecastQuery) -> web.StreamResponse:
-    """Which slots are missing or idle. In a large cluster it may be some seconds old, unless the read is linearizable."""
+    """Return which slots are missing or idle, and how many hosts each pool should add.
+
+    In a large cluster the forecast may be a few seconds old, unless ``consistency`` is ``linearizable``. Set
+    ``node_prefix``, ``node_slots`` and ``max_nodes`` together to treat nodes that you scale yourself as a pool.
+    """
     fresh = query.consistency == "linearizable"
-    made = await call.services.forecaster.get(_external(call, query), fresh=fresh)
-    return json_response(made.forecast)
+    result = await call.services.forecaster.get(_external(call, query), fresh=fresh)
+    return json_response(result.forecast)
 
 
 def _external(call: Call, query: ForecastQuery) -> ExternalPool | None:
-    prefix, slots, most = query.node_prefix, query.node_slots, query.max_nodes
-    if prefix is None and slots is None and most is None:
+    prefix, slots, max_nodes = query.node_prefix, query.node_slots, query.max_nodes
+    if prefix is None and slots is None and max_nodes is None:
         return None
-    if prefix is None or slots is None or most is None:
+    if prefix is None or slots is None or max_nodes is None:
         field = "node_prefix" if prefix is None else "node_slots" if slots is None else "max_nodes"
         raise InvalidRequest(
             f"{field} is missing: node_prefix, node_slots and max_nodes go together.", field=field
@@ -64,22 +68,22 @@ def _external(call: Call, query: ForecastQuery) -> ExternalPool | None:
             f"node_prefix: '{prefix}' is a pool, which the cluster scales itself.",
             field="node_prefix",
         )
-    return ExternalPool(prefix, slots, most)
+    return ExternalPool(prefix, slots, max_nodes)
 
 
 async def list_pools(call: Call, query: Read) -> web.StreamResponse:
-    """All pools."""
+    """List the autoscaling pools with their settings and hosts, sorted by name."""
     pools = call.services.state().pools
     return json_response(PoolList([_view(call, pools[name]) for name in sorted(pools)]))
 
 
 async def get_pool(call: Call, query: Read) -> web.StreamResponse:
-    """One pool."""
+    """Return an autoscaling pool with its settings and hosts."""
     return json_response(_view(call, _pool(call)))
 
 
 async def set_pool(call: Call, query: Query) -> web.StreamResponse:
-    """Create a pool, or change the settings that the body names."""
+    """Create an autoscaling pool, or update one. Settings that the body omits are unchanged."""
     patch, name = await body_as(call, PoolPatch), call.request.match_info["pool"]
     if not re.fullmatch(NAME_PATTERN, name):
         raise InvalidRequest(
@@ -95,7 +99,11 @@ async def set_pool(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def remove_pool(call: Call, query: RemovalQuery) -> web.StreamResponse:
-    """Remove a pool. Its hosts are terminated as they become idle, and it is listed until then."""
+    """Remove an autoscaling pool.
+
+    Its hosts are terminated as they become idle, and the pool stays listed until then. With ``force``, the pool is
+    removed immediately and its hosts become ordinary nodes.
+    """
     await limits.read_nothing(call.request, call.settings)
     name = call.request.match_info["pool"][:100]
     outcome = await proposed(call, RemovePool(**write_fields(call), name=name, force=query.force))

@@ -1,4 +1,4 @@
-"""Projects: members see theirs; administrators of the cluster make, change and remove them."""
+"""Routes for projects. Members can read their own; cluster admins create, change and remove them."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from distroml.spec.store_urls import parse_project_store
 
 
 class UsageQuery(Read, frozen=True, kw_only=True):
-    """Parameters of the usage over time."""
+    """Query parameters of the daily usage history."""
 
     days: Annotated[int, Meta(ge=1, le=daily_use.MAX_DAYS, description="how many, up to today")] = (
         30
@@ -53,13 +53,13 @@ class UsageQuery(Read, frozen=True, kw_only=True):
 
 
 async def list_projects(call: Call, query: Read) -> web.StreamResponse:
-    """The caller's projects with their quotas and what they use."""
+    """List the caller's projects with their quotas and current usage."""
     state = call.services.state()
     return json_response(ProjectList(await _views(state, _readable(call, state))))
 
 
 async def get_usage(call: Call, query: UsageQuery) -> web.StreamResponse:
-    """The slot and GPU time of the caller's projects, by day and up to now."""
+    """Return the slot time and GPU time that the caller's projects used on each day (UTC), including today."""
     state, now = call.services.state(), call.now
     if state.level < Feature.DAILY_USAGE:
         raise NotBuilt(
@@ -73,7 +73,7 @@ async def get_usage(call: Call, query: UsageQuery) -> web.StreamResponse:
             admitted[job.project].append(job)
     projects = []
     for name, jobs in admitted.items():
-        await asyncio.sleep(0)  # there may be hundreds, each with a year
+        await asyncio.sleep(0)  # hundreds of projects may each have a year of data
         counted = state.project_totals.get(name, ProjectTotals()).days
         projects.append(daily_usage(name, counted, jobs, days, now))
     dates = [datetime.fromtimestamp(day * daily_use.DAY_S, UTC).date().isoformat() for day in days]
@@ -81,12 +81,12 @@ async def get_usage(call: Call, query: UsageQuery) -> web.StreamResponse:
 
 
 async def get_project(call: Call, query: Read) -> web.StreamResponse:
-    """One project."""
+    """Return a project with its settings, quota and current usage."""
     return await _project_response(call, _named(call))
 
 
 async def create_project(call: Call, query: Query) -> web.StreamResponse:
-    """Make a project. Tokens with a role in it make its members."""
+    """Create a project. To add members, create tokens that have a role in it."""
     new = await body_as(call, NewProject)
     _check_stores(new)
     project = patched(Project(name=new.name, uid=secrets.token_hex(8)), new)
@@ -98,7 +98,7 @@ async def create_project(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def change_project(call: Call, query: Query) -> web.StreamResponse:
-    """Change the settings that the body names; null lifts a limit."""
+    """Update a project's settings. Omitted settings are unchanged, and null removes a limit."""
     patch = await body_as(call, ProjectPatch)
     _check_stores(patch)
     command = ChangeProject(**write_fields(call, patch), project=_named(call), patch=patch)
@@ -138,12 +138,12 @@ async def _views(state: ClusterState, names: Iterable[str]) -> list[ProjectView]
     for job in state.jobs.values():
         if job.project in jobs:
             jobs[job.project].append(job)
-    views, left = [], leftover_bytes(state)
+    views, leftovers = [], leftover_bytes(state)
     loose = loose_bytes(state)
     for project in filter(None, map(state.project, jobs)):
         await asyncio.sleep(0)  # a project may have thousands of jobs
         views.append(
-            project_view(project, jobs[project.name], left[project.name], loose[project.name])
+            project_view(project, jobs[project.name], leftovers[project.name], loose[project.name])
         )
     return views
 

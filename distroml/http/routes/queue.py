@@ -1,4 +1,4 @@
-"""The jobs that wait, and changing a job's priority."""
+"""Routes that show the queue of waiting jobs and change a job's priority."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ class QueueQuery(Read, frozen=True, kw_only=True):
 
 
 class PriorityRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The new priority of a job."""
+
     priority: Annotated[
         int,
         Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY, description="within a project, higher goes first"),
@@ -44,7 +46,10 @@ class PriorityRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 async def get_queue(call: Call, query: QueueQuery) -> web.StreamResponse:
-    """QUEUED and RECOVERING jobs in the scheduler's order, and the shares of projects."""
+    """List the QUEUED and RECOVERING jobs in scheduling order, with what each is waiting for.
+
+    The response also includes each project's share of the cluster.
+    """
     project = query.project and project_of(call, Role.READ, query.project)
     plan, state = call.services.schedule(), call.services.state()
     view = await asyncio.to_thread(queue_view, state, plan, project, query.offset, query.limit)
@@ -52,9 +57,9 @@ async def get_queue(call: Call, query: QueueQuery) -> web.StreamResponse:
 
 
 async def set_priority(call: Call, query: Query) -> web.StreamResponse:
-    """Give a job that has not ended another priority. For one that runs, it counts in preemption."""
-    wish = await body_as(call, PriorityRequest)
-    command = SetPriority(**write_fields(call, wish), job_id=call.job_id, priority=wish.priority)
+    """Change the priority of an unfinished job. For a running job, the priority affects preemption."""
+    body = await body_as(call, PriorityRequest)
+    command = SetPriority(**write_fields(call, body), job_id=call.job_id, priority=body.priority)
     outcome = await proposed(call, command)
     return await job_response(call, job_of(call), outcome=outcome)
 

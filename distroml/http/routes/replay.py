@@ -1,4 +1,4 @@
-"""What ``distroml replay`` needs of a job beside its checkpoints and metrics."""
+"""Routes that provide a job's code and other inputs to ``distroml replay``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,11 @@ from distroml.runtime.control.worker_side.user_code import CODE_VALUE
 
 
 async def get_inputs(call: Call, query: Read) -> web.StreamResponse:
-    """What a job's bits depend on beside its specification, its code and its checkpoints."""
+    """Return the inputs needed to recompute a job's steps bit for bit.
+
+    These are the inputs besides its specification, code and checkpoints, such as dataset versions, skipped steps, the
+    arithmetic version and the platforms that it ran on.
+    """
     job = job_of(call)
     platforms, sources = _recorded_in(await _newest_values(call, job))
     return json_response(
@@ -46,16 +50,26 @@ async def get_inputs(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def _newest_values(call: Call, job: Job) -> dict[str, Any]:
-    """They only explain a difference, so a replay does without them."""
-    good = [one for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED]
-    if good:
+    """Return the manifest values of the job's newest committed checkpoint, or an empty dict if unavailable.
+
+    The values only help to explain a mismatch, so a replay can proceed without them.
+    """
+    committed = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.status is CheckpointStatus.COMMITTED
+    ]
+    if committed:
         with contextlib.suppress(StoreError):
-            return (await call.services.files.describe(good[-1])).values
+            return (await call.services.files.describe(committed[-1])).values
     return {}
 
 
 def _recorded_in(values: dict[str, Any]) -> tuple[tuple[PlatformUse, ...], dict[str, str]]:
-    """Platforms and sources. A script's checkpoint may have anything under these names."""
+    """Extract the recorded platforms and source files from a checkpoint's values.
+
+    Both are empty if the values are malformed, since a script may store anything under these keys.
+    """
     try:
         platforms = values.get("distroml", {}).get("course", {}).get("platforms", ())
         return (
@@ -81,15 +95,18 @@ def _initial(job: Job) -> InitialCheckpoint | None:
 
 
 def _opened(state: ClusterState, job: Job) -> dict[str, DatasetVersion]:
-    found = {}
-    for asked, reference in job.opened.items():
+    versions = {}
+    for name, reference in job.opened.items():
         with contextlib.suppress(NotFound):
-            found[asked] = resolve(state.datasets, job.project, reference)
-    return found
+            versions[name] = resolve(state.datasets, job.project, reference)
+    return versions
 
 
 async def get_code(call: Call, query: Read) -> web.StreamResponse:
-    """The code that was uploaded with a job, verified: where a copy turns out damaged on the way, the connection breaks."""
+    """Download the code that was uploaded with a job, as a tar archive.
+
+    The files are verified while they are sent. If one turns out to be corrupt, the connection is closed early.
+    """
     job, files = job_of(call), call.services.job_files
     if job.spec.code is None:
         raise NotFound(f"Job '{job.job_id}' was submitted without code.")

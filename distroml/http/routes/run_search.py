@@ -1,4 +1,4 @@
-"""Searching runs: pages of them, groups of them, and the names to search by."""
+"""Routes that search and group runs, and list the fields to search by."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from distroml.model import Job
 
 
 class RunsQuery(JobsQuery, frozen=True, kw_only=True):
-    """Parameters that choose and order runs."""
+    """Query parameters that filter and sort runs."""
 
     filter: Annotated[
         str,
@@ -95,15 +95,15 @@ class GroupsQuery(RunsQuery, frozen=True, kw_only=True):
 
 
 async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
-    """Runs that meet a filter, in any order."""
+    """Search runs, filtering and sorting by any metric, parameter, tag or attribute."""
     orders = parse_sort(query.sort)
     columns = None if query.columns is None else parse_columns(query.columns)
     page = Page(orders, query.limit, query.cursor, query.offset)
-    chosen, unread = _chosen(call, query), 0
-    if not (orders or query.filter or query.search or query.cursor):  # what open pages ask most
+    candidates, unread = _chosen(call, query), 0
+    if not (orders or query.filter or query.search or query.cursor):  # the dashboard's usual query
         enough = query.offset + query.limit + 1
-        chosen, unread = chosen[:enough], len(chosen[enough:])
-    async for run in _matching(call, query, chosen, [one.field for one in orders]):
+        candidates, unread = candidates[:enough], len(candidates[enough:])
+    async for run in _matching(call, query, candidates, [order.field for order in orders]):
         page.add(run)
     jobs, cursor = page.finish()
     runs = [run_view(job, view) async for job, view in with_views(call, jobs)]
@@ -113,25 +113,31 @@ async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
 
 
 async def list_groups(call: Call, query: GroupsQuery) -> web.StreamResponse:
-    """Runs that meet a filter, by the value of one field. Groups are sorted by that value or by their means."""
+    """Group the runs that match a filter by one field, and return statistics of ``columns`` for each group.
+
+    Sorting by the grouping field orders the groups by its value; sorting by another field orders them by its mean.
+    """
     by, orders = parse_group_field(query.by), parse_sort(query.sort)
     columns, groups = parse_columns(query.columns), Groups(by)
-    fields = [by, *columns, *(one.field for one in orders)]
+    fields = [by, *columns, *(order.field for order in orders)]
     async for run in _matching(call, query, _chosen(call, query), fields):
         groups.add(run)
-    places = {value: groups.place(value, orders) async for value in in_turns(groups.members)}
-    shown = []
-    for value in sorted(places, key=places.__getitem__)[query.offset :][: query.limit]:
+    sort_keys = {value: groups.place(value, orders) async for value in in_turns(groups.members)}
+    page = []
+    for value in sorted(sort_keys, key=sort_keys.__getitem__)[query.offset :][: query.limit]:
         runs = groups.members[value]
         aggregates = [aggregate(runs, field) async for field in in_turns(columns)]
-        shown.append(replace(groups.without_aggregates(value), aggregates=aggregates))
+        page.append(replace(groups.without_aggregates(value), aggregates=aggregates))
         await asyncio.sleep(0)
     count = sum(map(len, groups.members.values()))
-    return json_response(RunGroupList(groups=shown, total=len(places), runs=count))
+    return json_response(RunGroupList(groups=page, total=len(sort_keys), runs=count))
 
 
 async def list_names(call: Call, query: JobsQuery) -> web.StreamResponse:
-    """The metrics, parameters and tags that runs have. Of runs that ended long ago, only the metrics of results count."""
+    """List the names of the metrics, parameters and tags that runs have.
+
+    For runs that finished long ago, only the metrics in their results are included.
+    """
     metrics, params, tags = map(NameCounts, (Kind.METRIC, Kind.PARAM, Kind.TAG))
     jobs = selected(call, query)
     async for job, newest in with_newest(call, jobs, one_of_many=True):
@@ -152,9 +158,9 @@ async def list_names(call: Call, query: JobsQuery) -> web.StreamResponse:
 async def _matching(
     call: Call, query: RunsQuery, jobs: list[Job], fields: Sequence[Field]
 ) -> AsyncIterator[Run]:
-    """Those of the jobs that meet filter and search, with what is needed to read ``fields``."""
+    """Yield the runs that match the query's filter and search words, loading the data that ``fields`` need."""
     conditions, words = parse_filter(query.filter), query.search.casefold().split()
-    fields = [*fields, *(one.field for one in conditions)]
+    fields = [*fields, *(condition.field for condition in conditions)]
     metrics, reads_step = metrics_read_by(fields), STEP in fields
     facts = facts_of(call.services.observed()) if reads_step else {}
     level = call.services.state().level

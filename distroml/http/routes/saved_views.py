@@ -1,4 +1,4 @@
-"""Saved views: filters, orders and columns of the table of runs, which a project keeps by name."""
+"""Routes for saved views: a project's named filters, sort orders and columns for the table of runs."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ class ViewsQuery(Read, frozen=True, kw_only=True):
 
 
 class RemovalQuery(Query, frozen=True, kw_only=True):
-    """Which view to remove. A name may have characters that a path cannot."""
+    """Query parameters that name the view to remove. A view's name may not be valid in a URL path."""
 
     name: ViewName
     project: ProjectName | None = None
 
 
 class SaveViewRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A view to keep."""
+    """A request to save a view of the table of runs under a name."""
 
     name: ViewName
     query: ViewQuery
@@ -48,7 +48,7 @@ class SaveViewRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 
 
 class SavedRunsView(Struct, frozen=True, kw_only=True):
-    """A view of a project's runs."""
+    """A saved filter, sort order and set of columns for a project's table of runs."""
 
     project: str
     name: str
@@ -58,43 +58,49 @@ class SavedRunsView(Struct, frozen=True, kw_only=True):
 
 
 class SavedViewList(Struct, frozen=True):
-    """By project and name."""
+    """Saved views, sorted by project and name."""
 
     views: list[SavedRunsView]
 
 
 async def list_views(call: Call, query: ViewsQuery) -> web.StreamResponse:
-    """The saved views of your projects."""
+    """List the saved views of runs in the caller's projects."""
     saved = call.services.state().saved_views
     projects = sorted(name for name in saved if query.project in (None, name))
-    views = [_shown(name, *one) for name in projects for one in sorted(saved[name].items())]
+    views = [_shown(name, *item) for name in projects for item in sorted(saved[name].items())]
     return json_response(SavedViewList(views))
 
 
 async def save_view(call: Call, query: Query) -> web.StreamResponse:
-    """Keep a view for all members of a project. It replaces one of the same name, if that is yours or you are an admin."""
-    wish = await body_as(call, SaveViewRequest)
-    asker = _asker(call, wish.project, wish.name)
-    command = SaveView(**write_fields(call, wish), **asker, name=wish.name, query=wish.query)
+    """Save a view of runs for all members of a project.
+
+    An existing view with the same name is replaced if the caller owns it or is an admin of the project.
+    """
+    body = await body_as(call, SaveViewRequest)
+    requester = _asker(call, body.project, body.name)
+    command = SaveView(**write_fields(call, body), **requester, name=body.name, query=body.query)
     outcome = await proposed(call, command)
-    view = call.services.state().saved_views.get(command.project, {}).get(wish.name)
+    view = call.services.state().saved_views.get(command.project, {}).get(body.name)
     if view is None:
-        raise NotFound(f"View '{wish.name}' was saved by this request and has been removed since.")
-    response = json_response(_shown(command.project, wish.name, view))
+        raise NotFound(f"View '{body.name}' was saved by this request and has been removed since.")
+    response = json_response(_shown(command.project, body.name, view))
     response.headers.update(replayed(outcome))
     return response
 
 
 async def remove_view(call: Call, query: RemovalQuery) -> web.StreamResponse:
-    """Remove a view of yours or, as an admin of its project, anybody's."""
+    """Remove a saved view. The caller must own it or be an admin of its project."""
     await limits.read_nothing(call.request, call.settings)
-    asker = _asker(call, query.project, query.name)
-    command = RemoveView(**write_fields(call), **asker, name=query.name)
+    requester = _asker(call, query.project, query.name)
+    command = RemoveView(**write_fields(call), **requester, name=query.name)
     return web.Response(status=204, headers=replayed(await proposed(call, command)))
 
 
 def _asker(call: Call, named: str | None, name: str) -> dict[str, Any]:
-    """Who asks. What the log would refuse for their role does not enter it."""
+    """Check that the caller may change a view, and return the command's project, owner and admin fields.
+
+    Checking here keeps commands that the state machine would reject out of the log.
+    """
     caller, project = call.caller, project_of(call, Role.SUBMIT, named)
     owner = caller.name if caller.subject else ""
     is_admin = caller.may(Role.ADMIN, project)

@@ -1,8 +1,8 @@
-"""Who the caller is, and browser sessions.
+"""Routes for the caller's identity and for browser sessions.
 
-A browser exchanges its token for a cookie that scripts cannot read, and that it also sends with
-EventSource, WebSocket and downloads. The cookie is a secret of its own, with its hash in the
-replicated state: it works at any node, and signing out ends it everywhere.
+A browser exchanges its token for an HttpOnly cookie, which it also sends with EventSource, WebSocket and download
+requests. The cookie is a separate secret whose hash is in the replicated state, so it works at any node and signing out
+invalidates it everywhere.
 """
 
 from __future__ import annotations
@@ -29,19 +29,22 @@ SESSION_S = 12 * 3600
 
 
 async def whoami(call: Call, query: Read) -> web.StreamResponse:
-    """The name and roles that the request's credentials have."""
+    """Return the name and roles that belong to the request's credentials."""
     return json_response(caller_view(call.caller))
 
 
 async def get_session(call: Call, query: Query) -> web.StreamResponse:
-    """Whether a browser has to sign in. Not being signed in is no error here."""
+    """Return whether the cluster requires signing in, and who is signed in.
+
+    Without valid credentials, the response is still 200 and ``caller`` is null.
+    """
     caller = await _caller(call)
     view = None if caller is NOBODY else caller_view(caller)
     return json_response(SessionView(accounts=call.services.authenticator.required, caller=view))
 
 
 async def sign_in(call: Call, query: Query) -> web.StreamResponse:
-    """Exchange the bearer token for a cookie. It lasts 12 hours, and no longer than the token."""
+    """Exchange a bearer token for a session cookie, which expires after 12 hours or with the token if sooner."""
     await limits.read_nothing(call.request, call.settings)
     if not call.caller.subject:
         raise Conflict(ACCOUNTS_OFF)
@@ -51,7 +54,10 @@ async def sign_in(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def open_session(call: Call, caller: Caller, lasts_s: float | None = None) -> web.Response:
-    """The response that signs a browser in; by default for ``SESSION_S``, and no longer than the credentials last."""
+    """Open a browser session and return the response that sets its cookie.
+
+    Without ``lasts_s``, the session lasts ``SESSION_S`` or until the credentials expire, whichever is sooner.
+    """
     now, secret = call.now, secrets.token_hex(tokens.SECRET_BYTES)
     expires_at = now + lasts_s if lasts_s else min(now + SESSION_S, caller.expires_at or math.inf)
     caller = replace(caller, session=tokens.digest(secret), expires_at=expires_at)
@@ -64,12 +70,12 @@ async def open_session(call: Call, caller: Caller, lasts_s: float | None = None)
 
 
 async def sign_out(call: Call, query: Query) -> web.StreamResponse:
-    """End the browser's session, if it has one."""
+    """Close the browser's session on all nodes, if it has one, and clear its cookie."""
     await limits.read_nothing(call.request, call.settings)
     caller = await _caller(call)
     if caller.session:
         command = CloseSession(session=caller.session, by=caller.actor(call.address))
-        # It is refused only if the token was revoked meanwhile, which has ended the session too.
+        # This is rejected only if the token was revoked meanwhile, which also closed the session.
         await call.services.propose(command, call.settings.write_timeout_s)
     response = web.Response(status=204)
     set_cookie(call, response, call.services.authenticator.cookie, "", 0)
@@ -77,7 +83,7 @@ async def sign_out(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def _caller(call: Call) -> Caller:
-    """The caller of a public route, by the tokens and sessions last known."""
+    """Identify the caller of a public route from possibly stale state. Invalid credentials yield ``NOBODY``."""
     try:
         return await call.services.authenticator.authenticate(
             call.request, network_of(call.address), max_age_s=math.inf
@@ -87,8 +93,8 @@ async def _caller(call: Call) -> Caller:
 
 
 def set_cookie(call: Call, response: web.Response, name: str, value: str, max_age_s: int) -> None:
-    """One that scripts cannot read, and that only our own pages send."""
-    # Behind a proxy that ends TLS, only the page's origin shows that the browser uses it.
+    """Set an HttpOnly, SameSite=Strict cookie, which is also Secure if the browser uses HTTPS."""
+    # Behind a TLS-terminating proxy, only the Origin header shows that the browser uses HTTPS.
     secure = call.request.secure or call.request.headers.get("Origin", "").startswith("https://")
     response.set_cookie(
         name,

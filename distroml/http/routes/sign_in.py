@@ -1,7 +1,7 @@
-"""How to sign in, for clients that have no token yet, and a browser's way to the identity provider and back.
+"""Routes that describe how to sign in, and that sign a browser in through the identity provider.
 
-The provider's redirect is a request from another site, which brings neither our cookies nor an ``Origin``. So the
-callback only hands the response to the dashboard, which finishes with a request of its own.
+The provider's redirect is a cross-site request, which carries neither our cookies nor an ``Origin``. The callback
+therefore only passes the provider's response to the dashboard, which finishes with a same-origin request.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from distroml.security.identity_provider import ProviderRefused
 
 CALLBACK: Final = "/api/sign-in/callback"
 ATTEMPT_S: Final = 900
-"""How long the user may take at the provider."""
+"""The time that a user has to sign in at the provider."""
 _Text = Annotated[str, Meta(max_length=8192)]
 
 
 class OidcView(Struct, frozen=True, kw_only=True):
-    """The identity provider whose tokens count. Without a client id, clients cannot sign in there."""
+    """The cluster's OpenID Connect provider. If ``client_id`` is null, clients cannot start a sign-in there."""
 
     issuer: str
     client_id: str | None
@@ -42,20 +42,20 @@ class OidcView(Struct, frozen=True, kw_only=True):
 
 
 class SignInView(Struct, frozen=True, kw_only=True):
-    """Whether this node asks for credentials, and where people can get some."""
+    """The sign-in options of a node: whether it requires credentials, and its identity provider, if any."""
 
     accounts: bool
     oidc: OidcView | None
 
 
 class ProviderPage(Struct, frozen=True, kw_only=True):
-    """Where a browser goes to sign in."""
+    """The URL of the identity provider's sign-in page."""
 
     url: str
 
 
 class Place(Query, frozen=True, kw_only=True):
-    """Where the browser has the dashboard."""
+    """Query parameters with the path prefix under which the browser loaded the dashboard."""
 
     prefix: Annotated[
         str,
@@ -68,7 +68,7 @@ class Place(Query, frozen=True, kw_only=True):
 
 
 class ProviderResponse(Query, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """What a browser brings back from the identity provider. Providers add parameters of their own, which are ignored."""
+    """The parameters of the identity provider's redirect. Unknown parameters are ignored."""
 
     state: _Text = ""
     code: _Text = ""
@@ -77,7 +77,7 @@ class ProviderResponse(Query, frozen=True, kw_only=True, forbid_unknown_fields=F
 
 
 async def get_sign_in(call: Call, query: Read) -> web.StreamResponse:
-    """Whether a token is needed, and which identity provider gives one."""
+    """Return whether a token is required, and the OpenID Connect provider that issues tokens, if any."""
     provider = None
     if oidc := call.settings.oidc:
         provider = OidcView(
@@ -92,7 +92,10 @@ async def get_sign_in(call: Call, query: Read) -> web.StreamResponse:
 
 
 async def begin(call: Call, query: Place) -> web.StreamResponse:
-    """The provider's page, and a cookie that ties the sign-in to this browser for 15 minutes."""
+    """Start a browser sign-in, and return the URL of the identity provider's page.
+
+    The response sets a cookie that ties the sign-in to this browser for 15 minutes.
+    """
     await limits.read_nothing(call.request, call.settings)
     attempt = Attempt.new()
     url = await _provider(call).page_for(attempt, _redirect_uri(call, query))
@@ -102,29 +105,35 @@ async def begin(call: Call, query: Place) -> web.StreamResponse:
 
 
 async def callback(call: Call, query: ProviderResponse) -> web.StreamResponse:
-    """The redirect URI to register with the provider. It changes nothing, and leads only to the dashboard."""
-    given = {name: value for name, value in asdict(query).items() if value}
+    """Receive the identity provider's redirect, and forward its parameters to the dashboard.
+
+    Register this path as the redirect URI with the provider. The request changes no state.
+    """
+    params = {name: value for name, value in asdict(query).items() if value}
     headers = {
         # Relative, so that it stays under the path of a proxy.
-        hdrs.LOCATION: f"../../#/sign-in?{urlencode(given, errors='replace')}",
+        hdrs.LOCATION: f"../../#/sign-in?{urlencode(params, errors='replace')}",
         hdrs.CACHE_CONTROL: "no-store",
     }
     return web.Response(status=303, headers=headers)
 
 
 async def finish(call: Call, query: Place) -> web.StreamResponse:
-    """Exchange the provider's code for a session, at any node. A user without a role gets none."""
-    given, provider = await body_as(call, ProviderResponse), _provider(call)
-    cookie = _cookie_of(given.state)
+    """Finish a browser sign-in by exchanging the provider's authorization code for a session cookie.
+
+    Any node accepts this request. A user who has no role in the cluster gets a 403 response.
+    """
+    body, provider = await body_as(call, ProviderResponse), _provider(call)
+    cookie = _cookie_of(body.state)
     attempt = Attempt(call.request.cookies.get(cookie, ""))
-    if not (attempt.secret and hmac.compare_digest(attempt.state.encode(), given.state.encode())):
+    if not (attempt.secret and hmac.compare_digest(attempt.state.encode(), body.state.encode())):
         raise Unauthorized(
             f"This sign-in did not begin in this browser at this address, or took more than {ATTEMPT_S // 60} minutes. "
             "Try again, with cookies allowed."
         )
-    if given.error or not given.code:
-        raise ProviderRefused(given.error or "no code", given.error_description)
-    caller = await provider.caller_of(attempt, _redirect_uri(call, query), given.code)
+    if body.error or not body.code:
+        raise ProviderRefused(body.error or "no code", body.error_description)
+    caller = await provider.caller_of(attempt, _redirect_uri(call, query), body.code)
     response = await open_session(call, caller, provider.session_s)
     set_cookie(call, response, cookie, "", 0)
     return response
@@ -140,15 +149,18 @@ def _provider(call: Call) -> BrowserSignIn:
     return provider
 
 
-def _redirect_uri(call: Call, place: Place) -> str:
-    """Behind a proxy, only the page's origin shows which address the browser uses. Admission has checked it."""
+def _redirect_uri(call: Call, query: Place) -> str:
+    """Return the callback URL as the browser sees it.
+
+    Behind a proxy, only the ``Origin`` header has the browser's address for this node. Admission has validated it.
+    """
     request = call.request
     origin = request.headers.get(hdrs.ORIGIN, f"{request.scheme}://{request.host}")
-    return origin + place.prefix + CALLBACK
+    return origin + query.prefix + CALLBACK
 
 
 def _cookie_of(state: str) -> str:
-    """Each sign-in has its own, so that several tabs can be at the provider at once."""
+    """Return the cookie name for a sign-in attempt. Each has its own, so several tabs can sign in at once."""
     return f"distroml_sign_in_{state[:12]}"
 
 

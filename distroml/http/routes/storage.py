@@ -1,4 +1,4 @@
-"""The inventory of all that is stored, and fetching, copying or giving up loose files."""
+"""Routes that list the storage inventory, and that download, replicate or discard loose files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from distroml.model.trees import Tree
 
 
 class StorageQuery(Read, frozen=True, kw_only=True):
-    """Which part of the inventory to list."""
+    """Query parameters that filter the storage inventory."""
 
     project: ProjectName | None = None
     node: Annotated[str, Meta(max_length=255, description="only its loose files")] | None = None
@@ -42,12 +42,16 @@ class StorageQuery(Read, frozen=True, kw_only=True):
 
 
 async def list_storage(call: Call, query: StorageQuery) -> web.StreamResponse:
-    """List what the caller's projects store. That examines every job, so it runs in a thread."""
+    """List everything that the caller's projects store, with its size and location.
+
+    This includes loose files: files on a node that no checkpoint or commit covers.
+    """
     state, node = call.services.state(), query.node
     if query.project is not None:
         project_of(call, Role.READ, query.project)
-    if node not in {None, *state.nodes, *(one.node for one in state.loose.values())}:
+    if node not in {None, *state.nodes, *(record.node for record in state.loose.values())}:
         raise NotFound(f"There is no node {node!r}; 'distroml nodes' lists them.", field="node")
+    # Building the inventory examines every job, so it runs in a thread.
     page = await asyncio.to_thread(
         views.storage_list,
         state,
@@ -60,71 +64,79 @@ async def list_storage(call: Call, query: StorageQuery) -> web.StreamResponse:
 
 
 def _record(call: Call) -> tuple[str, LooseFiles]:
-    """Find the path's record. Reading a project is not enough, since a working directory holds the job's code."""
+    """Return the id and record of the loose files named in the path, checking the caller's access.
+
+    The read role is not enough, since a working directory contains the job's code.
+    """
     name = call.request.match_info["loose_id"]
-    one = call.services.state().loose.get(name)
-    if one is None:
+    record = call.services.state().loose.get(name)
+    if record is None:
         raise NotFound(
             f"There are no loose files {name[:100]!r}; 'distroml storage ls --loose' lists their ids."
         )
-    if one.project:
-        project_of(call, Role.SUBMIT, one.project)
+    if record.project:
+        project_of(call, Role.SUBMIT, record.project)
     elif not call.caller.may(Role.ADMIN, ALL_PROJECTS):
         raise PermissionDenied(f"{name} has no project; ask an administrator of the cluster.")
-    return name, one
+    return name, record
 
 
 async def get_loose(call: Call, query: Read) -> web.StreamResponse:
-    """Show where loose files are, and whether they are replicated."""
+    """Return the location and replication status of loose files, which no checkpoint or commit covers."""
     return json_response(views.loose_view(call.services.state(), _record(call)[0]))
 
 
 async def copy_loose(call: Call, query: Query) -> web.StreamResponse:
-    """Ask their node to replicate loose files. Afterwards they can be downloaded, and backups hold them."""
+    """Start replicating a set of loose files. Once replicated, they can be downloaded and are included in backups."""
     await limits.read_nothing(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
-    name, one = _record(call)
-    if one.is_only_copy:
-        await proposed(call, CopyLooseFiles(name=name, project=one.project))
+    name, record = _record(call)
+    if record.is_only_copy:
+        await proposed(call, CopyLooseFiles(name=name, project=record.project))
     return await get_loose(call, Read())
 
 
 async def discard_loose(call: Call, query: Query) -> web.StreamResponse:
-    """Delete loose files permanently. They stop counting at once, and no longer keep their host."""
+    """Permanently delete a set of loose files.
+
+    They immediately stop counting against the quota, and no longer prevent their host from being terminated.
+    """
     await limits.read_nothing(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
-    name, one = _record(call)
-    await proposed(call, DiscardLooseFiles(name=name, project=one.project))
+    name, record = _record(call)
+    await proposed(call, DiscardLooseFiles(name=name, project=record.project))
     return web.Response(status=204)
 
 
-async def _tree(call: Call, name: str, one: LooseFiles) -> Tree:
-    if one.discarded:
+async def _tree(call: Call, name: str, record: LooseFiles) -> Tree:
+    if record.discarded:
         raise NotFound(f"{name} was discarded.")
-    if not one.tree:
+    if not record.tree:
         raise Conflict(
-            f"Only node '{one.node}' has these files; run 'distroml storage copy {name}' first."
+            f"Only node '{record.node}' has these files; run 'distroml storage copy {name}' first."
         )
-    return await call.services.job_files.loose_tree(one.tree)
+    return await call.services.job_files.loose_tree(record.tree)
 
 
 async def list_loose_files(call: Call, query: FilesQuery) -> web.StreamResponse:
-    """List the files of a replicated record."""
-    name, one = _record(call)
-    return json_response(await file_page(one.directory.job_id, await _tree(call, name, one), query))
+    """List the contents of a set of loose files. The set must have been replicated first."""
+    name, record = _record(call)
+    return json_response(
+        await file_page(record.directory.job_id, await _tree(call, name, record), query)
+    )
 
 
 async def get_loose_file(call: Call, query: Read) -> web.StreamResponse:
-    """Send one file of a replicated record, verified as the files of a job are."""
-    name, one = _record(call)
-    entries, path = (await _tree(call, name, one)).entries, call.request.match_info["path"]
-    at = bisect_left(entries, path, key=attrgetter("path"))
-    if at == len(entries) or entries[at].path != path or not entries[at].blob:
+    """Download one file from a replicated set of loose files. Its contents are verified while they are sent."""
+    name, record = _record(call)
+    entries, path = (await _tree(call, name, record)).entries, call.request.match_info["path"]
+    index = bisect_left(entries, path, key=attrgetter("path"))
+    if index == len(entries) or entries[index].path != path or not entries[index].blob:
         raise NotFound(
             f"{name} has no file {path[:200]!r}; GET /api/storage/{name}/files lists them.",
             field="path",
         )
-    return await file_response(call, None, entries[at], path)
+    return await file_response(call, None, entries[index], path)
 
 
 _LOOSE = ResponseSpec(200, "The record", views.LooseView)

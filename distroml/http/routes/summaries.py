@@ -11,16 +11,16 @@ from distroml.http.views.summaries import JobSummary, JobSummaryList, summary_of
 
 
 async def get_summary(call: Call, query: Read) -> web.StreamResponse:
-    """How far one job is."""
+    """Return a summary of a job's progress: its steps, rate, remaining time and loss."""
     [(job, view)] = [pair async for pair in with_views(call, [job_of(call)])]
     return json_response(summary_of(job, view, call.now))
 
 
 async def list_summaries(call: Call, query: ListQuery) -> web.StreamResponse:
-    """How far each job is, newest first."""
+    """List the progress summaries of jobs (steps, rate, remaining time and loss), newest first."""
     jobs, cursor = page_of(call, query)
-    shown = [summary_of(job, view, call.now) async for job, view in with_views(call, jobs)]
-    return json_response(JobSummaryList(shown, cursor))
+    summaries = [summary_of(job, view, call.now) async for job, view in with_views(call, jobs)]
+    return json_response(JobSummaryList(summaries, cursor))
 
 
 ROUTES = (

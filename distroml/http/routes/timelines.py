@@ -1,4 +1,4 @@
-"""The past of a job: what it did when, where its ranks were, and its goodput."""
+"""The route for a job's timeline: its periods, the placement of its ranks, and its goodput."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from distroml.http.views.timelines import TimelineView, timeline_view
 
 
 async def get_timeline(call: Call, query: Read) -> web.StreamResponse:
-    """What the job did when, the nodes of its ranks, its failures with their costs, and its goodput."""
+    """Return a job's timeline: its periods, the nodes of its ranks, the cost of its failures, and its goodput."""
     return json_response(timeline_view(job_of(call), call.now))
 
 

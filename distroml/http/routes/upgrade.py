@@ -1,4 +1,4 @@
-"""The upgrade of a cluster: how far it is, and its end."""
+"""Routes that show the progress of a rolling upgrade and finish it."""
 
 from __future__ import annotations
 
@@ -21,19 +21,24 @@ def _view(call: Call) -> ClusterView:
 
 
 async def get_cluster(call: Call, query: Read) -> web.StreamResponse:
-    """The level that the cluster works at, and what each node knows."""
+    """Return the cluster's feature level, the level that each node supports, and whether an upgrade can finish."""
     return json_response(_view(call))
 
 
 async def finish(call: Call, query: Query) -> web.StreamResponse:
-    """Begin to use what is new. There is no way back; finishing again changes nothing."""
+    """Finish a rolling upgrade by raising the cluster's feature level, which enables the new features.
+
+    This cannot be undone. The response is 409 while a node is not ready. Repeating the request has no effect.
+    """
     await limits.read_nothing(call.request, call.settings)
     view = _view(call)
     if view.level == view.newest_level:
         return json_response(view)
     if not view.can_finish:
-        held = "; ".join(f"{one.name}: {one.holds_back}" for one in view.nodes if one.holds_back)
-        raise Conflict(f"The upgrade cannot be finished yet. {held}.")
+        blockers = "; ".join(
+            f"{node.name}: {node.holds_back}" for node in view.nodes if node.holds_back
+        )
+        raise Conflict(f"The upgrade cannot be finished yet. {blockers}.")
     await proposed(call, RaiseLevel(level=view.newest_level))
     return json_response(_view(call))
 

@@ -1,4 +1,4 @@
-"""Who votes, and changing that."""
+"""Routes that list, add and remove Raft voters."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from distroml.model.commands.voters import AddVoter, RemoveVoter
 from distroml.model.nodes.pools import HostStatus
 
 CHANGE_TIMEOUT_S = 5.0
-"""Includes the time that a learner gets to catch up, and a leader to hand over."""
+"""The timeout of a membership change, including a learner's catch-up and a leader's handover."""
 
 
 class VoterView(Struct, frozen=True, kw_only=True):
-    """One voter."""
+    """A node that takes part in Raft elections and commits."""
 
     name: str
     leads: bool
@@ -45,24 +45,24 @@ def _trouble(services: Services, name: str) -> str:
 
 
 async def get_voters(call: Call, query: Read) -> web.StreamResponse:
-    """The voters, and how many more of them may fail."""
+    """List the Raft voters, and how many more of them can fail before the cluster loses its majority."""
     raft = call.services.raft()
     voters = [
         VoterView(name=name, leads=name == raft.leader, trouble=_trouble(call.services, name))
         for name in sorted(raft.voters)
     ]
     majority = len(voters) // 2 + 1
-    may_fail = max(0, sum(not one.trouble for one in voters) - majority)
+    may_fail = max(0, sum(not voter.trouble for voter in voters) - majority)
     return json_response(VoterList(voters=voters, majority=majority, may_fail=may_fail))
 
 
 async def put_voter(call: Call, query: Query) -> web.StreamResponse:
-    """Promote a learner once it has caught up. Promoting a voter changes nothing."""
+    """Promote a learner to a voter once it has caught up with the log. This has no effect on a voter."""
     return await _change(call, AddVoter(name=call.request.match_info["name"]))
 
 
 async def delete_voter(call: Call, query: Query) -> web.StreamResponse:
-    """Take a node's vote. One that runs continues as a learner; one that is gone is removed."""
+    """Demote a voter. A running node continues as a learner; a node that is gone is removed from the cluster."""
     return await _change(call, RemoveVoter(name=call.request.match_info["name"]))
 
 
@@ -70,8 +70,8 @@ async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResp
     await limits.read_nothing(call.request, call.settings)
     services, name = call.services, command.name
     await services.read_barrier(call.settings.write_timeout_s)
-    if (early := levels.refusal(services.state().level, command)) is not None:
-        raise early
+    if (error := levels.refusal(services.state().level, command)) is not None:
+        raise error
     known = {*services.state().nodes, *services.raft().voters}
     if name not in known:
         raise NotFound(
@@ -79,7 +79,9 @@ async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResp
             "learner: distroml-node --join."
         )
     pools = services.state().pools.values()
-    is_kept = all(name not in one.hosts or name in one.having(HostStatus.RUNNING) for one in pools)
+    is_kept = all(
+        name not in pool.hosts or name in pool.having(HostStatus.RUNNING) for pool in pools
+    )
     if type(command) is AddVoter and not is_kept:
         raise Conflict(
             f"Node '{name}' is on a host that its pool is starting or giving up; choose another one."

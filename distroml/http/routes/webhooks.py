@@ -1,4 +1,4 @@
-"""Webhooks: add, list, test and remove them; their notifications, their secret, and where they may point."""
+"""Routes for webhooks, their deliveries, their signing secret and the allowed destinations."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _Destinations = Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta
 
 
 class NewWebhook(Struct, frozen=True, forbid_unknown_fields=True):
-    """A receiver for one job, or without one for all jobs of a project."""
+    """A webhook to add. It applies to one job or, without ``job_id``, to all jobs of a project."""
 
     url: WebhookUrl
     project: Name | None = None
@@ -51,14 +51,17 @@ class NewWebhook(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SecretRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Whose secret is wanted, and whether a new one."""
+    """A request to read or rotate a project's webhook signing secret."""
 
     project: Name | None = None
     rotate: bool = False
 
 
 class DestinationChanges(Struct, frozen=True, forbid_unknown_fields=True):
-    """Names such as *.example.com, addresses and networks, each with :PORT if wanted."""
+    """Changes to the allowed destinations: names such as ``*.example.com``, addresses or networks.
+
+    Each entry may end in ``:PORT``.
+    """
 
     add: _Destinations = ()
     remove: _Destinations = ()
@@ -79,56 +82,59 @@ class DeliveryQuery(WebhookQuery, frozen=True, kw_only=True):
 
 
 async def list_webhooks(call: Call, query: WebhookQuery) -> web.StreamResponse:
-    """The webhooks of the caller's projects."""
-    found = [
-        views.webhook_view(project, webhook_id, one)
+    """List the webhooks of the caller's projects."""
+    webhooks = [
+        views.webhook_view(project, webhook_id, webhook)
         for project, outbox in _outboxes(call, query.project)
-        for webhook_id, one in outbox.webhooks.items()
+        for webhook_id, webhook in outbox.webhooks.items()
     ]
-    return json_response(views.WebhookList(found))
+    return json_response(views.WebhookList(webhooks))
 
 
 async def list_deliveries(call: Call, query: DeliveryQuery) -> web.StreamResponse:
-    """What is pending, and the last ones that have ended."""
-    found = (
-        (project, one)
+    """List pending and recently finished webhook deliveries, newest first."""
+    deliveries = (
+        (project, delivery)
         for project, outbox in _outboxes(call, query.project)
-        for one in (*outbox.ended, *outbox.pending.values())
-        if query.webhook_id in (None, one.webhook_id)
-        and query.job_id in (None, one.job.job_id if one.job else None)
+        for delivery in (*outbox.ended, *outbox.pending.values())
+        if query.webhook_id in (None, delivery.webhook_id)
+        and query.job_id in (None, delivery.job.job_id if delivery.job else None)
     )
-    newest = heapq.nlargest(query.limit, found, key=lambda pair: pair[1].created_at)
+    newest = heapq.nlargest(query.limit, deliveries, key=lambda pair: pair[1].created_at)
     return json_response(views.DeliveryList([views.delivery_view(*pair) for pair in newest]))
 
 
 async def add(call: Call, query: Query) -> web.StreamResponse:
-    """Add a webhook whose URL is allowed."""
-    wish = await body_as(call, NewWebhook)
+    """Add a webhook for one job or for a whole project.
+
+    The URL must be an allowed destination. A webhook for a whole project requires the admin role.
+    """
+    body = await body_as(call, NewWebhook)
     await call.services.read_barrier(call.settings.write_timeout_s)
-    webhook = Webhook(url=wish.url, events=wish.events, job_id=wish.job_id)
-    project = project_of(call, _role_for(webhook), _named_project(call, wish))
-    checked_url(wish.url, call.services.state().notifications.allowed, "url")
+    webhook = Webhook(url=body.url, events=body.events, job_id=body.job_id)
+    project = project_of(call, _role_for(webhook), _named_project(call, body))
+    checked_url(body.url, call.services.state().notifications.allowed, "url")
     outcome = await proposed(
-        call, c.AddWebhook(**write_fields(call, wish), project=project, webhook=webhook)
+        call, c.AddWebhook(**write_fields(call, body), project=project, webhook=webhook)
     )
     view = views.webhook_view(project, webhook_id_at(outcome.index), webhook)
     return json_response(view, status=201, **replayed(outcome))
 
 
 async def check_receiver(call: Call, url: str) -> None:
-    """Refuse the webhook of a specification if nothing could ever be sent to it."""
+    """Reject the ``webhook`` URL of a job specification if it is not an allowed destination."""
     await call.services.read_barrier(call.settings.write_timeout_s)
     checked_url(url, call.services.state().notifications.allowed, "webhook")
 
 
 async def remove(call: Call, query: Query) -> web.StreamResponse:
-    """Remove a webhook."""
+    """Remove a webhook and its pending notifications."""
     outcome = await proposed(call, await _about_webhook(call, c.RemoveWebhook))
     return web.Response(status=204, headers=replayed(outcome))
 
 
 async def ping(call: Call, query: Query) -> web.StreamResponse:
-    """Queue a test notification, which is attempted once."""
+    """Queue a test notification for a webhook. Delivery is attempted only once."""
     command = await _about_webhook(call, c.PingWebhook)
     if not call.services.state().may_act_outside:
         raise Conflict(
@@ -141,13 +147,16 @@ async def ping(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def secret(call: Call, query: Query) -> web.StreamResponse:
-    """The project's secret. It is made at the first request, and each request is in the audit trail."""
-    wish = await body_as(call, SecretRequest)
-    project = project_of(call, Role.ADMIN if wish.rotate else Role.SUBMIT, wish.project)
+    """Return the secret that signs a project's webhook notifications, creating it on first use.
+
+    ``rotate`` replaces the secret and requires the admin role. Every request is recorded in the audit trail.
+    """
+    body = await body_as(call, SecretRequest)
+    project = project_of(call, Role.ADMIN if body.rotate else Role.SUBMIT, body.project)
     await proposed(
         call,
         c.SetWebhookSecret(
-            **write_fields(call, wish), project=project, secret=new_secret(), rotate=wish.rotate
+            **write_fields(call, body), project=project, secret=new_secret(), rotate=body.rotate
         ),
     )
     current = call.services.state().notifications.of(project).secret
@@ -155,17 +164,17 @@ async def secret(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def get_allowed(call: Call, query: Read) -> web.StreamResponse:
-    """Where notifications may go."""
+    """List the destinations that webhooks and experiment trackers are allowed to send to."""
     return json_response(views.AllowedDestinations(call.services.state().notifications.allowed))
 
 
 async def allow(call: Call, query: Query) -> web.StreamResponse:
-    """Add and remove destinations."""
-    wish = await body_as(call, DestinationChanges)
+    """Add and remove allowed destinations, and return the resulting list."""
+    body = await body_as(call, DestinationChanges)
     command = c.AllowWebhooks(
-        **write_fields(call, wish),
-        add=tuple(str(parse_rule(one, "add")) for one in wish.add),
-        remove=tuple(str(parse_rule(one, "remove")) for one in wish.remove),
+        **write_fields(call, body),
+        add=tuple(str(parse_rule(rule, "add")) for rule in body.add),
+        remove=tuple(str(parse_rule(rule, "remove")) for rule in body.remove),
     )
     await proposed(call, command)
     return await get_allowed(call, Read())
@@ -175,13 +184,13 @@ def _role_for(webhook: Webhook) -> Role:
     return Role.ADMIN if webhook.job_id is None else Role.SUBMIT
 
 
-def _named_project(call: Call, wish: NewWebhook) -> str | None:
-    if wish.job_id is None:
-        return wish.project
-    job = call.services.state().jobs.get(wish.job_id)
+def _named_project(call: Call, body: NewWebhook) -> str | None:
+    if body.job_id is None:
+        return body.project
+    job = call.services.state().jobs.get(body.job_id)
     if job is None:
-        raise NotFound(f"There is no job '{wish.job_id}'.", field="job_id")
-    if wish.project not in (None, job.project):
+        raise NotFound(f"There is no job '{body.job_id}'.", field="job_id")
+    if body.project not in (None, job.project):
         raise InvalidSpec(
             f"Job '{job.job_id}' belongs to project '{job.project}'; leave the project out.",
             field="project",
@@ -198,8 +207,11 @@ def _outboxes(call: Call, named: str | None) -> list[tuple[str, Outbox]]:
 async def _about_webhook(
     call: Call, kind: type[c.RemoveWebhook | c.PingWebhook]
 ) -> c.RemoveWebhook | c.PingWebhook:
-    """The command for the path's webhook. If the caller has no such one it names no project, and the log
-    refuses it, or knows the outcome of the request that this one repeats."""
+    """Build a remove or ping command for the webhook named in the path.
+
+    If the caller can see no such webhook, the command has no project. The state machine then rejects it or, for a
+    retry, replays the original outcome.
+    """
     await limits.read_nothing(call.request, call.settings)
     await call.services.read_barrier(call.settings.write_timeout_s)
     webhook_id, project = call.request.match_info["webhook_id"][:63], ""

@@ -1,4 +1,4 @@
-"""Groups of workers that others start, as their owners see them, and the shards of a dataset."""
+"""Routes that list and delete groups of externally launched workers, and compute their data shards."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class GroupQuery(GroupsQuery, frozen=True, kw_only=True):
 
 
 class ShardsQuery(Read, frozen=True, kw_only=True):
-    """A ``Sharding``, and whose shards are wanted."""
+    """Query parameters with the fields of a ``Sharding`` and the rank whose shards to return."""
 
     samples: Count
     shard_size: Count
@@ -72,7 +72,7 @@ class ShardsQuery(Read, frozen=True, kw_only=True):
 
 
 def group_name(call: Call) -> str:
-    """The ``{group}`` of the path. Raises InvalidRequest if no group could have that name."""
+    """Return the ``{group}`` path parameter, or raise InvalidRequest if it is not a valid name."""
     name = call.request.match_info["group"]
     if not re.match(NAME_PATTERN, name):
         raise InvalidRequest(f"The name of a group must be {NAME_RULE}.", field="group")
@@ -81,7 +81,7 @@ def group_name(call: Call) -> str:
 
 @contextmanager
 def refusals_as_errors() -> Iterator[None]:
-    """Report what a rule of the state machine refuses here as if the log had refused it."""
+    """Convert ``Refused`` from a locally evaluated state machine rule into the corresponding API error."""
     try:
         yield
     except Refused as refusal:
@@ -89,14 +89,17 @@ def refusals_as_errors() -> Iterator[None]:
 
 
 async def list_groups(call: Call, query: GroupsQuery) -> web.StreamResponse:
-    """The groups of one project."""
+    """List a project's groups of externally launched workers, sorted by name."""
     groups = call.services.state().worker_groups.get(project_of(call, Role.READ, query.project), {})
     rows = [views.group_row(groups[name]) for name in sorted(groups)]
     return json_response(views.WorkerGroupList(groups=rows))
 
 
 async def get_group(call: Call, query: GroupQuery) -> web.StreamResponse:
-    """To resume from its checkpoint, read it with consistency=linearizable."""
+    """Return a group of external workers, with what they are waiting for and its latest checkpoint.
+
+    Use ``consistency=linearizable`` when reading the checkpoint to resume from.
+    """
     project = project_of(call, Role.READ, query.project)
     with refusals_as_errors():
         group = find_group(call.services.state(), project, group_name(call))
@@ -104,7 +107,7 @@ async def get_group(call: Call, query: GroupQuery) -> web.StreamResponse:
 
 
 async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
-    """Delete a group that has no live worker, and which checkpoint it has committed. Its files stay."""
+    """Delete a group that has no live workers, including the record of its checkpoint. No files are deleted."""
     await limits.read_nothing(call.request, call.settings)
     project, name = project_of(call, Role.SUBMIT, query.project), group_name(call)
     command = RemoveWorkerGroup(**write_fields(call), project=project, group=name)
@@ -113,7 +116,10 @@ async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
 
 
 async def get_shards(call: Call, query: ShardsQuery) -> web.StreamResponse:
-    """The response depends on the query alone. Over all ranks, each sample is in exactly one shard."""
+    """Return the shards of a dataset that one rank reads in an epoch.
+
+    The result depends only on the query parameters. Across all ranks, each sample is in exactly one shard.
+    """
     if query.rank >= query.world_size:
         raise InvalidRequest(
             f"rank must be below world_size ({query.world_size}), not {query.rank}.", field="rank"

@@ -1,1 +1,1 @@
-"""The way of a request from the socket to its handler. Who may ask is decided in ``auth``."""
+"""The layers that a request passes between the socket and its handler. Access control is in ``auth``."""

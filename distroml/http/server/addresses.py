@@ -1,4 +1,4 @@
-"""Which address a request comes from, also behind a proxy. Pure."""
+"""Resolution of a client's IP address, including behind trusted proxies."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from distroml.errors import ConfigError
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 MAX_HOPS = 16
-"""Entries of ``X-Forwarded-For`` that are looked at."""
+"""The maximum number of ``X-Forwarded-For`` entries that are examined."""
 
 
 def parse_proxies(text: str) -> tuple[Network, ...]:
-    """The setting ``trusted_proxies``. Raises ConfigError."""
+    """Parse the ``trusted_proxies`` setting into networks, or raise ConfigError."""
     try:
-        return tuple(ipaddress.ip_network(one) for one in text.replace(",", " ").split())
+        return tuple(ipaddress.ip_network(entry) for entry in text.replace(",", " ").split())
     except ValueError as error:
         raise ConfigError(
             f"trusted_proxies: {error}; give IP addresses or networks, such as 10.0.0.5,10.1.0.0/16.",
@@ -25,7 +25,7 @@ def parse_proxies(text: str) -> tuple[Network, ...]:
 
 
 def client_address(peer: str, forwarded_for: Sequence[str], proxies: Sequence[Network]) -> str:
-    """The nearest address that is not a trusted proxy.
+    """Return the client's address: the nearest hop that is not a trusted proxy.
 
     Each proxy appends the address that it saw, so all entries before that one are the client's own claim.
 
@@ -37,15 +37,18 @@ def client_address(peer: str, forwarded_for: Sequence[str], proxies: Sequence[Ne
     if address is None:
         return peer
     for hop in reversed(",".join(forwarded_for).split(",")[-MAX_HOPS:]):
-        if not any(address in proxy for proxy in proxies) or (before := _parsed(hop)) is None:
+        if not any(address in proxy for proxy in proxies) or (previous := _parsed(hop)) is None:
             break
-        address = before
+        address = previous
     return str(address)
 
 
 @lru_cache(maxsize=4096)
 def network_of(address: str) -> str:
-    """What limits count as one address: a host with IPv6 can use any of its /64."""
+    """Return the rate limit key of an address: the address for IPv4, or its /64 for IPv6.
+
+    An IPv6 host can use any address in its /64.
+    """
     parsed = _parsed(address)
     if isinstance(parsed, ipaddress.IPv6Address):
         return str(ipaddress.IPv6Network((int(parsed), 64), strict=False))
@@ -53,7 +56,7 @@ def network_of(address: str) -> str:
 
 
 def _parsed(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """The address without the port that some proxies add, and without a zone."""
+    """Parse an IP address, dropping any zone and the port that some proxies add. Return None if it is invalid."""
     host = text.strip()
     if host.startswith("["):
         host = host[1:].partition("]")[0]

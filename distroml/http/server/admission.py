@@ -1,5 +1,8 @@
-"""What a request passes between its route and its handler, in this order: origin, the rate of its address,
-credentials, the rate of its token, its query, catching up with the log, its role, and a place among the others."""
+"""The checks that a routed request must pass before its handler runs.
+
+In order, these are: origin, per-address rate limit, credentials, per-token rate limit, query parsing, catching up with
+the log, role, and the concurrency limit.
+"""
 
 from __future__ import annotations
 
@@ -29,23 +32,23 @@ from distroml.http.streams.changes import JobChanges
 from distroml.model.accounts import ALL_PROJECTS, NOBODY, Caller, Role
 
 UNKNOWN_JOB_WAIT_S = 2.0
-"""How long a read waits to learn whether there is a job that is not known here."""
+"""How long a read of an unknown job waits for this node to catch up with the log."""
 
 
 class Admission:
-    """Admits the requests of one server.
+    """Authenticates, authorizes and throttles the requests of one server, and calls their handlers.
 
     Args:
-        openapi: the description of its routes.
+        openapi: the serialized OpenAPI document.
     """
 
     def __init__(self, services: Services, openapi: bytes) -> None:
         settings = services.settings
         self._services = services
         self._by_token = RateLimit("token", settings.token_rate_per_s)
-        chosen = settings.address_rate_per_s
+        address_rate = settings.address_rate_per_s
         self._by_address = RateLimit(
-            "address", limits.ADDRESS_RATE_PER_S if chosen is None else chosen
+            "address", limits.ADDRESS_RATE_PER_S if address_rate is None else address_rate
         )
         requests = Gate("requests", settings.requests_max)
         streams = Gate("streams", settings.streams_max)
@@ -60,26 +63,26 @@ class Admission:
         )
 
     async def serve(self, route: Route, request: Request) -> web.StreamResponse:
-        """The handler's response. Raises what the request is refused with."""
+        """Run the admission checks, then the route's handler. A failed check raises its error."""
         services, shared = self._services, self.shared
         address = self.check_source(request, rate_limited=route.rate_limited)
         public, caller = route.access is Access.PUBLIC, NOBODY
         if not public:
             max_age_s = _max_age_s(route, services.authenticator.stale_reads_s)
-            known = services.authenticator.recognize(request, request.last_token, max_age_s)
-            caller = known or await self._caller(route, request, address, max_age_s)
+            cached = services.authenticator.recognize(request, request.last_token, max_age_s)
+            caller = cached or await self._caller(route, request, address, max_age_s)
             if caller.subject and route.rate_limited:
                 self._by_token.take(caller.subject, time.monotonic())
         query = limits.parse_query(request, route.query)
-        absent = None
+        absent_job = None
         if not public:
             path, state = request.match_info, services.state()
             linearizable = isinstance(query, Read) and query.consistency == "linearizable"
             if linearizable or not finds_all(caller, path, state):
-                absent = await self._catch_up(caller, path, query)
+                absent_job = await self._catch_up(caller, path, query)
                 state = services.state()
             authorize(caller, route.access, path, state)
-        scoped = ScopedServices(services, caller, address, absent)
+        scoped = ScopedServices(services, caller, address, absent_job)
         call = Call(request, scoped, shared, caller, address)
         if route.gated:
             shared.requests.acquire(caller.subject)
@@ -91,7 +94,7 @@ class Admission:
                 shared.requests.release(caller.subject)
 
     def check_source(self, request: web.Request, *, rate_limited: bool = True) -> str:
-        """Refuse a foreign web page, and an address that sends too much. Returns the client's address."""
+        """Apply the cross-origin check and the per-address rate limit, and return the client's address."""
         services = self._services
         settings, address = services.settings, request.remote or ""
         check_origin(request, services)
@@ -124,14 +127,14 @@ class Admission:
         return caller
 
     async def _catch_up(self, caller: Caller, path: Mapping[str, str], query: Query) -> str | None:
-        """Catch up with all acknowledged writes. Returns the path's job if it is still absent for the caller.
+        """Catch up with all acknowledged writes, and return the path's job id if the caller still cannot see it.
 
-        What the path names may have been made at another node a moment ago. What is foreign takes the
-        same way, so that not even the time tells them apart.
+        The job or project may have just been created through another node. Those hidden from the caller take the same
+        code path as missing ones, so that timing does not reveal that they exist.
         """
         services = self._services
         if isinstance(query, Read) and query.consistency == "local":
-            with contextlib.suppress(Unavailable):  # then what is known here has to do
+            with contextlib.suppress(Unavailable):  # fall back to the local state
                 await services.read_barrier(UNKNOWN_JOB_WAIT_S)
         elif (
             "job_id" in path
@@ -145,7 +148,7 @@ class Admission:
 
 
 def _max_age_s(route: Route, stale_reads_s: float) -> float:
-    """How old a node's knowledge of the tokens may be for a route."""
+    """Return how stale this node's copy of the tokens may be when it serves the route."""
     if route.stale_ok:
         return math.inf
     return stale_reads_s if route.method == "GET" or route.access is Access.READ else LEASE_S

@@ -1,4 +1,4 @@
-"""Tells requests that last, such as streams, to end: when the node stops, or their credentials cease to be valid."""
+"""Signals that close long-lived requests, such as streams, on shutdown or when credentials become invalid."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from distroml.model.accounts import Caller
 
 
 class Closing(asyncio.Event):
-    """Set when one request has to end."""
+    """An event that is set when a long-lived request must finish."""
 
     refusal: DistroMLError | None = None
-    """Why its credentials are no longer accepted; None if it is the node that stops."""
+    """The error that explains why the credentials are no longer accepted, or None if the node is stopping."""
 
 
 class LastingRequests:
-    """The requests whose handlers have asked when to end. The others cost nothing here.
+    """A registry of long-lived requests and their ``Closing`` events.
+
+    A request is registered only when its handler asks for the event, so other requests have no overhead.
 
     Args:
         ended: returns once a caller's credentials are no longer accepted.
@@ -28,11 +30,11 @@ class LastingRequests:
     def __init__(self, ended: Callable[[Caller], Awaitable[DistroMLError]]) -> None:
         self._ended = ended
         self._open: dict[int, tuple[Closing, asyncio.Task[None]]] = {}
-        """By the identity of the request."""
+        """The event and the watcher task of each registered request, keyed by ``id(request)``."""
         self._stopped = False
 
     def closing(self, request: web.BaseRequest, caller: Caller) -> Closing:
-        """The event of a request, which is watched from now until ``forget``."""
+        """Return the request's ``Closing`` event, and watch its caller's credentials until ``forget``."""
         if id(request) not in self._open:
             closing = Closing()
             self._open[id(request)] = closing, asyncio.create_task(self._watch(caller, closing))
@@ -45,7 +47,7 @@ class LastingRequests:
             watched[1].cancel()
 
     def stop(self) -> None:
-        """End all of them, and those that are yet to ask."""
+        """Signal all registered requests to finish, including any that register later."""
         self._stopped = True
         for closing, _ in self._open.values():
             closing.set()

@@ -25,7 +25,7 @@ class Request(web.Request):
 
     ATTRS = web.Request.ATTRS | {"match_info"}
     match_info: Any = None
-    """The parameters in its path."""
+    """The request's path parameters."""
 
     @property
     def last_token(self) -> LastToken:
@@ -44,7 +44,7 @@ def add_headers(request: web.BaseRequest, response: web.StreamResponse, services
 
 
 async def begin_stream(request: web.BaseRequest, response: web.StreamResponse) -> None:
-    """Send the headers of a response whose handler continues, such as a download or a WebSocket."""
+    """Send the headers of a streamed response, such as a download or a WebSocket."""
     add_headers(request, response, cast(_Protocol, request.protocol).services)
     if response.content_length is None:
         # nginx would buffer some KiB first.
@@ -54,14 +54,14 @@ async def begin_stream(request: web.BaseRequest, response: web.StreamResponse) -
 
 
 class Server(web.Server):
-    """Makes a ``_Protocol`` per connection, and gives each ``Request`` to ``handler``."""
+    """A low-level aiohttp server that creates a ``_Protocol`` per connection and passes requests to ``handler``."""
 
     def __init__(
         self, services: Services, handler: Callable[[Any], Awaitable[web.StreamResponse]]
     ) -> None:
-        loop, most_bytes = asyncio.get_running_loop(), services.settings.body_max_bytes
+        loop, max_bytes = asyncio.get_running_loop(), services.settings.body_max_bytes
         super().__init__(
-            handler, request_factory=partial(Request, loop=loop, client_max_size=most_bytes)
+            handler, request_factory=partial(Request, loop=loop, client_max_size=max_bytes)
         )
         self._services = services
 
@@ -79,7 +79,7 @@ class Server(web.Server):
 
 
 class _Protocol(web.RequestHandler):
-    """One connection; responds to what cannot be parsed with a problem document."""
+    """The handler of one HTTP connection, which responds to unparsable requests with a problem document."""
 
     __slots__ = ("last_token", "server", "services")
 
@@ -89,14 +89,14 @@ class _Protocol(web.RequestHandler):
         self.last_token = LastToken()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to serve it, unless there are too many."""
-        most = self.services.settings.connections_max
-        if len(self.server.connections) < most:
+        """Start serving the connection, or respond with 503 and close it if the limit is reached."""
+        limit = self.services.settings.connections_max
+        if len(self.server.connections) < limit:
             super().connection_made(transport)
             return
-        transport.set_protocol(asyncio.Protocol())  # nothing was begun, so there is nothing to end
+        transport.set_protocol(asyncio.Protocol())  # skip aiohttp's cleanup, as nothing was set up
         assert isinstance(transport, asyncio.WriteTransport)
-        transport.write(refusal(most))
+        transport.write(refusal(limit))
         transport.close()
 
     def handle_error(
@@ -106,7 +106,7 @@ class _Protocol(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """As the base class says: called for parse errors and for what escaped a handler."""
+        """Return a problem document for a parse error or an exception that escaped a handler."""
         if request.writer.output_size > 0:
             raise ConnectionError("a response has already begun")
         if status >= 500:

@@ -13,10 +13,10 @@ from distroml.http.server.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, 
 
 
 def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
-    """The settings for a process that may have this many files open.
+    """Return the settings with the connection limits lowered to fit a limit on open files.
 
-    Half of them are reserved for the node's other work. Excess connections also exist briefly, up
-    to a few times the number that is accepted at once.
+    Half of the files are reserved for the node's other work. Excess connections also exist briefly, up to a few times
+    the number that is accepted at once.
     """
     return replace(
         settings,
@@ -26,7 +26,7 @@ def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:
 
 
 def refusal(most: int) -> bytes:
-    """A complete HTTP response for a connection over the limit, whatever its request."""
+    """Return the raw HTTP 503 response for a connection beyond the limit of ``most`` connections."""
     return raw_response(
         Unavailable(
             f"This node already serves {most} connections, which is its limit; nothing was done. "
@@ -36,7 +36,7 @@ def refusal(most: int) -> bytes:
 
 
 def raw_response(error: DistroMLError) -> bytes:
-    """A complete HTTP response for a connection whose request will not be read."""
+    """Serialize an error as a complete HTTP response, for a connection whose request will not be read."""
     problem = Problem(
         type=f"/problems/{error.slug}",
         title=error.title,

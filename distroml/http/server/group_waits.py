@@ -1,4 +1,4 @@
-"""The requests of external workers that wait at a node, with limits apart from those of all other requests."""
+"""Long polling for external workers, with limits separate from those of other requests."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from distroml.model.worker_groups import WorkerGroup, WorkerGroups
 from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat
 
 MAX_PROPOSALS = 64
-"""In flight at once. Others queue, so that a thousand ranks at a barrier leave room for the node's own decisions."""
+"""The maximum number of concurrent proposals by external workers.
+
+The rest queue, so that a thousand ranks at a barrier do not starve the node's own proposals.
+"""
 
 
 class GroupWaits:
-    """One node's service to groups of workers.
+    """Lets the requests of external workers wait on this node for their group to change.
 
     Args:
-        heartbeat: passes one on to the leader, or raises ``Unavailable``.
+        heartbeat: forwards a heartbeat to the leader, or raises ``Unavailable``.
     """
 
     def __init__(
@@ -31,18 +34,23 @@ class GroupWaits:
         self._replica = replica
         self._seen: WorkerGroups = {}
         self._news: dict[tuple[str, str, int], asyncio.Event] = {}
-        """By project, name and revision; at most one for each group."""
+        """The event that signals a group's next change, keyed by project, name and revision. At most one per group."""
         replica.listen(lambda entry, outcome, events: self._wake())
 
     async def wait(self, group: WorkerGroup, closing: asyncio.Event, timeout_s: float) -> None:
-        """Return when ``group``, just taken from the state, has news; or when the node closes or the time is up."""
-        news = self._news.setdefault((group.project, group.name, group.revision), asyncio.Event())
-        waits = [asyncio.create_task(event.wait()) for event in (news, closing)]
+        """Wait until the group's revision changes, ``closing`` is set, or the timeout expires.
+
+        ``group`` must have just been read from the current state.
+        """
+        changed = self._news.setdefault(
+            (group.project, group.name, group.revision), asyncio.Event()
+        )
+        waits = [asyncio.create_task(event.wait()) for event in (changed, closing)]
         try:
             await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for one in waits:
-                one.cancel()
+            for task in waits:
+                task.cancel()
 
     def _wake(self) -> None:
         groups = self._replica.state.worker_groups

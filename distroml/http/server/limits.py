@@ -1,7 +1,7 @@
-"""Bounds on what one request may cost, and strict reading of bodies, queries and headers.
+"""Limits on the cost of a request, and strict parsing of bodies, queries and headers.
 
-Everything a client sends passes here before a handler sees it; what does not fit is refused with the name of
-the offending place and nothing has happened yet.
+All client input passes through here before a handler uses it. Invalid input is rejected before it has any effect, with
+an error that names the offending field.
 """
 
 from __future__ import annotations
@@ -33,21 +33,27 @@ from distroml.security.server_certificate import ServerCertificate
 JSON_TYPE = "application/json"
 BYTES_TYPE = "application/octet-stream"
 _JSON_TYPES = re.compile(r".*[/+]json|application/x-www-form-urlencoded")
-"""Types that count as JSON. The last is what curl -d, wget and others send if they are told none. A form on a web page of
-another origin can send it too: ``guards`` refuses that."""
+"""The content types that are parsed as JSON.
+
+The form type is the default of curl -d, wget and others. A cross-origin web form can send it too, but ``auth.origin``
+rejects such requests.
+"""
 MAX_LINE_BYTES = 32 * 1024
-"""Request line, with room for the longest cursor of a stream (``cursor.MAX_CURSOR_CHARACTERS``)."""
+"""The maximum length of the request line. It fits the longest stream cursor (``MAX_CURSOR_CHARACTERS``)."""
 MAX_HEADER_BYTES = 32 * 1024
-"""Each header field, with room for the same in ``Last-Event-ID``; the parser refuses longer ones."""
+"""The maximum length of a header field. It fits the longest stream cursor in ``Last-Event-ID``."""
 MAX_HEADERS = 100
 MAX_QUERY_PAIRS = 64
 TOKEN_RATE_PER_S = 2000.0
-"""Far more than dashboards and sweeps send, and well below what a node can respond."""
+"""The default rate limit per token: far above what dashboards and sweeps send, and below a node's capacity."""
 ADDRESS_RATE_PER_S = 4000.0
-"""More than a token's, since several people may share a host."""
+"""The default rate limit per address. It exceeds a token's, since several users may share a host."""
 KEY_HEADER = "Idempotency-Key"
 INDEX_HEADER = "X-DistroML-Index"
-"""Log index applied when the response was made; a handler that awaits after it took the state sets it itself."""
+"""The header with the log index that a response reflects.
+
+A handler that awaits after reading the state must set this header itself.
+"""
 JOB_ID_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,62}\Z"
 
 _KEY = re.compile(r"[\x21-\x7e]{1,255}\Z")
@@ -62,36 +68,38 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
 
     body_max_bytes: int = 1024 * 1024
     body_timeout_s: float = 10.0
-    """A body must have arrived within this."""
+    """The timeout for receiving a whole request body."""
     upload_pause_s: float = 30.0
-    """An upload of code takes as long as it needs, but must not stand still for this long."""
+    """The idle timeout of a code upload, whose total duration is not limited."""
     write_timeout_s: float = 10.0
     """How long a write waits for the log before the response is 503 or 504."""
     requests_max: int = 256
     """Limit on concurrent requests, excluding streams and probes."""
     streams_max: int = 256
-    """Open WebSocket and SSE streams."""
+    """Limit on open WebSocket and SSE streams."""
     connections_max: int = 2048
     backlog: int = 1024
     """Connections that may wait to be accepted; also how many are accepted at once."""
     keepalive_timeout_s: float = 75.0
     stream_heartbeat_s: float = 20.0
     stream_send_timeout_s: float = 10.0
-    """A reader that does not take what was sent within this is dropped."""
+    """The send timeout, after which a slow reader is disconnected."""
     stream_resource_s: float = 1.0
-    """Least time between two ``resource`` messages of one stream."""
+    """The minimum interval between two ``resource`` messages of one stream."""
     shutdown_timeout_s: float = 3.0
     allowed_hosts: tuple[str, ...] = ()
-    """Host names (in lower case) by which this node may be called besides ``localhost``, IP addresses, its own host's name
-    and those in the URLs of the cluster's nodes; ``*`` for any."""
+    """Additional lowercase names that are accepted in the ``Host`` header, or ``*`` for any.
+
+    ``localhost``, IP addresses, this host's name and the names in the nodes' URLs are always accepted.
+    """
     token_rate_per_s: float = TOKEN_RATE_PER_S
-    """Requests with one token; 0: no limit."""
+    """The rate limit per token, or 0 for no limit."""
     address_rate_per_s: float | None = None
-    """Requests from one address; 0: no limit; None: ``ADDRESS_RATE_PER_S`` with accounts, and no limit without."""
+    """The rate limit per address, or 0 for no limit. None means ``ADDRESS_RATE_PER_S`` with accounts, else 0."""
     trusted_proxies: tuple[Network, ...] = ()
-    """Whose ``X-Forwarded-For`` is trusted."""
+    """The proxies whose ``X-Forwarded-For`` header is trusted."""
     certificate: ServerCertificate | None = None
-    """None: plain HTTP."""
+    """The TLS certificate, or None to serve plain HTTP."""
     oidc: OidcSettings | None = None
 
 
@@ -100,7 +108,7 @@ class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 class Read(Query, frozen=True, kw_only=True):
-    """Query of every GET under ``/api``."""
+    """The query parameters common to reads under ``/api``."""
 
     consistency: Annotated[
         Literal["local", "linearizable"],
@@ -112,11 +120,7 @@ class Read(Query, frozen=True, kw_only=True):
 
 
 def job_id_of(request: web.Request) -> str:
-    """The ``{job_id}`` of the path.
-
-    Raises:
-        InvalidRequest: it could not be the id of any job.
-    """
+    """Return the ``{job_id}`` path parameter, or raise InvalidRequest if it is malformed."""
     job_id = request.match_info["job_id"]
     if not _JOB_ID.match(job_id):
         raise InvalidRequest(
@@ -126,11 +130,7 @@ def job_id_of(request: web.Request) -> str:
 
 
 def step_of(request: web.Request) -> int:
-    """The ``{step}`` of the path.
-
-    Raises:
-        InvalidRequest: it is not a number of steps.
-    """
+    """Return the ``{step}`` path parameter, or raise InvalidRequest if it is not a non-negative integer."""
     text = request.match_info["step"]
     if not _STEP.match(text):
         raise InvalidRequest(
@@ -140,10 +140,10 @@ def step_of(request: web.Request) -> int:
 
 
 def parse_query(request: web.Request, kind: type[T]) -> T:
-    """The query string as a ``Query`` Struct: fields of tuple type may be repeated.
+    """Parse the query string into a ``Query`` Struct. Parameters of tuple type may be repeated.
 
     Raises:
-        InvalidRequest: unknown, repeated, mistyped or out of range; ``field`` names it.
+        InvalidRequest: a parameter is unknown, repeated, mistyped or out of range; ``field`` names it.
     """
     if not request.rel_url.raw_query_string and not _has_required(kind):
         return kind()
@@ -152,7 +152,7 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
         raise InvalidRequest(f"More than {MAX_QUERY_PAIRS} query parameters.")
     values: dict[str, Any] = {}
     for name in dict.fromkeys(request.query):
-        given = request.query.getall(name)
+        occurrences = request.query.getall(name)
         if name not in types:
             if not kind.__struct_config__.forbid_unknown_fields:
                 continue
@@ -162,11 +162,11 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
                 field=name[:100],
             )
         if _is_tuple(types[name]):
-            values[name] = given
-        elif len(given) > 1:
+            values[name] = occurrences
+        elif len(occurrences) > 1:
             raise InvalidRequest(f"Query parameter '{name}' is given twice.", field=name)
         else:
-            values[name] = given[0]
+            values[name] = occurrences[0]
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
@@ -195,31 +195,33 @@ def _is_tuple(kind: Any) -> bool:
 
 
 def idempotency_key(request: web.Request) -> str | None:
-    """The ``Idempotency-Key`` header, None where there is none.
+    """Return the ``Idempotency-Key`` header, or None if it is absent.
 
     Raises:
         InvalidRequest: given twice, empty, too long or not visible ASCII.
     """
-    given = request.headers.getall(KEY_HEADER, [])
-    if not given:
+    keys = request.headers.getall(KEY_HEADER, [])
+    if not keys:
         return None
-    if len(given) > 1 or not _KEY.match(given[0]):
+    if len(keys) > 1 or not _KEY.match(keys[0]):
         raise InvalidRequest(
             f"{KEY_HEADER} must be given once, as 1 to 255 visible ASCII characters without spaces.",
             field=KEY_HEADER,
         )
-    return given[0]
+    return keys[0]
 
 
 async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
-    """The whole JSON body, still encoded; in UTF-8, however the file that it comes from was saved.
+    """Read a whole JSON request body and return it as UTF-8 bytes, transcoding it if necessary.
 
-    A missing Content-Type counts as JSON, and so does the type that clients send by default; any
-    other media type, charset or content coding is refused. The type of an empty body is ignored.
+    A missing Content-Type counts as JSON, and so does the form type that clients send by default. The type of an empty
+    body is ignored.
 
     Raises:
-        UnsupportedMedia, BodyTooLarge, InvalidRequest: see there.
-        InvalidSpec: it gives a field twice.
+        UnsupportedMedia: the media type, charset or content coding is not supported.
+        BodyTooLarge: the body exceeds ``body_max_bytes``.
+        InvalidRequest: the body cannot be read.
+        InvalidSpec: the body has a duplicate field.
     """
     if not request.can_read_body:
         return b""
@@ -228,7 +230,7 @@ async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
     if announced is not None and announced > settings.body_max_bytes:
         raise _too_large(settings.body_max_bytes)
     try:
-        if request.content.is_eof():  # it has arrived, so there is no timer to pay
+        if request.content.is_eof():  # already received, so skip the cost of a timer
             return _plain(await request.read())
         async with asyncio.timeout(settings.body_timeout_s):
             return _plain(await request.read())
@@ -243,7 +245,7 @@ async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
 
 
 async def read_large_body(request: web.Request, settings: HttpSettings, most_bytes: int) -> bytes:
-    """A JSON body that a program wrote, as it came; it may take as long as ``body_chunks`` allows."""
+    """Read a machine-generated JSON body of up to ``most_bytes`` verbatim, with only an idle timeout."""
     if not request.body_exists:
         return b""
     _check_media(request)
@@ -258,7 +260,7 @@ async def read_large_body(request: web.Request, settings: HttpSettings, most_byt
 
 
 async def body_chunks(request: web.Request, settings: HttpSettings) -> AsyncIterator[bytes]:
-    """A body as it comes, for as long as it does not pause for ``upload_pause_s``; the reader limits its size."""
+    """Yield the body's chunks as they arrive, with ``upload_pause_s`` as idle timeout and no size limit."""
     _check_coding(request)
     while True:
         try:
@@ -276,10 +278,11 @@ async def body_chunks(request: web.Request, settings: HttpSettings) -> AsyncIter
 
 
 async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
-    """Accept no body or an empty JSON object.
+    """Check that the request has no body, or only an empty JSON object.
 
     Raises:
-        InvalidRequest, InvalidSpec: there is something in it; names the first field.
+        InvalidRequest: the body is not JSON.
+        InvalidSpec: the body has content; the error names the first field.
     """
     if not request.can_read_body:
         return
@@ -297,6 +300,7 @@ async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
 
 
 def _plain(body: bytes) -> bytes:
+    """Transcode a JSON body to UTF-8, and raise InvalidSpec if it has a duplicate field."""
     if _is_plain(body):
         return body
     try:
@@ -312,12 +316,13 @@ def _plain(body: bytes) -> bytes:
 
 
 def _is_plain(body: bytes) -> bool:
-    """Whether it is JSON in UTF-8 that loses no colon in decoding, as it would with a repeated field.
+    """Return whether the body is certainly UTF-8 JSON without duplicate fields.
 
-    That is several times as fast as the search for one.
+    A duplicate field loses a colon in a round trip. Counting colons is several times faster than searching for
+    duplicates.
     """
     if b"\\u003" in body:
-        return False  # it may spell a colon
+        return False  # possibly an escaped colon
     try:
         return msgspec.json.encode(msgspec.json.decode(body)).count(b":") == body.count(b":")
     except UNDECODABLE:
@@ -343,9 +348,9 @@ def _check_media(request: web.Request) -> None:
         "utf8",
         "us-ascii",
     ):
-        given = request.headers["Content-Type"][:100]
+        content_type = request.headers["Content-Type"][:100]
         raise UnsupportedMedia(
-            f"Content-Type '{given}' is not supported; send '{JSON_TYPE}' in UTF-8.",
+            f"Content-Type '{content_type}' is not supported; send '{JSON_TYPE}' in UTF-8.",
             field="Content-Type",
         )
 

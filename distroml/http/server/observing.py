@@ -1,4 +1,4 @@
-"""What traces and JSON logs learn of a request. A node that has neither does not come through here."""
+"""Request tracing and request ids for JSON logs. Nodes that use neither bypass this layer."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ REQUEST_IDS: Final[ContextVar[dict[str, str]]] = ContextVar("request_ids")
 
 
 class RequestSpan(Protocol):
-    """A span that has begun."""
+    """The open tracing span of one request."""
 
     @property
     def context(self) -> SpanContext | None: ...
     def end(self, status: int | None) -> None:
-        """``status`` is None if the connection ended without a response."""
+        """Finish the span. ``status`` is None if the connection closed without a response."""
 
 
 BeginSpan = Callable[[str, dict[str, str], dict[str, str]], RequestSpan]
-"""Takes a name, attributes, and the caller's trace headers."""
+"""A function that starts a span, given its name, its attributes and the caller's trace headers."""
 
 
 class Observer:
-    """Wraps a server's handler.
+    """Wraps a server's handler to trace each request and attach its ids to log records.
 
     Args:
         begin_span: None if tracing is off.
@@ -91,10 +91,13 @@ class Observer:
     def _attributes(
         self, route: Route | None, request: Request, ids: dict[str, str]
     ) -> dict[str, str]:
-        """By OpenTelemetry's semantic conventions. Queries and unknown paths may hold anything, so they are left out."""
+        """Return the span attributes of a request, following OpenTelemetry's semantic conventions.
+
+        Query strings and unknown paths are omitted, since they may contain anything.
+        """
         hops = request.headers.getall(hdrs.X_FORWARDED_FOR, ())
         proxies = self._services.settings.trusted_proxies
-        known = {
+        attributes = {
             "http.request.method": request.method if request.method in METHODS else "_OTHER",
             "http.route": route.path if route else "",
             "url.path": _harmless(request.rel_url.path_safe) if route else "",
@@ -105,9 +108,12 @@ class Observer:
             "distroml.request.id": ids["request_id"],
             "distroml.job.id": ids.get("job_id"),
         }
-        return {name: value for name, value in known.items() if value}
+        return {name: value for name, value in attributes.items() if value}
 
 
 def _harmless(text: str) -> str:
-    """People paste a token where its id belongs, and bytes that are not UTF-8 cannot be exported."""
+    """Redact tokens, truncate and escape a string for use as a span attribute.
+
+    Users sometimes paste a token where its id belongs, and invalid UTF-8 cannot be exported.
+    """
     return printable(tokens.redacted(text)[:MAX_ATTRIBUTE_CHARACTERS])

@@ -1,4 +1,4 @@
-"""Every error as an RFC 9457 problem document: our own, aiohttp's, and defects.
+"""Conversion of DistroML errors, aiohttp errors and unexpected exceptions to RFC 9457 problem documents.
 
 ``type`` is ``/problems/<slug>``, which each node serves with an explanation. No traceback ever leaves the node:
 an unexpected exception is logged under the ``request_id`` that its response carries.
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class Explanation(Struct, frozen=True):
-    """What ``GET /problems/<slug>`` says about one problem type."""
+    """The explanation of an error type, as returned by ``GET /problems/{slug}``."""
 
     slug: str
     title: str
@@ -39,7 +39,7 @@ class Explanation(Struct, frozen=True):
 
 
 class Problem(Struct, frozen=True, omit_defaults=True):
-    """Problem document; further members depend on the type."""
+    """An error response in the RFC 9457 format. Some error types have additional members."""
 
     type: str
     title: str
@@ -63,7 +63,7 @@ MISDIRECTED = Explanation(
 UNSUPPORTED_EXPECTATION = Explanation(
     "unsupported", "Unsupported", 417, "An expectation that cannot be met."
 )
-# What aiohttp and the guards refuse by status alone.
+# Errors that aiohttp and the guards identify only by an HTTP status.
 _BY_STATUS: dict[int, Explanation] = {
     e.status: e for e in (FORBIDDEN, REQUEST_TIMEOUT, MISDIRECTED, UNSUPPORTED_EXPECTATION)
 }
@@ -86,34 +86,34 @@ _HTTP_SLUGS: dict[int, type[DistroMLError]] = {
 
 
 def explanations() -> dict[str, Explanation]:
-    """Every problem type that a node may respond with, by slug."""
-    ours = {
+    """Return the explanation of every problem type that a node can respond with, by slug."""
+    by_slug = {
         slug: Explanation(slug, kind.title, kind.status, inspect.getdoc(kind) or "")
         for slug, kind in ERRORS.items()
         if kind is not errors.ConfigError
     }
-    return ours | {e.slug: e for e in _BY_STATUS.values()}
+    return by_slug | {e.slug: e for e in _BY_STATUS.values()}
 
 
 def from_outcome(slug: str, detail: str) -> DistroMLError:
-    """The error that a refused command stands for; slugs only the log uses are conflicts."""
+    """Return the error for a rejected command. Slugs that only the state machine uses become Conflict."""
     return ERRORS.get(slug, errors.Conflict)(detail)
 
 
 def new_request_id() -> str:
-    """16 hex digits that join a response to the node's log."""
+    """Return a random id of 16 hex digits, which links a response to the node's log."""
     return _ids.getrandbits(64).to_bytes(8).hex()
 
 
 def request_id_of(request: web.BaseRequest) -> str:
-    """The id given to this request, made on first use."""
+    """Return the request's id, creating it on first use."""
     if REQUEST_ID not in request:
         request[REQUEST_ID] = new_request_id()
     return request[REQUEST_ID]
 
 
 def respond(request: web.BaseRequest, error: DistroMLError) -> web.Response:
-    """The problem document of one of our errors."""
+    """Return the problem response for a DistroMLError."""
     response = _document(
         request, error.slug, error.title, error.status, error.detail, error.field, error.extra
     )
@@ -128,7 +128,7 @@ def respond(request: web.BaseRequest, error: DistroMLError) -> web.Response:
 
 
 def respond_http(request: web.BaseRequest, error: web.HTTPException) -> web.StreamResponse:
-    """The problem document of an exception of aiohttp; redirects pass as they are."""
+    """Return the problem response for an aiohttp exception. Redirects are returned unchanged."""
     if error.status < 400:
         return error
     slug, title = _slug_of(error.status)
@@ -143,7 +143,7 @@ def respond_http(request: web.BaseRequest, error: web.HTTPException) -> web.Stre
 
 
 def respond_defect(request: web.BaseRequest, error: BaseException) -> web.Response:
-    """A 500 that says nothing but where to look; the traceback goes to the log."""
+    """Log the traceback of an unexpected exception, and return a 500 that reveals only the request id."""
     _log_defect(request, error)
     kind = DistroMLError
     return _document(
@@ -161,10 +161,10 @@ def _log_defect(request: web.BaseRequest, error: BaseException) -> None:
 
 
 def respond_raised(request: web.Request, error: Exception) -> web.StreamResponse:
-    """The problem document of whatever a handler raised.
+    """Return the problem response for any exception that a handler raised.
 
     Raises:
-        ConnectionResetError: the client is gone, or a response was begun and is now broken off.
+        ConnectionResetError: the client disconnected, or a response had already started and was aborted.
     """
     if isinstance(error, ConnectionResetError):
         raise error

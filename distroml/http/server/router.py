@@ -1,4 +1,4 @@
-"""From a method and a path to their route. Pure."""
+"""Matching of a request's method and path to a route."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from distroml.http.handling.table import Route
 
 METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
-"""Those that metrics and traces tell apart."""
+"""The HTTP methods that get their own label in metrics and traces."""
 
 
 class Router:
-    """A path without parameters wins; among the others, the first in the table."""
+    """Finds the route for a request. Literal paths take precedence; patterns are tried in table order."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
         self._plain: dict[tuple[str, str], Route] = {}
@@ -28,7 +28,7 @@ class Router:
                     self._plain[method, route.path] = route
 
     def find(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
-        """The route, if there is one, and the parameters in the path.
+        """Return the matching route, or None, and the path parameters.
 
         Args:
             path: decoded, except for ``%2F`` and ``%25``.
@@ -37,10 +37,10 @@ class Router:
             return route, {}
         for pattern, route in self._patterns.get(method, ()):
             if match := pattern.fullmatch(path):
-                found = match.groupdict()
+                parameters = match.groupdict()
                 if "%" in path:
-                    found = {name: _decoded(value) for name, value in found.items()}
-                return route, found
+                    parameters = {name: _decoded(value) for name, value in parameters.items()}
+                return route, parameters
         return None, {}
 
     def methods_of(self, path: str) -> list[str]:
@@ -48,7 +48,7 @@ class Router:
 
 
 def _pattern(path: str) -> re.Pattern[str]:
-    """A parameter is one segment. Only ``{path}``, that of a file, has slashes and any other character."""
+    """Compile a path template. Each parameter matches one segment, except ``{path}``, which matches anything."""
     text = re.escape(path).replace(r"\{path\}", "(?P<path>.+)")
     return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>[^{}/]+)", text), re.DOTALL)
 

@@ -1,4 +1,4 @@
-"""Limits that callers share: how many requests at once, and how many a second. Both refuse, and never queue."""
+"""Rate and concurrency limits on requests. Both reject excess requests instead of queueing them."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from distroml.common.lru import trim
 from distroml.errors import TooManyRequests
 
 BURST_S = 10.0
-"""A caller that has been quiet may use the requests of this many seconds at once."""
+"""The burst capacity of a token bucket, in seconds' worth of requests."""
 MAX_BUCKETS = 16_384
-"""Beyond these, the caller that has been quiet longest is evicted."""
+"""The maximum number of token buckets. The least recently used one is evicted first."""
 
 
 class _Bucket(Struct, gc=False):
-    """How many requests were left, and when."""
+    """A token bucket: the number of requests that remained at the time ``at_s``."""
 
     left: float
     at_s: float
 
 
 class RateLimit:
-    """A token bucket for each key.
+    """A rate limiter with one token bucket per key.
 
     Args:
         what: what a key stands for, such as "address".
@@ -39,7 +39,7 @@ class RateLimit:
         self._buckets: OrderedDict[str, _Bucket] = OrderedDict()
 
     def take(self, key: str, now_s: float) -> None:
-        """Count a request. Raises TooManyRequests, which does not count as one."""
+        """Count a request against the key's limit, or raise TooManyRequests. Rejected requests do not count."""
         if not self._per_s:
             return
         bucket = self._buckets.get(key) or self._add(key, now_s)
@@ -61,7 +61,10 @@ class RateLimit:
 
 
 class Gate:
-    """A concurrency limit. A caller gets a place only while more are free than it holds, so it never has them all."""
+    """A concurrency limit that no single caller can exhaust.
+
+    A caller gets a permit only while more permits are free than it already holds.
+    """
 
     def __init__(self, what: str, most: int) -> None:
         self.what = what
@@ -71,7 +74,7 @@ class Gate:
         self._held: dict[str, int] = {}
 
     def acquire(self, subject: str) -> None:
-        """Take a place; callers without a subject cannot be told apart. Raises TooManyRequests."""
+        """Acquire a permit, or raise TooManyRequests. Anonymous callers are bound only by the total limit."""
         held, free = self._held.get(subject, 0), self._most - self.inside
         if free <= (held if subject else 0):
             self.refused += 1
@@ -91,13 +94,13 @@ class Gate:
 
 
 class Share(Struct, frozen=True, gc=False):
-    """One caller's way through a gate."""
+    """A context manager that holds one permit of a ``Gate`` for a caller."""
 
     gate: Gate
     subject: str
 
     def enter(self) -> Share:
-        """A context that holds a place. Entering it raises TooManyRequests if there is none."""
+        """Return this context manager. Entering it raises TooManyRequests if no permit is available."""
         return self
 
     def __enter__(self) -> None:

@@ -1,7 +1,8 @@
-"""The listener of an API with TLS.
+"""The TLS listener of the API server.
 
-It accepts connections itself instead of giving asyncio a context. So each one gets the certificate of the moment,
-handshakes are bounded in number as well as in time, and who writes http:// is told so instead of being hung up on.
+The listener accepts connections itself instead of giving asyncio an SSL context. Each connection thus gets the current
+certificate, handshakes are limited in number and duration, and a plain HTTP client gets an error response instead of a
+reset.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 SHUTDOWN_TIMEOUT_S: Final = 30.0
 """Time for a client to take the rest of a response, once its connection is being closed."""
 CONNECTIONS_PER_HANDSHAKE: Final = 4
-"""Handshakes use open files too, so their limit follows that of connections."""
+"""The ratio of the connection limit to the limit on pending handshakes, which also use file descriptors."""
 ACCEPT_PAUSE_S: Final = 0.1
 _TLS_HANDSHAKE: Final = b"\x16"
 _log = logging.getLogger(__name__)
 
 
 class TlsListener:
-    """Hands each connection to a protocol made by ``serve``, once its handshake is done."""
+    """Accepts TLS connections and, after the handshake, passes each to a protocol created by ``serve``."""
 
     def __init__(
         self,
@@ -46,18 +47,18 @@ class TlsListener:
         self._sockets: list[socket.socket] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
-        """The oldest first."""
+        """The pending handshakes and their sockets, oldest first."""
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen; port 0 takes a free one. Returns the address in use.
+        """Start listening and return the bound host and port. Port 0 picks a free port.
 
         Raises:
             OSError: the address cannot be bound.
         """
         loop = asyncio.get_running_loop()
-        # asyncio binds, so that names with several addresses and their errors are as without TLS.
+        # Let asyncio bind, so that names with several addresses and bind errors behave the same as without TLS.
         async with await loop.create_server(self._serve, host, port, start_serving=False) as bound:
-            self._sockets = [one.dup() for one in bound.sockets]
+            self._sockets = [sock.dup() for sock in bound.sockets]
         for listening in self._sockets:
             listening.listen(self._backlog)
             self._tasks.append(asyncio.create_task(self._accept(listening)))
@@ -67,7 +68,7 @@ class TlsListener:
         return str(address[0]), int(address[1])
 
     async def stop(self) -> None:
-        """Stop listening and end all handshakes. Connections that were handed over stay."""
+        """Stop listening and cancel pending handshakes. Established connections stay open."""
         tasks = [*self._tasks, *self._handshakes]
         await cancel_all(tasks)
         for listening in self._sockets:
@@ -111,13 +112,13 @@ class TlsListener:
                 )
 
 
-async def _readable(one: socket.socket) -> None:
+async def _readable(sock: socket.socket) -> None:
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(one, ready.set)
+    loop.add_reader(sock, ready.set)
     try:
         await ready.wait()
     finally:
-        loop.remove_reader(one)
+        loop.remove_reader(sock)
 
 
 async def _refuse_plain_http(connection: socket.socket) -> None:

@@ -1,1 +1,1 @@
-"""Following a job: its messages in order, a reader's place among them, and how they are sent."""
+"""Live streams of job events: their messages, resumable cursors, and delivery by WebSocket or SSE."""

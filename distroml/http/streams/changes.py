@@ -1,7 +1,8 @@
-"""Which jobs have changed, for those who show lists of them.
+"""Detection of changed jobs, for clients that display job lists.
 
-While anybody reads, the node compares its jobs with those of its last look, once for all readers. So a burst of submits is
-one message, and the log does no work for it. Nothing is resumed: a reader begins with "anything may have changed".
+While there are readers, the node periodically diffs its jobs against the previous poll, once for all readers. A burst
+of submissions thus becomes one message, and applying the log costs nothing extra. The stream cannot be resumed: its
+first message means that any job may have changed.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from distroml.model import Job
 from distroml.model.accounts import ALL_PROJECTS, Caller
 
 MAX_IDS = 1000
-"""Of each list in a message."""
+"""The maximum length of each list of job ids in a message."""
 MAX_LOOKS = 16
-"""How far a reader may fall behind and still be told which jobs changed."""
+"""The number of retained diffs. A reader that falls further behind is notified that any job may have changed."""
 CHANGES = "changes"
 
 _Projects = dict[str, str]
@@ -48,7 +49,7 @@ _ANYTHING = ChangesMessage(changed=[], progressed=[], removed=[], complete=False
 
 
 class _Look(Struct, frozen=True):
-    """What differed from the look before."""
+    """The jobs that changed, progressed or were removed between two polls."""
 
     changed: _Projects
     progressed: _Projects
@@ -56,7 +57,7 @@ class _Look(Struct, frozen=True):
 
 
 class JobChanges:
-    """The changes of all jobs of a node. Each reader is told those of their own projects."""
+    """Polls a node's jobs for changes, and streams to each reader those in the reader's projects."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -68,7 +69,7 @@ class JobChanges:
         self._workers: set[tuple[object, ...]] = set()
 
     async def follow(self, caller: Caller) -> AsyncGenerator[Message]:
-        """Messages without end."""
+        """Yield change messages for the caller's jobs, and heartbeats, indefinitely."""
         settings = self._services.settings
         if not self._readers:
             self._jobs, self._workers = self._services.state().jobs, self._worker_facts()
@@ -79,9 +80,9 @@ class JobChanges:
             while True:
                 await asyncio.sleep(settings.stream_resource_s)
                 self._look()
-                news, seen = self._since(seen, caller), self._count
-                if news is not None:
-                    yield _encoded(news)
+                message, seen = self._since(seen, caller), self._count
+                if message is not None:
+                    yield _encoded(message)
                 elif time.monotonic() - beat_at >= settings.stream_heartbeat_s:
                     beat_at = time.monotonic()
                     yield HEARTBEAT
@@ -96,16 +97,16 @@ class JobChanges:
             return
         self._due_s = time.monotonic() + self._services.settings.stream_resource_s
         before, jobs, workers = self._jobs, self._services.state().jobs, self._worker_facts()
-        look = _Look({}, {}, {})
+        diff = _Look({}, {}, {})
         if jobs is not before:
-            look.changed.update(
+            diff.changed.update(
                 (key, job.project) for key, job in jobs.items() if before.get(key) is not job
             )
-            look.removed.update((key, before[key].project) for key in before.keys() - jobs.keys())
+            diff.removed.update((key, before[key].project) for key in before.keys() - jobs.keys())
         moved = {str(job_id) for job_id, *_ in workers ^ self._workers}
-        look.progressed.update((key, jobs[key].project) for key in moved if key in jobs)
+        diff.progressed.update((key, jobs[key].project) for key in moved if key in jobs)
         self._jobs, self._workers = jobs, workers
-        self._looks.append(look)
+        self._looks.append(diff)
         self._count += 1
 
     def _worker_facts(self) -> set[tuple[object, ...]]:
@@ -119,14 +120,14 @@ class JobChanges:
         missed = self._count - seen
         if missed > len(self._looks):
             return _ANYTHING
-        looks = list(self._looks)[len(self._looks) - missed :]
-        removed = _readable([look.removed for look in looks], caller)
-        changed = _readable([look.changed for look in looks], caller)
-        progressed = _readable([look.progressed for look in looks], caller)
-        most = max(map(len, (removed, changed, progressed)))
-        if most > MAX_IDS:
+        diffs = list(self._looks)[len(self._looks) - missed :]
+        removed = _readable([diff.removed for diff in diffs], caller)
+        changed = _readable([diff.changed for diff in diffs], caller)
+        progressed = _readable([diff.progressed for diff in diffs], caller)
+        longest = max(map(len, (removed, changed, progressed)))
+        if longest > MAX_IDS:
             return _ANYTHING
-        if not most:
+        if not longest:
             return None
         return ChangesMessage(
             changed=sorted(changed & self._jobs.keys()),

@@ -19,14 +19,14 @@ from distroml.model.commands import Entry, Outcome
 
 
 class Position(Struct, frozen=True, order=True, array_like=True):
-    """The place of the next event to send."""
+    """The position of the next event to send: a log index and an ordinal among that entry's events."""
 
     index: int
     ordinal: int = 0
 
 
 class JobEvents:
-    """Replays recent events and wakes those who wait for new ones.
+    """Replays the recent events of jobs, and wakes the readers that wait for new ones.
 
     Args:
         recent: the last events of a job in log order, bounded (``Replica.recent_events``).
@@ -37,7 +37,10 @@ class JobEvents:
         self._wakes = Wakes()
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener. Without an entry a snapshot replaced the state: everybody checks again."""
+        """Wake the readers of the jobs that an applied entry affected. This is a replica listener.
+
+        ``entry`` is None when a Raft snapshot replaced the state; all readers are woken then.
+        """
         jobs = {event.job_id for event in events} if entry is not None else self._wakes.jobs
         for job_id in jobs:
             self._wakes.wake(job_id or "")
@@ -45,7 +48,10 @@ class JobEvents:
     def since(
         self, job_id: str, position: Position, submit_index: int
     ) -> tuple[list[tuple[Event, Position]], bool]:
-        """Events at or after ``position``, each with the position after it, and whether none is missing."""
+        """Return the job's events from ``position`` on, and whether none is missing.
+
+        Each event is paired with the position that follows it.
+        """
         numbered = list(_numbered(self._recent(job_id)))
         following = [(e, Position(p.index, p.ordinal + 1)) for e, p in numbered if p >= position]
         complete = bool(numbered) and (
@@ -54,7 +60,7 @@ class JobEvents:
         return following, complete
 
     def watch(self, job_id: str, wake: asyncio.Event) -> AbstractContextManager[None]:
-        """Set ``wake`` whenever something of the job changes; the reader clears it."""
+        """Return a context in which ``wake`` is set whenever the job changes. The reader clears it."""
         return self._wakes.watch(job_id, wake)
 
 

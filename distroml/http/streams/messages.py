@@ -1,9 +1,9 @@
-"""One source of stream messages for WebSocket and SSE: a job's metrics, logs, states and resources in order.
+"""The messages of a job's stream (metrics, logs, states and resources), shared by WebSocket and SSE.
 
-Each reader pulls its own ``follow``; nothing is queued for it, so a slow one costs a connection and no more. Every
-message that can be missed carries a cursor, which is a log position and a history position and therefore means
-the same at every node. Delivery from a cursor is exactly once for metrics and logs; for states too while the
-node still keeps the events, after that the present state stands for those that are gone.
+Each reader pulls from its own ``follow`` generator. Nothing is queued, so a slow reader costs only its connection.
+Every message that can be missed carries a cursor, which consists of a log position and a history position and is
+therefore valid at every node. Delivery from a cursor is exactly once for metrics and logs. The same holds for state
+changes while the node retains their events; after that, the current state is sent instead.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ BATCH_RECORDS = 500
 MESSAGES_PER_TURN = 32
 """Messages sent before yielding to the event loop: a fast socket never makes the sender wait."""
 END_SETTLE_S = 1.0
-"""A finished job's stream ends when history was quiet for this long: the last batches travel by peer link."""
+"""How long a finished job's history must be quiet before its stream closes. Late batches come from peers."""
 END_SETTLE_MOST_S = 5.0
 CATCH_UP_S = 2.0
-"""How long a cursor may be ahead of this node before the reader is sent elsewhere."""
+"""How long to wait for this node to reach a cursor's log index before responding with 503."""
 CATCH_UP_POLL_S = 0.02
 NOW = "now"
 """A cursor that skips everything before the connection."""
 
 
 class MessageType(StrEnum):
-    """What a reader may ask for with ``types=``."""
+    """The message types that a reader can select with ``types=``."""
 
     METRIC = "metric"
     STATE = "state"
@@ -60,7 +60,7 @@ class MessageType(StrEnum):
 
 
 class MetricMessage(Struct, frozen=True, tag="metric", tag_field="type", kw_only=True):
-    """One completed step at one rank; the metrics themselves (``loss``, ``throughput``, …) are members too."""
+    """The metrics of one completed step at one rank. Each metric, such as ``loss``, is a top-level member."""
 
     step: int
     epoch: int
@@ -72,7 +72,7 @@ class MetricMessage(Struct, frozen=True, tag="metric", tag_field="type", kw_only
 
 
 class StateMessage(Struct, frozen=True, tag="state", tag_field="type", kw_only=True):
-    """The job came into this status, for this reason."""
+    """A stream message with the job's new status and the reason for it."""
 
     status: str
     outcome: Annotated[str | None, Meta(description=OUTCOME_MEANING)] = None
@@ -84,7 +84,7 @@ class StateMessage(Struct, frozen=True, tag="state", tag_field="type", kw_only=T
 
 
 class CheckpointMessage(Struct, frozen=True, tag="checkpoint", tag_field="type", kw_only=True):
-    """A checkpoint was committed, abandoned, found corrupt or retired."""
+    """A stream message reporting that a checkpoint was committed, abandoned, found corrupt or retired."""
 
     event: str
     step: int
@@ -105,7 +105,7 @@ class LogMessage(Struct, frozen=True, tag="log", tag_field="type", kw_only=True)
 
 
 class ResourceMessage(Struct, frozen=True, tag="resource", tag_field="type", kw_only=True):
-    """Where the job's workers are and what is free; sent when it changed, at most once a second."""
+    """The job's workers and progress, and the cluster's free slots. Sent on change, at most once per second."""
 
     workers: list[WorkerView]
     slots_total: int
@@ -122,7 +122,7 @@ class ResourceMessage(Struct, frozen=True, tag="resource", tag_field="type", kw_
 
 
 class EndMessage(Struct, frozen=True, tag="end", tag_field="type", kw_only=True):
-    """Nothing follows: the job ended (or was removed)."""
+    """The last message of a stream, sent when the job has finished or was removed."""
 
     status: str
     outcome: Annotated[str | None, Meta(description=OUTCOME_MEANING)] = None
@@ -141,7 +141,7 @@ MESSAGES = (
 
 
 class Message(Struct, frozen=True):
-    """One encoded message; ``cursor`` is empty where resuming after it makes no sense."""
+    """A serialized stream message. ``cursor`` is empty if the stream cannot be resumed from this message."""
 
     type: str
     data: bytes
@@ -149,19 +149,19 @@ class Message(Struct, frozen=True):
 
 
 HEARTBEAT = Message("heartbeat", b"")
-"""Keeps an idle SSE connection known to be alive; WebSockets have their own pings."""
+"""The keep-alive message for idle SSE connections. WebSockets use pings instead."""
 
 
 class Wanted(Struct, frozen=True):
-    """The messages that a reader asks for."""
+    """A reader's filter on the messages of a stream."""
 
     types: frozenset[MessageType]
     rank: int | None = None
-    """Whose log lines; None: those of all."""
+    """The rank whose log lines are sent, or None for all ranks."""
 
 
 class _Settling:
-    """Whether the records of a job that is over have stopped coming."""
+    """Detects when the records of a finished job have stopped arriving."""
 
     def __init__(self) -> None:
         self._over_since: float | None = None
@@ -178,7 +178,7 @@ class _Settling:
 
 
 class Reader:
-    """One reader's place in one job's stream.
+    """Produces the messages of a job's stream for one client, and tracks the client's position.
 
     Raises (from ``open``):
         InvalidRequest: the cursor cannot be read.
@@ -201,10 +201,11 @@ class Reader:
 
     @classmethod
     async def open(cls, services: Services, job: Job, cursor: str | None, wanted: Wanted) -> Reader:
-        """A reader from ``cursor``; None: the present state and all records kept; ``now``: the state and new ones.
+        """Create a reader that starts at ``cursor``.
 
-        A reader from ``now`` always gets the state, whatever its types: without that cursor it
-        would miss messages when it resumes at another node.
+        With None, the reader gets the current state and all retained records; with ``now``, the state and only new
+        records. From ``now`` the state is sent regardless of ``types``, because the client needs its cursor to resume
+        at another node without missing messages.
         """
         if cursor is None or cursor == NOW:
             reader = cls(services, job, None, wanted)
@@ -212,18 +213,18 @@ class Reader:
                 reader._from_now = True
                 reader._at = await services.history.end_position(job.job_id)
             return reader
-        place = decode_cursor(cursor, job.job_id)
-        await _catch_up(services, place.position)
+        start = decode_cursor(cursor, job.job_id)
+        await _catch_up(services, start.position)
         try:
-            await services.history.read_after(job.job_id, place.history, 1)
+            await services.history.read_after(job.job_id, start.history, 1)
         except ValueError:
             raise InvalidRequest(
                 "The cursor does not fit this job's history.", field="cursor"
             ) from None
-        return cls(services, job, place, wanted)
+        return cls(services, job, start, wanted)
 
     async def follow(self) -> AsyncGenerator[Message]:
-        """All messages until the job's end; the last one is ``end``."""
+        """Yield the stream's messages until the job finishes. The last one has the type ``end``."""
         job_id = self._job.job_id
         wake = asyncio.Event()
         settling = _Settling()
@@ -245,8 +246,8 @@ class Reader:
                     if number % MESSAGES_PER_TURN == 0:
                         await asyncio.sleep(0)
                     self._at = position
-                    if (told := self._record(record)) is not None:
-                        yield told
+                    if (record_message := self._record(record)) is not None:
+                        yield record_message
                 self._at = batch.position
                 if (resource := await self._resource_changed()) is not None:
                     yield resource
@@ -261,9 +262,9 @@ class Reader:
                     beat_at = time.monotonic()
                     yield HEARTBEAT
 
-    async def _wait(self, wake: asyncio.Event, most_s: float | None) -> None:
+    async def _wait(self, wake: asyncio.Event, timeout_s: float | None) -> None:
         try:
-            async with asyncio.timeout(most_s or self._services.settings.stream_resource_s):
+            async with asyncio.timeout(timeout_s or self._services.settings.stream_resource_s):
                 await wake.wait()
         except TimeoutError:
             pass
@@ -289,9 +290,9 @@ class Reader:
         common: dict[str, Any] = {"index": event.index, "at": timestamp(event.at)}
         data = event.data
         if event.type == MessageType.STATE:
-            told = (str(data["status"]), str(data["reason"]), int(data["generation"]))
-            self._told = told
-            status, reason, generation = told
+            reported = (str(data["status"]), str(data["reason"]), int(data["generation"]))
+            self._told = reported
+            status, reason, generation = reported
             state = StateMessage(
                 status=status,
                 outcome=self._job.outcome if status == self._job.status else None,
@@ -313,7 +314,7 @@ class Reader:
         return []
 
     def _state_now(self) -> Message:
-        """The present state; everything up to the applied index counts as delivered."""
+        """Return a message with the job's current state, and skip all events up to the applied index."""
         state = self._services.state()
         job = state.jobs.get(self._job.job_id, self._job)
         self._position = Position(state.index + 1)
@@ -403,7 +404,7 @@ class Reader:
 
 
 async def _catch_up(services: Services, position: Position) -> None:
-    """A reader that comes from another node may know of an entry that is still on its way to this one."""
+    """Wait for this node to reach a cursor from another node, or raise Unavailable after ``CATCH_UP_S``."""
     deadline = time.monotonic() + CATCH_UP_S
     while position.index > services.state().index + 1:
         if time.monotonic() >= deadline:

@@ -1,8 +1,8 @@
-"""WebSocket and Server-Sent Events over the one source of ``messages``.
+"""Delivery of stream messages over WebSocket and Server-Sent Events.
 
-A reader that does not take what was sent within ``stream_send_timeout_s`` is dropped (WebSocket close code 1013)
-and may resume with its cursor; nobody waits for it. Streams close with 1001 when the node stops or is cut off, and
-when their token is revoked or expires with 1008.
+A reader that does not accept data within ``stream_send_timeout_s`` is disconnected (WebSocket close code 1013) and can
+resume with its cursor. Streams close with 1001 when the node stops or is partitioned, and with 1008 when their token is
+revoked or expires.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ AS_EVENTS = ResponseSpec(200, "Server-Sent Events", content_type="text/event-str
 
 MAX_CLIENT_MESSAGE_BYTES = 4096
 MAX_CLIENT_MESSAGES = 1000
-"""A stream goes one way; what a client says is ignored, up to this many messages."""
+"""The number of client messages that are ignored before the stream is closed. Streams are one-way."""
 CLOSE_GRACE_S = 1.0
-"""How long a client may take to answer the close frame."""
+"""How long a client may take to acknowledge the close frame."""
 DROP_GRACE_S = 5.0
 """How long a dropped reader may take to fetch its close frame before the connection is reset."""
 SSE_RETRY_MS = 1000
@@ -44,9 +44,9 @@ class StreamQuery(Read, frozen=True, kw_only=True):
     """Parameters of a stream."""
 
     cursor: str | None = None
-    """From a message seen before: resume right after it, at any node. ``now``: only what is new, after the present state."""
+    """The cursor of the message to resume after, or ``now`` for the current state and only new messages."""
     types: tuple[str, ...] = ()
-    """Comma list of message types; all by default. ``end`` is always sent, and with ``cursor=now`` the first state."""
+    """The message types to send, all by default. ``end`` is always sent, as is the first state of ``now``."""
 
 
 class LogStreamQuery(Read, frozen=True, kw_only=True):
@@ -57,28 +57,39 @@ class LogStreamQuery(Read, frozen=True, kw_only=True):
 
 
 class SlowReader(Exception):
-    """The client did not take what was sent in time."""
+    """The client did not accept sent data within the send timeout."""
 
 
 async def stream(call: Call, query: StreamQuery) -> web.StreamResponse:
-    """A WebSocket where the client asks for an upgrade, Server-Sent Events otherwise."""
+    """Stream a job's metrics, logs, state changes, checkpoints and resources until it finishes.
+
+    The response is a WebSocket if the client requests an upgrade, and Server-Sent Events otherwise. ``types`` is a
+    comma-separated list of the message types to send. Pass a message's ``cursor`` to resume after it at any node, or
+    ``cursor=now`` to get only the current state and new messages.
+    """
     return await _either(call, query.cursor, Wanted(_types(query.types)))
 
 
 async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
-    """Server-Sent Events; ``Last-Event-ID`` resumes like ``cursor``."""
+    """Stream a job's metrics, logs, state changes, checkpoints and resources as Server-Sent Events.
+
+    Resume with ``cursor`` or with the ``Last-Event-ID`` header, which takes precedence.
+    """
     cursor = call.request.headers.get("Last-Event-ID") or query.cursor
     reader = await Reader.open(call.services, job_of(call), cursor, Wanted(_types(query.types)))
     return await _events(call, reader.follow)
 
 
 async def log_stream(call: Call, query: LogStreamQuery) -> web.StreamResponse:
-    """Every line that is kept and then the new ones, each as an event ``log``; ``end`` follows the last."""
+    """Stream a job's log: all retained lines, then new lines as they are written.
+
+    Each line is a ``log`` event. An ``end`` event follows the last line of a finished job.
+    """
     return await _either(call, query.cursor, Wanted(frozenset({MessageType.LOG}), query.rank))
 
 
 async def send(call: Call, source: _Source) -> web.StreamResponse:
-    """Any messages: over a WebSocket where the client asks for an upgrade, as Server-Sent Events otherwise."""
+    """Send messages over a WebSocket if the client requests an upgrade, otherwise as Server-Sent Events."""
     return await (_websocket if _upgrades(call) else _events)(call, source)
 
 
@@ -146,7 +157,7 @@ async def _send_events(call: Call, response: web.StreamResponse, source: _Source
 async def _until_over(
     call: Call, sending: asyncio.Task[None], listening: asyncio.Task[None] | None = None
 ) -> tuple[int, str]:
-    """Waits for the first end of a stream; says which as a WebSocket close code and reason."""
+    """Wait until the stream finishes for any reason, and return a WebSocket close code and reason."""
     closing = asyncio.create_task(call.closing.wait())
     tasks = {sending, closing, *((listening,) if listening else ())}
     try:
@@ -175,15 +186,15 @@ async def _until_over(
 
 
 async def _listen(socket: web.WebSocketResponse) -> None:
-    """Until the client closes or says too much; control frames are answered on the way."""
+    """Discard client messages, handling control frames, until the client closes or sends too many."""
     for _ in range(MAX_CLIENT_MESSAGES):
         message = await socket.receive()
         if message.type not in (WSMsgType.TEXT, WSMsgType.BINARY):
             return
 
 
-def _types(given: tuple[str, ...]) -> frozenset[MessageType]:
-    names = [name for part in given for name in part.split(",")]
+def _types(values: tuple[str, ...]) -> frozenset[MessageType]:
+    names = [name for part in values for name in part.split(",")]
     try:
         return frozenset(MessageType(name) for name in names) or frozenset(MessageType)
     except ValueError:
@@ -212,7 +223,7 @@ def _sse(message: Message) -> bytes:
 
 
 def _drop(request: web.Request) -> None:
-    """Close the connection even if the client never reads what is on its way."""
+    """Close the connection, and reset it after ``DROP_GRACE_S`` if the client does not read the buffered data."""
     transport = request.transport
     if transport is not None:
         transport.close()

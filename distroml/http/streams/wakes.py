@@ -1,4 +1,4 @@
-"""Wakes the readers of a job when it has news, which they then pull."""
+"""Wake-up notifications for the readers of a job, which then pull the new data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 class Wakes:
-    """The wake-ups of those who watch jobs."""
+    """A registry of the events on which the readers of each job wait."""
 
     def __init__(self) -> None:
         self._by_job: dict[str, set[asyncio.Event]] = {}
@@ -25,7 +25,7 @@ class Wakes:
 
     @contextmanager
     def watch(self, job_id: str, wake: asyncio.Event) -> Iterator[None]:
-        """Set ``wake`` whenever there is news of the job; the reader clears it."""
+        """Return a context in which ``wake`` is set whenever the job changes. The reader clears it."""
         self._by_job.setdefault(job_id, set()).add(wake)
         try:
             yield

@@ -1,1 +1,1 @@
-"""The documents of the API, a module for each noun: state and facts in, JSON shapes out. Pure."""
+"""The API's JSON types and the pure functions that build them from state and reports, one module per resource."""

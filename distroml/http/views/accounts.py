@@ -1,4 +1,4 @@
-"""Callers and tokens as the API shows them, and what it takes to create a token. Pure."""
+"""API representations of callers, sessions and tokens."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ProjectOrAll = Annotated[str, Meta(min_length=1, max_length=63)]
 
 
 class CallerView(Struct, frozen=True, kw_only=True):
-    """Who sent the request."""
+    """The identity and roles of the caller who sent the request."""
 
     accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
     name: str
@@ -29,7 +29,7 @@ class CallerView(Struct, frozen=True, kw_only=True):
 
 
 class SessionView(Struct, frozen=True, kw_only=True):
-    """Whether a browser is signed in."""
+    """The sign-in status of a browser."""
 
     accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
     caller: Annotated[CallerView | None, Meta(description="null: sign in first")]
@@ -85,7 +85,7 @@ class CreatedToken(TokenView, frozen=True, kw_only=True):
 
 
 class RevokedToken(TokenView, frozen=True, kw_only=True):
-    """A token that no longer works."""
+    """A revoked token, with the nodes that have not confirmed the revocation."""
 
     unconfirmed_nodes: Annotated[
         list[str],
@@ -102,7 +102,7 @@ class TokenList(Struct, frozen=True, kw_only=True):
 
 
 def caller_view(caller: Caller) -> CallerView:
-    """A caller who was let in."""
+    """Build the API representation of an authenticated caller."""
     return CallerView(
         accounts=bool(caller.subject),
         name=caller.name,
@@ -113,7 +113,7 @@ def caller_view(caller: Caller) -> CallerView:
 
 
 def token_fields(token: Token, now: float) -> dict[str, Any]:
-    """The fields of ``TokenView``."""
+    """Return a token's fields as keyword arguments for ``TokenView`` and its subclasses."""
     return {
         "token_id": token.token_id,
         "name": token.name,

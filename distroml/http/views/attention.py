@@ -1,4 +1,4 @@
-"""What needs attention: jobs that have failed or make no progress, and what ``distroml doctor`` finds. Pure."""
+"""The list of problems that need attention: failed or stalled jobs, and the findings of ``distroml doctor``."""
 
 from __future__ import annotations
 
@@ -24,21 +24,24 @@ from distroml.runtime.coordinator.monitoring.hang import waits_for_data
 MAX_OF_A_KIND: Final = 20
 MAX_PROBLEM_BYTES: Final = 400
 STALLED_S: Final = 1800.0
-"""As the alert DistroMLJobStalled. Shorter standstills are for the coordinator, which ends hangs by itself."""
+"""The time without progress after which a job is listed, matching the DistroMLJobStalled alert.
+
+Shorter stalls are left to the coordinator, which resolves hangs automatically.
+"""
 NOT_RECOVERING_S: Final = 900.0
-"""As the alert DistroMLJobNotRecovering."""
+"""The duration after which a recovery counts as an error, matching the DistroMLJobNotRecovering alert."""
 LONG_WAIT_S: Final = 60.0
-"""A recovery, or a wait for data, that takes this long is worth a warning."""
+"""The duration after which a recovery, or a wait for data, causes a warning."""
 RECENT_ANOMALY_S: Final = 3600.0
-"""As the alert DistroMLJobAnomaly."""
+"""How long an anomaly stays listed, matching the DistroMLJobAnomaly alert."""
 WORTH_A_BACKUP_S: Final = 86_400.0
-"""A cluster without a job of this age is not asked for its first backup."""
+"""The age that some job must reach before a cluster is warned that it has never been backed up."""
 
 Severity = Literal["error", "warning"]
 
 
 class AttentionSubject(Struct, frozen=True, kw_only=True):
-    """What an item is about."""
+    """The job, node or cluster that a problem concerns."""
 
     type: Literal["job", "node", "cluster"]
     id: Annotated[str, Meta(description="the job's id or the node's name; empty for the cluster")]
@@ -47,7 +50,7 @@ class AttentionSubject(Struct, frozen=True, kw_only=True):
 
 
 class AttentionItem(Struct, frozen=True, kw_only=True):
-    """One thing that somebody should look at."""
+    """A problem that needs attention, with advice on how to resolve it."""
 
     kind: Annotated[
         str,
@@ -66,7 +69,7 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
 
 
 class AttentionList(Struct, frozen=True, kw_only=True):
-    """Errors first; within a kind of jobs, the newest first."""
+    """The problems that need attention. Errors come before warnings, and newer problems before older ones."""
 
     items: list[AttentionItem]
     omitted: Annotated[
@@ -78,31 +81,33 @@ class AttentionList(Struct, frozen=True, kw_only=True):
 
 
 class Trouble(Struct, frozen=True):
-    """An item before it is known to be listed: of 20,000 failed jobs, 20 are put into words."""
+    """An unformatted candidate for an ``AttentionItem``. Only the few that get listed are formatted."""
 
     kind: str
     severity: Severity
     about: Job | str | None
-    """A job, the name of a node, or the cluster."""
+    """The affected job, the name of the affected node, or None for the cluster."""
     problem: str
     advice: str
     since: float | None = None
 
 
 def attention_list(troubles: Iterable[Trouble], *, cluster_checked: bool) -> AttentionList:
-    """The first of each kind."""
+    """Sort problems by severity and recency, and list up to ``MAX_OF_A_KIND`` of each type."""
     counts: Counter[str] = Counter()
     items = []
-    for one in sorted(troubles, key=lambda one: (one.severity != "error", -(one.since or 9e99))):
-        counts[one.kind] += 1
-        if counts[one.kind] <= MAX_OF_A_KIND:
-            items.append(_item(one))
+    for trouble in sorted(
+        troubles, key=lambda trouble: (trouble.severity != "error", -(trouble.since or 9e99))
+    ):
+        counts[trouble.kind] += 1
+        if counts[trouble.kind] <= MAX_OF_A_KIND:
+            items.append(_item(trouble))
     omitted = {kind: n - MAX_OF_A_KIND for kind, n in counts.items() if n > MAX_OF_A_KIND}
     return AttentionList(items=items, omitted=omitted, cluster_checked=cluster_checked)
 
 
-def _item(one: Trouble) -> AttentionItem:
-    about, problem = one.about, one.problem
+def _item(trouble: Trouble) -> AttentionItem:
+    about, problem = trouble.about, trouble.problem
     if isinstance(about, Job):
         subject = AttentionSubject(
             type="job", id=about.job_id, name=about.name, project=about.project
@@ -112,28 +117,32 @@ def _item(one: Trouble) -> AttentionItem:
         subject = AttentionSubject(type="node" if about else "cluster", id=name, name=name)
     problem = shortened(problem, MAX_PROBLEM_BYTES)
     return AttentionItem(
-        kind=one.kind,
-        severity=one.severity,
+        kind=trouble.kind,
+        severity=trouble.severity,
         subject=subject,
         problem=problem,
-        advice=one.advice.replace("{job}", subject.id) if isinstance(about, Job) else one.advice,
-        since=timestamp_or_none(one.since),
+        advice=trouble.advice.replace("{job}", subject.id)
+        if isinstance(about, Job)
+        else trouble.advice,
+        since=timestamp_or_none(trouble.since),
     )
 
 
 def of_cluster(found: Diagnosis, state: ClusterState, now: float) -> Iterator[Trouble]:
-    """The errors and warnings of a diagnosis."""
+    """Yield the errors and warnings of a cluster diagnosis."""
     is_new = not any(job.created_at < now - WORTH_A_BACKUP_S for job in state.jobs.values())
     for check, findings in found.checks.items():
         if check == "backup" and state.last_backup is None and is_new:
             continue
-        for one in findings:
-            if one.severity != "note":
-                yield Trouble(check, one.severity, one.node, one.problem, one.advice)
+        for finding in findings:
+            if finding.severity != "note":
+                yield Trouble(
+                    check, finding.severity, finding.node, finding.problem, finding.advice
+                )
 
 
 def of_nodes_for_member(state: ClusterState, caller: Caller) -> Iterator[Trouble]:
-    """The part of the diagnosis that is about a member's own projects."""
+    """Yield a warning for each node that is set aside for the caller's projects. This is for non-admins."""
     for name, node in sorted(state.nodes.items()):
         if aside := set_aside_view(node, caller):
             problem = f"it is {aside.reason.partition('. ')[0]}"
@@ -150,32 +159,32 @@ def of_jobs(
     now: float,
     failed_within_s: float,
 ) -> Iterator[Trouble]:
-    """One at most for each job's run and one for its files, in one pass over all."""
+    """Yield the problems of all jobs in one pass: at most one about each job's run and one about its files."""
     ranks: defaultdict[tuple[str, int], list[tuple[WorkerFact, float]]] = defaultdict(list)
-    for seen in observed.values():
-        if seen.age_s <= SILENT_S:
-            for fact in seen.report.workers:
-                # Both times are of that node's clock.
-                ranks[fact.job_id, fact.generation].append((fact, seen.report.at - fact.step_at))
+    for node in observed.values():
+        if node.age_s <= SILENT_S:
+            for fact in node.report.workers:
+                # Both times come from that node's clock, so skew does not matter.
+                ranks[fact.job_id, fact.generation].append((fact, node.report.at - fact.step_at))
     for job in state.jobs.values():
-        if job.unstored and (found := _not_stored(job, now, failed_within_s)):
-            yield found
+        if job.unstored and (trouble := _not_stored(job, now, failed_within_s)):
+            yield trouble
         if job.status is JobStatus.FAILED:
             if (ended := job.finished_at or job.changed_at) >= now - failed_within_s:
                 advice = "'distroml incidents {job}' and 'distroml logs {job}' show more."
                 yield Trouble("job_failed", "error", job, job.reason, advice, ended)
         elif job.status not in TERMINAL and job.status not in WITHOUT_SLOTS and job.at_work:
-            own = ranks.get((job.job_id, job.at_work.number), [])
+            job_ranks = ranks.get((job.job_id, job.at_work.number), [])
             if (
-                found := _not_recovering(job, now)
-                or _not_training(job, own, now)
+                trouble := _not_recovering(job, now)
+                or _not_training(job, job_ranks, now)
                 or _anomaly(job, now)
             ):
-                yield found
+                yield trouble
 
 
 def _not_stored(job: Job, now: float, ended_within_s: float) -> Trouble | None:
-    """Return the trouble of a job with unstored files, unless their upload is merely under way."""
+    """Return the problem of a job with unstored files, or None if their upload is merely in progress."""
     first = job.unstored[0]
     if not first.problem and now - first.since < STALLED_S:
         return None
@@ -198,7 +207,7 @@ def _not_recovering(job: Job, now: float) -> Trouble | None:
         return None
     last = job.incidents[-1]
     waited_s = now - last.decided_at
-    # One that was paused since then starts as any other job does.
+    # A job that was paused and readmitted since the failure is starting normally.
     if last.recovered_at or last.decided_at < (job.admitted_at or 0) or waited_s < LONG_WAIT_S:
         return None
     return Trouble(
@@ -212,34 +221,36 @@ def _not_recovering(job: Job, now: float) -> Trouble | None:
 
 
 def _anomaly(job: Job, now: float) -> Trouble | None:
-    """The newest one, while it is recent or makes each step cost double."""
+    """Return a warning if the job had a recent anomaly, or must compute every step twice on a faulty host."""
     if audits_everything(job):
         problem = "it cannot run without a host that miscalculates, so each step is computed twice"
         advice = "Add a node or free slots. 'distroml incidents {job}' names the host."
         return Trouble("job_anomaly", "warning", job, problem, advice)
-    found = [one for one in job.all_incidents if one.cause.kind in ANOMALIES]
-    if not found or found[-1].observed_at < now - RECENT_ANOMALY_S:
+    anomalies = [incident for incident in job.all_incidents if incident.cause.kind in ANOMALIES]
+    if not anomalies or anomalies[-1].observed_at < now - RECENT_ANOMALY_S:
         return None
     advice = "The job goes on. 'distroml incidents {job}' lists all that was found."
-    return Trouble("job_anomaly", "warning", job, found[-1].reason, advice, found[-1].observed_at)
+    return Trouble(
+        "job_anomaly", "warning", job, anomalies[-1].reason, advice, anomalies[-1].observed_at
+    )
 
 
 def _not_training(job: Job, ranks: list[tuple[WorkerFact, float]], now: float) -> Trouble | None:
     facts = [fact for fact, _ in ranks]
-    waiter = max(filter(waits_for_data, facts), key=lambda one: one.data_waiting_s, default=None)
+    waiter = max(filter(waits_for_data, facts), key=lambda fact: fact.data_waiting_s, default=None)
     if waiter and waiter.data_waiting_s >= LONG_WAIT_S:
-        why = waiter.data_problem or "its store is slow"
-        problem = f"rank {waiter.rank} waits for its dataset: {why}"
+        cause = waiter.data_problem or "its store is slow"
+        problem = f"rank {waiter.rank} waits for its dataset: {cause}"
         advice = "Check the dataset's store. The job continues by itself once the data arrives."
         since = now - waiter.data_waiting_s
         return Trouble("job_waits_for_data", "warning", job, problem, advice, since)
     # A script that reports no steps stays at 0.
-    trains = [still_s for f, still_s in ranks if f.phase is WorkerPhase.TRAINING and f.step_at]
+    stalls_s = [still_s for f, still_s in ranks if f.phase is WorkerPhase.TRAINING and f.step_at]
     step = max((fact.step for fact in facts), default=0)
-    if step and trains and min(trains) >= STALLED_S:
+    if step and stalls_s and min(stalls_s) >= STALLED_S:
         problem = f"no rank has completed a step since step {step:,}"
         advice = "A long evaluation is harmless. 'distroml stacks {job}' shows what its ranks do."
-        return Trouble("job_stalled", "warning", job, problem, advice, now - min(trains))
+        return Trouble("job_stalled", "warning", job, problem, advice, now - min(stalls_s))
     if bad_step := first_not_finite(facts):
         problem = f"its loss was NaN or infinite at step {bad_step:,}"
         advice = "If it has not recovered, stop it and continue from an earlier checkpoint."

@@ -1,4 +1,4 @@
-"""What the API shows of checkpoints: records of the log and manifests in, JSON shapes out. Pure."""
+"""API representations of checkpoints, built from their replicated records and manifests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.runtime.checkpoint.format.regions import Region
 
 
 class CheckpointView(Struct, frozen=True, kw_only=True):
-    """A checkpoint whose commit is in the log."""
+    """A committed checkpoint."""
 
     step: int
     epoch: int
@@ -53,6 +53,8 @@ class CheckpointView(Struct, frozen=True, kw_only=True):
 
 
 class CheckpointList(Struct, frozen=True, kw_only=True):
+    """A job's retained checkpoints, oldest first, and the status of its requested saves."""
+
     job_id: str
     checkpoints: list[CheckpointView]
     save_request: Annotated[int, Meta(description="how often a checkpoint was asked for")] = 0
@@ -72,7 +74,7 @@ class CheckpointList(Struct, frozen=True, kw_only=True):
 
 
 class SaveRequestView(Struct, frozen=True, kw_only=True):
-    """A checkpoint was asked for."""
+    """An accepted request to save a checkpoint, with the number by which to track it."""
 
     job_id: str
     save_request: Annotated[
@@ -113,7 +115,7 @@ class TensorView(Struct, frozen=True, kw_only=True):
 
 
 class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
-    """A checkpoint with what its manifest says."""
+    """A committed checkpoint with the files, tensors and data position from its manifest."""
 
     job_id: str
     run_id: str
@@ -134,7 +136,7 @@ class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
 
 
 class FileView(Struct, frozen=True, kw_only=True):
-    """What became of one file."""
+    """The verification result for one file of a checkpoint."""
 
     path: str
     size_bytes: int
@@ -142,7 +144,7 @@ class FileView(Struct, frozen=True, kw_only=True):
 
 
 class VerificationView(Struct, frozen=True, kw_only=True):
-    """Every byte of a checkpoint was read and compared."""
+    """The result of verifying every byte of a checkpoint."""
 
     job_id: str
     step: int
@@ -151,7 +153,7 @@ class VerificationView(Struct, frozen=True, kw_only=True):
 
 
 class ImportedJobView(Struct, frozen=True, kw_only=True):
-    """What was found of one run."""
+    """The result of importing the checkpoints of one run."""
 
     job_id: str
     run_id: str
@@ -160,14 +162,14 @@ class ImportedJobView(Struct, frozen=True, kw_only=True):
 
 
 class UnusableView(Struct, frozen=True, kw_only=True):
-    """A directory that looks like a checkpoint and was left out."""
+    """A directory that looks like a checkpoint but could not be imported."""
 
     directory: str
     reason: str
 
 
 class ImportView(Struct, frozen=True, kw_only=True):
-    """What a store has."""
+    """The result of importing the checkpoints in a store."""
 
     store: str
     jobs: list[ImportedJobView]
@@ -177,46 +179,46 @@ class ImportView(Struct, frozen=True, kw_only=True):
 
 
 def diverged_metrics(job: Job, series: Series) -> dict[int, str]:
-    """By step, the non-finite metric values of checkpoints, which the log does not record.
+    """Return the non-finite metric values of a job's checkpoints, by step. The log does not record those.
 
     Args:
-        series: that metric, as the job's history has it.
+        series: the job's ``checkpointing.best_metric``, from its history.
     """
-    known = not_finite({str(at): value for at, value in enumerate(series.values)})
-    lacking = [one.step for one in job.checkpoints if one.metric is None]
-    newest = {step: bisect_right(series.steps, step) - 1 for step in lacking}
-    return {step: known[str(at)] for step, at in newest.items() if str(at) in known}
+    known = not_finite({str(index): value for index, value in enumerate(series.values)})
+    missing = [checkpoint.step for checkpoint in job.checkpoints if checkpoint.metric is None]
+    newest = {step: bisect_right(series.steps, step) - 1 for step in missing}
+    return {step: known[str(index)] for step, index in newest.items() if str(index) in known}
 
 
-def checkpoint_view(one: Checkpoint, diverged: Mapping[int, str]) -> CheckpointView:
-    """One committed checkpoint; ``diverged`` as ``diverged_metrics`` returns it."""
+def checkpoint_view(checkpoint: Checkpoint, diverged: Mapping[int, str]) -> CheckpointView:
+    """Build the API representation of a checkpoint. ``diverged`` is the result of ``diverged_metrics``."""
     return CheckpointView(
-        step=one.step,
-        epoch=one.epoch,
-        generation=one.generation,
-        status=one.status.value,
-        reason=one.reason,
-        committed_at=timestamp(one.committed_at),
-        directory=one.directory,
-        manifest=one.manifest,
-        manifest_sha256=one.manifest_sha256,
-        size_bytes=one.size_bytes,
-        shards=one.shards,
-        store=one.store,
-        refers_to=list(one.refers_to),
-        metric=one.metric,
-        metric_not_finite=diverged.get(one.step),
-        save_request=one.save_request,
-        finite=one.finite,
+        step=checkpoint.step,
+        epoch=checkpoint.epoch,
+        generation=checkpoint.generation,
+        status=checkpoint.status.value,
+        reason=checkpoint.reason,
+        committed_at=timestamp(checkpoint.committed_at),
+        directory=checkpoint.directory,
+        manifest=checkpoint.manifest,
+        manifest_sha256=checkpoint.manifest_sha256,
+        size_bytes=checkpoint.size_bytes,
+        shards=checkpoint.shards,
+        store=checkpoint.store,
+        refers_to=list(checkpoint.refers_to),
+        metric=checkpoint.metric,
+        metric_not_finite=diverged.get(checkpoint.step),
+        save_request=checkpoint.save_request,
+        finite=checkpoint.finite,
     )
 
 
 def checkpoint_detail(
-    job: Job, one: Checkpoint, manifest: Manifest, diverged: Mapping[int, str]
+    job: Job, checkpoint: Checkpoint, manifest: Manifest, diverged: Mapping[int, str]
 ) -> CheckpointDetail:
-    """One committed checkpoint with the files and tensors of its manifest."""
+    """Build the API representation of a checkpoint, including the files and tensors of its manifest."""
     return CheckpointDetail(
-        **structs.asdict(checkpoint_view(one, diverged)),
+        **structs.asdict(checkpoint_view(checkpoint, diverged)),
         job_id=job.job_id,
         run_id=job.run_id,
         world_size=manifest.world_size,

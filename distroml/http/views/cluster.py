@@ -1,4 +1,4 @@
-"""What the API shows of the cluster: nodes, slots, workers, the leader, one node's health. Pure."""
+"""API representations of the cluster: nodes, slots, workers, the leader and a node's health."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Cpus = Annotated[float | None, Meta(description="CPUs that the node may use")]
 
 
 class SetAsideView(Struct, frozen=True, kw_only=True):
-    """Why a node gets no new ranks of some jobs."""
+    """The reason why a node is set aside after failures, and the projects whose new ranks avoid it."""
 
     reason: str
     projects: Annotated[list[str], Meta(description="those that these jobs belong to; '*': all")]
@@ -49,7 +49,7 @@ class MarkView(Struct, frozen=True, kw_only=True):
 
 
 class NodeView(Struct, frozen=True, kw_only=True):
-    """One node: what the cluster agreed, and what the responding node last heard of it."""
+    """A node's replicated status, combined with its latest report to the responding node."""
 
     name: str
     status: NodeStatus
@@ -127,6 +127,8 @@ class NodeView(Struct, frozen=True, kw_only=True):
 
 
 class NodeList(Struct, frozen=True):
+    """All registered nodes, sorted by name."""
+
     nodes: list[NodeView]
 
 
@@ -153,11 +155,13 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
 
 
 class WorkerList(Struct, frozen=True):
+    """The reported worker processes, sorted by job, generation and rank."""
+
     workers: list[ClusterWorker]
 
 
 class Slots(Struct, frozen=True, kw_only=True):
-    """Places for workers on nodes that are alive."""
+    """Counts of worker slots on live nodes. Each worker occupies one slot."""
 
     total: int
     used: int
@@ -165,6 +169,8 @@ class Slots(Struct, frozen=True, kw_only=True):
 
 
 class NodeResources(Struct, frozen=True, kw_only=True):
+    """The slot, memory and CPU usage of one node."""
+
     name: str
     status: NodeStatus
     slots: Slots
@@ -175,7 +181,7 @@ class NodeResources(Struct, frozen=True, kw_only=True):
 
 
 class GpuCounts(Struct, frozen=True, kw_only=True):
-    """The registered GPUs of nodes that run."""
+    """Counts of the registered GPUs on running nodes."""
 
     total: int = 0
     used: Annotated[int, Meta(description="by ranks of all projects")] = 0
@@ -193,7 +199,7 @@ class ResourcesView(Struct, frozen=True, kw_only=True):
 
 
 class LeaderView(Struct, frozen=True, kw_only=True):
-    """Who leads, as the responding node knows it."""
+    """The Raft leader and term, as the responding node knows them."""
 
     leader: Annotated[str | None, Meta(description="null during an election")]
     term: int
@@ -205,7 +211,7 @@ class LeaderView(Struct, frozen=True, kw_only=True):
 
 
 class DigestView(Struct, frozen=True, kw_only=True):
-    """The responding node's copy of the replicated state in short; equal at the same index on every node."""
+    """A hash of the responding node's replicated state. All nodes have the same hash at the same index."""
 
     self: str
     index: Annotated[int, Meta(description="log index up to which it is applied")]
@@ -213,7 +219,7 @@ class DigestView(Struct, frozen=True, kw_only=True):
 
 
 class HealthView(Struct, frozen=True, kw_only=True):
-    """The responding node, in detail; a 200 says only that its process serves."""
+    """The health of the responding node. HTTP 200 means only that its process is up, so check ``status``."""
 
     status: Annotated[str, Meta(description="ok, or degraded with a reason")]
     reason: str
@@ -229,6 +235,8 @@ class HealthView(Struct, frozen=True, kw_only=True):
 
 
 class ReadyView(Struct, frozen=True):
+    """The response of a node that is ready to serve requests."""
+
     ready: bool
     node: str
     leader: str | None
@@ -243,7 +251,7 @@ def node_views(
     caller: Caller,
     now: float,
 ) -> NodeList:
-    """All registered nodes by name."""
+    """Build the list of all registered nodes, sorted by name."""
     used, loose = state.slots_used(), only_copies_by_node(state)
     return NodeList(
         [
@@ -275,10 +283,10 @@ def node_view(
     state: ClusterState,
     only_copies: Sequence[LooseFiles],
 ) -> NodeView:
-    """One of them."""
-    name, seen = node.name, _current(node, observed)
-    report = seen.report if seen else None
-    has = report.inventory if report else Inventory()
+    """Build the API representation of a node, omitting details of projects that the caller cannot see."""
+    name, observation = node.name, _current(node, observed)
+    report = observation.report if observation else None
+    inventory = report.inventory if report else Inventory()
     disk = report.fullest_disk if report else None
     return NodeView(
         name=name,
@@ -291,8 +299,8 @@ def node_view(
         role="voter" if name in raft.voters else "learner",
         leader=name == raft.leader,
         self=name == self_name,
-        connected=seen.connected if seen else False,
-        heartbeat_age_s=round(seen.age_s, 3) if seen else None,
+        connected=observation.connected if observation else False,
+        heartbeat_age_s=round(observation.age_s, 3) if observation else None,
         ready=report.ready if report else False,
         unfit=(report.unfit or report.broken) if report else "",
         unfit_for_adapters=report.unfit_for_adapters if report else "",
@@ -300,10 +308,10 @@ def node_view(
         drained=node.drained,
         set_aside=set_aside_view(node, caller),
         marks=_marks(node, caller, now),
-        labels=has.labels,
-        gpus=has.gpus,
-        packages=has.packages,
-        secrets=_secret_names(has, caller),
+        labels=inventory.labels,
+        gpus=inventory.gpus,
+        packages=inventory.packages,
+        secrets=_secret_names(inventory, caller),
         only_copies=len(only_copies),
         handing_over=is_handing_over(state, node, report, only_copies),
         draining=report.draining if report else node.status is NodeStatus.DRAINING,
@@ -324,39 +332,47 @@ def node_view(
 
 
 def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
-    """None unless the node is set aside for a project that the caller may see."""
+    """Describe why a node is set aside for projects visible to the caller, or return None if it is not."""
     failures = node.failures
     is_for_all = ALL_PROJECTS in failures.aside_for
-    projects = [one for one in failures.aside_for if is_for_all or caller.may(Role.READ, one)]
-    faulty_for = [one for one in failures.faulty_for if caller.may(Role.READ, one)]
+    projects = [
+        project for project in failures.aside_for if is_for_all or caller.may(Role.READ, project)
+    ]
+    faulty_for = [project for project in failures.faulty_for if caller.may(Role.READ, project)]
     if not projects:
         return _faulty_view(node, faulty_for) if faulty_for else _excluded_view(node, caller)
-    failed = (one for one in failures.failed_jobs if failures.is_aside_for(one.project))
-    jobs = [one.job_id for one in failed if caller.may(Role.READ, one.project)]
-    whom = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
-    which = f" ({named(jobs)})" if jobs else ""
+    failed = (failure for failure in failures.failed_jobs if failures.is_aside_for(failure.project))
+    jobs = [failure.job_id for failure in failed if caller.may(Role.READ, failure.project)]
+    scope = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
+    job_list = f" ({named(jobs)})" if jobs else ""
     reason = (
-        f"set aside{whom}: different jobs failed here and not on other nodes{which}. "
+        f"set aside{scope}: different jobs failed here and not on other nodes{job_list}. "
         f"'distroml drain {node.name} --undo' takes it back"
     )
-    projects += [one for one in faulty_for if not failures.is_aside_for(one)]
+    projects += [project for project in faulty_for if not failures.is_aside_for(project)]
     return SetAsideView(reason=reason, projects=projects, jobs=jobs)
 
 
 def _excluded_view(node: Node, caller: Caller) -> SetAsideView | None:
-    exclusions = [one for one in node.failures.exclusions if caller.may(Role.READ, one.project)]
+    exclusions = [
+        exclusion
+        for exclusion in node.failures.exclusions
+        if caller.may(Role.READ, exclusion.project)
+    ]
     if not exclusions:
         return None
-    whom = "; and ".join(map(describe_exclusion, exclusions))
+    scope = "; and ".join(map(describe_exclusion, exclusions))
     return SetAsideView(
-        reason=f"set aside {whom}. 'distroml drain {node.name} --undo' takes it back sooner",
-        projects=sorted({one.project for one in exclusions}),
-        jobs=list(dict.fromkeys(job_id for one in exclusions for job_id in one.job_ids)),
+        reason=f"set aside {scope}. 'distroml drain {node.name} --undo' takes it back sooner",
+        projects=sorted({exclusion.project for exclusion in exclusions}),
+        jobs=list(
+            dict.fromkeys(job_id for exclusion in exclusions for job_id in exclusion.job_ids)
+        ),
     )
 
 
 def describe_exclusion(exclusion: Exclusion) -> str:
-    """Say for whom a host is set aside, how long and why."""
+    """Describe for whom a host is set aside, for how long and why."""
     jobs = named(exclusion.job_ids)
     if exclusion.user is None:
         return f"for job {jobs} until that ends: it got wrong results here repeatedly"
@@ -365,12 +381,12 @@ def describe_exclusion(exclusion: Exclusion) -> str:
 
 
 def _faulty_view(node: Node, projects: list[str]) -> SetAsideView:
-    marks = (one for one in node.failures.marks if one.is_fault and one.project in projects)
-    jobs = list(dict.fromkeys(one.job_id for one in marks))
-    which = f" ({named(jobs)})" if jobs else ""
+    marks = (mark for mark in node.failures.marks if mark.is_fault and mark.project in projects)
+    jobs = list(dict.fromkeys(mark.job_id for mark in marks))
+    job_list = f" ({named(jobs)})" if jobs else ""
     reason = (
         f"set aside for project{'s'[: len(projects) > 1]} {', '.join(projects)}: it has given wrong results "
-        f"repeatedly{which}. 'distroml drain {node.name} --undo' takes it back"
+        f"repeatedly{job_list}. 'distroml drain {node.name} --undo' takes it back"
     )
     return SetAsideView(reason=reason, projects=projects, jobs=jobs)
 
@@ -378,26 +394,30 @@ def _faulty_view(node: Node, projects: list[str]) -> SetAsideView:
 def _marks(node: Node, caller: Caller, now: float) -> list[MarkView]:
     return [
         MarkView(
-            kind=one.kind,
-            job_id=one.job_id,
-            project=one.project,
-            gpu=one.gpu or None,
-            at=timestamp(one.at),
-            expires_at=timestamp(one.expires_at),
+            kind=mark.kind,
+            job_id=mark.job_id,
+            project=mark.project,
+            gpu=mark.gpu or None,
+            at=timestamp(mark.at),
+            expires_at=timestamp(mark.expires_at),
         )
-        for one in node.failures.marks_at(now)
-        if caller.may(Role.READ, one.project)
+        for mark in node.failures.marks_at(now)
+        if caller.may(Role.READ, mark.project)
     ]
 
 
-def _secret_names(has: Inventory, caller: Caller) -> dict[str, list[str]] | None:
-    if has.secrets is None:
+def _secret_names(inventory: Inventory, caller: Caller) -> dict[str, list[str]] | None:
+    if inventory.secrets is None:
         return None
-    return {one: list(names) for one, names in has.secrets.items() if caller.may(Role.READ, one)}
+    return {
+        project: list(names)
+        for project, names in inventory.secrets.items()
+        if caller.may(Role.READ, project)
+    }
 
 
 def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> WorkerList:
-    """Every worker process that agents report, by job, generation and rank."""
+    """List every worker process that agents report, sorted by job, generation and rank."""
     workers = []
     for name, node in observed.items():
         for fact in node.report.workers:
@@ -426,13 +446,13 @@ def worker_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> Wo
 
 
 def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) -> ResourcesView:
-    """Slots in total and by node."""
+    """Summarize the cluster's slots, in total and per node, with counts of jobs, workers and GPUs."""
     used = state.slots_used()
     nodes = []
     total = taken = 0
     for name, node in sorted(state.nodes.items()):
-        seen = _current(node, observed)
-        unfit = seen is not None and (seen.report.unfit or seen.report.broken)
+        observation = _current(node, observed)
+        unfit = observation is not None and (observation.report.unfit or observation.report.broken)
         serves = node.status is NodeStatus.ALIVE and not node.failures.is_aside_for(ALL_PROJECTS)
         offered = node.slots if serves and not unfit else 0
         busy = used.get(name, 0)
@@ -443,10 +463,12 @@ def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) ->
                 name=name,
                 status=node.status,
                 slots=Slots(total=offered, used=busy, free=max(0, offered - busy)),
-                memory_bytes=seen.report.memory_bytes if seen else None,
-                memory_limit_bytes=(seen.report.memory_limit_bytes or None) if seen else None,
-                cpu_percent=seen.report.cpu_percent if seen else None,
-                cpus=(seen.report.cpus or None) if seen else None,
+                memory_bytes=observation.report.memory_bytes if observation else None,
+                memory_limit_bytes=(observation.report.memory_limit_bytes or None)
+                if observation
+                else None,
+                cpu_percent=observation.report.cpu_percent if observation else None,
+                cpus=(observation.report.cpus or None) if observation else None,
             )
         )
     return ResourcesView(
@@ -470,7 +492,7 @@ def _gpu_counts(state: ClusterState) -> GpuCounts:
 
 
 def leader_view(state: ClusterState, raft: RaftView, self_name: str) -> LeaderView:
-    """The leader with the address of its API."""
+    """Build the API representation of the Raft leader, including the URL of its API."""
     node = state.nodes.get(raft.leader) if raft.leader else None
     return LeaderView(
         leader=raft.leader,
@@ -484,6 +506,8 @@ def leader_view(state: ClusterState, raft: RaftView, self_name: str) -> LeaderVi
 
 
 def _current(node: Node, observed: Mapping[str, ObservedNode]) -> ObservedNode | None:
-    """The node's last report, unless it is of an earlier incarnation."""
-    seen = observed.get(node.name)
-    return seen if seen and seen.report.incarnation >= node.incarnation else None
+    """Return the node's latest report, or None if there is none from its current incarnation."""
+    observation = observed.get(node.name)
+    return (
+        observation if observation and observation.report.incarnation >= node.incarnation else None
+    )

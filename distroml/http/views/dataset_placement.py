@@ -1,4 +1,4 @@
-"""Which host has which files of a dataset, as the API shows it."""
+"""API representations of the assignment of a dataset's files to hosts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class HostShare(Struct, frozen=True, kw_only=True):
-    """What one host has of a dataset."""
+    """The part of a dataset that is assigned to one host."""
 
     node: str
     files: int
@@ -23,7 +23,7 @@ class HostShare(Struct, frozen=True, kw_only=True):
 
 
 class PlacedFile(Struct, frozen=True, kw_only=True):
-    """One file on one host. With a job, only the chunks that are read there count."""
+    """A dataset file on one host. For a job, size and samples count only the chunks read on that host."""
 
     number: Annotated[int, Meta(description="from 0, in the order of the files' names")]
     name: str
@@ -45,7 +45,7 @@ class DatasetPlacement(Struct, frozen=True, kw_only=True):
 
 
 def host_shares(holdings: Mapping[str, Holding], nodes: Sequence[str]) -> list[HostShare]:
-    """``nodes`` has that of each logical shard, if there is a job."""
+    """Summarize each host's part of a dataset. For a job, ``nodes`` has the node of each logical shard."""
     shards_of: dict[str, list[int]] = {node: [] for node in holdings}
     for shard, node in enumerate(nodes):
         shards_of[node].append(shard)

@@ -1,4 +1,4 @@
-"""What the API shows of registered datasets and their tasks. Pure."""
+"""API representations of registered datasets and their tasks."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class DatasetView(Struct, frozen=True, kw_only=True):
 
 
 class FieldView(Struct, frozen=True):
-    """One field of the samples."""
+    """The name and type of one field of a dataset's samples."""
 
     name: str
     type: Annotated[str, Meta(description="for people, such as int64, string or image")]
 
 
 class FindingView(Struct, frozen=True):
-    """Something that was left out."""
+    """A file or sample that was skipped during indexing, with the reason."""
 
     file: str
     line: Annotated[int, Meta(description="from 1, or the number of a sample; 0: the whole file")]
@@ -57,7 +57,7 @@ class FindingView(Struct, frozen=True):
 
 
 class DatasetDetails(DatasetView, frozen=True, kw_only=True):
-    """A version with what its index says of it."""
+    """A dataset version with the fields, classes and warnings from its index."""
 
     fields: list[FieldView]
     classes: Annotated[
@@ -70,7 +70,7 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
 
 
 class TaskView(Struct, frozen=True, kw_only=True):
-    """The indexing, verifying or preparing of a dataset."""
+    """A task that indexes, verifies or prepares a dataset."""
 
     job_id: Annotated[
         str, Meta(description="of the job that does the work, and shows its progress")
@@ -88,7 +88,7 @@ class TaskView(Struct, frozen=True, kw_only=True):
 
 
 class DatasetList(Struct, frozen=True, kw_only=True):
-    """Versions by project, name and number; tasks that run or have ended lately, newest first."""
+    """Dataset versions, sorted by project, name and version, and running or recent tasks, newest first."""
 
     datasets: list[DatasetView]
     tasks: list[TaskView]
@@ -104,10 +104,12 @@ def dataset_view(version: DatasetVersion) -> DatasetView:
 
 def dataset_details(version: DatasetVersion, summary: Summary) -> DatasetDetails:
     return DatasetDetails(
-        fields=[FieldView(one.name, one.type) for one in summary.fields],
+        fields=[FieldView(field.name, field.type) for field in summary.fields],
         classes=summary.settings.get("classes")
-        or next((list(one.classes) for one in summary.fields if one.classes), []),
-        findings=[FindingView(one.file, one.line, one.reason) for one in summary.findings],
+        or next((list(field.classes) for field in summary.fields if field.classes), []),
+        findings=[
+            FindingView(finding.file, finding.line, finding.reason) for finding in summary.findings
+        ],
         warnings=summary.warnings,
         lanes=lanes_for(version.extent, shuffle=version.shuffle),
         **asdict(dataset_view(version)),

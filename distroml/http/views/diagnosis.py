@@ -1,4 +1,4 @@
-"""The checks of ``distroml doctor``: what is wrong with a cluster as one node knows it, and what to do. Pure."""
+"""The checks of ``distroml doctor``: pure functions that find a cluster's problems and suggest remedies."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from distroml.model.reports import ALL_NODES, Condition, DiskFact
 from distroml.security.renewal import TITLES, expiry, utc
 
 SILENT_S: Final = 10.0
-"""An older report no longer describes its node."""
+"""The age beyond which a node's report is considered stale."""
 LOW_SHARE: Final = 0.1
 CLOCK_S: Final = 2.0
-"""A report that is late looks like a clock that is behind, so less than this tells nothing."""
+"""The smallest clock skew that is reported. Below it, skew cannot be distinguished from a delayed report."""
 LEFTOVERS_SHARE: Final = 0.8
 BACKUP_AGE_S: Final = 7 * 86_400.0
 
@@ -41,7 +41,7 @@ Severity = Literal["error", "warning", "note"]
 
 
 class Finding(Struct, frozen=True):
-    """One thing that a check has found."""
+    """A problem found by a diagnostic check, with advice on how to resolve it."""
 
     severity: Annotated[
         Severity, Meta(description="error: something does not work; warning: it may soon not")
@@ -52,7 +52,7 @@ class Finding(Struct, frozen=True):
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
-    """The cluster as the responding node knows it, also without a leader."""
+    """The results of all diagnostic checks, as the responding node sees the cluster."""
 
     self: str
     leader: str | None
@@ -86,11 +86,14 @@ def diagnosis(
     now: float,
     caught_up: bool = True,
 ) -> Diagnosis:
-    """Run all checks. Reports decide who runs: without a leader, the statuses in the state are out of date."""
-    heard = {
-        node: seen
-        for node, seen in sorted(observed.items())
-        if seen.connected and seen.age_s <= SILENT_S
+    """Run all diagnostic checks on the cluster.
+
+    Recent reports determine which nodes are up, because the replicated statuses are stale when there is no leader.
+    """
+    reporting = {
+        node: observation
+        for node, observation in sorted(observed.items())
+        if observation.connected and observation.age_s <= SILENT_S
     }
     facts = _Facts(
         name=name,
@@ -99,14 +102,20 @@ def diagnosis(
         state=state,
         raft=raft,
         upgrade=cluster_view(state, observed, raft, differing),
-        heard=heard,
-        conditions={node: c for node, seen in heard.items() if (c := seen.report.condition)},
+        heard=reporting,
+        conditions={
+            node: c
+            for node, observation in reporting.items()
+            if (c := observation.report.condition)
+        },
     )
     return Diagnosis(
         self=name,
         leader=raft.leader,
-        urls={n: one.http for n, one in state.nodes.items() if one.status is not NodeStatus.LEFT},
-        heard=list(heard),
+        urls={
+            n: node.http for n, node in state.nodes.items() if node.status is not NodeStatus.LEFT
+        },
+        heard=list(reporting),
         checks={check: list(run(facts)) for check, run in _CHECKS.items()},
     )
 
@@ -139,11 +148,11 @@ def _voters(facts: _Facts) -> Iterator[Finding]:
             f"{len(voters)} voters survive no more failures than {len(voters) - 1}",
             "Add one with 'distroml voter add NODE', or remove one.",
         )
-    for one in facts.upgrade.differing:
+    for mismatch in facts.upgrade.differing:
         yield Finding(
             "error",
-            one.node,
-            f"its state differs from that of {facts.name} at entry {one.index}",
+            mismatch.node,
+            f"its state differs from that of {facts.name} at entry {mismatch.index}",
             "Follow 'If the states of nodes differ' in docs/upgrades.md.",
         )
 
@@ -197,28 +206,28 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
                 f"it is set aside for the jobs of {', '.join(projects)}, since it has given them wrong results",
                 f"'distroml node show {name}' has the incidents. Fix the host, then {undo}.",
             )
-    for name, seen in facts.heard.items():
-        if unfit := seen.report.unfit:
+    for name, observation in facts.heard.items():
+        if unfit := observation.report.unfit:
             yield Finding(
                 "error", name, f"it cannot start workers: {unfit}", "See its log for details."
             )
-        elif (why := seen.report.unfit_for_adapters) not in ("", SCRIPTS_ONLY):
+        elif (reason := observation.report.unfit_for_adapters) not in ("", SCRIPTS_ONLY):
             remedy = "Install a supported torch, or start it with --scripts-only."
-            yield Finding("warning", name, f"adapters need their own torch there: {why}", remedy)
-        if warning := seen.report.torch_warning:
+            yield Finding("warning", name, f"adapters need their own torch there: {reason}", remedy)
+        if warning := observation.report.torch_warning:
             yield Finding("warning", name, warning, "Restart it once torch is replaced.")
 
 
 def _gpus(facts: _Facts) -> Iterator[Finding]:
-    # The overview asks every few seconds, and there may be thousands of healthy ones.
+    # Skip healthy GPUs: there may be thousands, and the dashboard polls every few seconds.
     listed = gpu_list(facts.state, facts.heard, healthy=False)
     gpus = [gpu for gpu in listed.gpus if gpu.node in facts.heard]
     missing = {(gpu.node, gpu.uuid) for gpu in gpus if gpu.missing}
     present = [
         (name, gpu.uuid)
-        for name, one in sorted(facts.state.nodes.items())
+        for name, node in sorted(facts.state.nodes.items())
         if name in facts.heard
-        for gpu in one.gpus or ()
+        for gpu in node.gpus or ()
         if (name, gpu.uuid) not in missing
     ]
     counts = Counter(name for name, _ in present)
@@ -252,17 +261,17 @@ def _gpus(facts: _Facts) -> Iterator[Finding]:
 
 
 def _gpu_finding(gpu: GpuView) -> Finding | None:
-    which = f"GPU {gpu.index} ({gpu.uuid})"
+    label = f"GPU {gpu.index} ({gpu.uuid})"
     undrain = f"'distroml undrain {gpu.node} --gpu {gpu.uuid}'"
     if gpu.drained:
         return Finding(
-            "note", gpu.node, f"{which} is drained: {gpu.reason}", f"To use it again: {undrain}."
+            "note", gpu.node, f"{label} is drained: {gpu.reason}", f"To use it again: {undrain}."
         )
     if gpu.state is GpuState.QUARANTINED:
         advice = f"Reset or replace it, then {undrain}."
-        return Finding("warning", gpu.node, f"{which} is quarantined: {gpu.reason}", advice)
+        return Finding("warning", gpu.node, f"{label} is quarantined: {gpu.reason}", advice)
     if gpu.state is GpuState.SUSPECT:
-        return Finding("note", gpu.node, f"{which} is suspect: {gpu.reason}")
+        return Finding("note", gpu.node, f"{label} is suspect: {gpu.reason}")
     faults = (
         "the driver has lost it" if gpu.missing else "",
         "it had uncorrectable ECC errors" if gpu.ecc_errors else "",
@@ -270,20 +279,24 @@ def _gpu_finding(gpu: GpuView) -> Finding | None:
     )
     if fault := next(filter(None, faults), ""):
         advice = f"'distroml drain {gpu.node} --gpu {gpu.uuid}', then reset or replace it."
-        return Finding("warning", gpu.node, f"{which} is not out of use, although {fault}", advice)
+        return Finding("warning", gpu.node, f"{label} is not out of use, although {fault}", advice)
     return None
 
 
 def _pools(facts: _Facts) -> Iterator[Finding]:
     state = facts.state
-    labels = {name: seen.report.inventory.labels for name, seen in facts.heard.items()}
-    found = [one for pool in state.pools.values() for one in problems_of(state, pool, facts.now)]
-    for one in (*found, *unmanaged_hosts(state, labels)):
-        yield Finding(one.severity, one.host, one.problem, one.advice)
+    labels = {
+        name: observation.report.inventory.labels for name, observation in facts.heard.items()
+    }
+    problems = [
+        problem for pool in state.pools.values() for problem in problems_of(state, pool, facts.now)
+    ]
+    for problem in (*problems, *unmanaged_hosts(state, labels)):
+        yield Finding(problem.severity, problem.host, problem.problem, problem.advice)
 
 
 def _links(facts: _Facts) -> Iterator[Finding]:
-    for name, seen in facts.heard.items():
+    for name, observation in facts.heard.items():
         condition = facts.conditions.get(name, Condition())
         if unlinked := [peer for peer in condition.unlinked if peer in facts.heard]:
             yield Finding(
@@ -294,7 +307,7 @@ def _links(facts: _Facts) -> Iterator[Finding]:
             )
         if far := condition.too_far:
             yield Finding("warning", name, far.problem, far.advice)
-        if apart := seen.report.reach.apart:
+        if apart := observation.report.reach.apart:
             others = "any other node" if ALL_NODES in apart else ", ".join(apart)
             yield Finding(
                 "warning",
@@ -305,22 +318,26 @@ def _links(facts: _Facts) -> Iterator[Finding]:
 
 
 def _disks(facts: _Facts) -> Iterator[Finding]:
-    room = "Cancel or remove jobs, or delete other files there; see docs/operations/disks.md."
+    space_advice = (
+        "Cancel or remove jobs, or delete other files there; see docs/operations/disks.md."
+    )
     for name, condition in facts.conditions.items():
-        # The store is usually on the data directory's disk, which is then named once.
-        named = set()
+        # The store usually shares a disk with the data directory. Report that disk only once.
+        reported = set()
         for disk in condition.disks:
-            which = (disk.size_bytes, disk.inodes, bool(disk.trouble))
-            if which in named:
+            identity = (disk.size_bytes, disk.inodes, bool(disk.trouble))
+            if identity in reported:
                 continue
-            named.add(which)
+            reported.add(identity)
             if disk.trouble:
                 advice = (
-                    room if _shortage(disk) else "Mount or repair it; the node needs no restart."
+                    space_advice
+                    if _shortage(disk)
+                    else "Mount or repair it; the node needs no restart."
                 )
                 yield Finding("error", name, f"it gets no ranks: {disk.trouble}", advice)
             elif shortage := _shortage(disk):
-                yield Finding("warning", name, f"its {disk.use} disk has {shortage}", room)
+                yield Finding("warning", name, f"its {disk.use} disk has {shortage}", space_advice)
         broken = facts.heard[name].report.broken
         if broken and not any(disk.trouble for disk in condition.disks):
             yield Finding(
@@ -341,41 +358,46 @@ def _shortage(disk: DiskFact) -> str:
 
 def _certificates(facts: _Facts) -> Iterator[Finding]:
     renew = "Replace its files; see 'Renewing certificates and keys' in docs/security.md."
-    everyone = [(name, one) for name, c in facts.conditions.items() for one in c.credentials]
+    credentials = [
+        (name, credential) for name, c in facts.conditions.items() for credential in c.credentials
+    ]
     acceptors: dict[tuple[str, tuple[str, ...]], list[str]] = {}
-    for name, one in everyone:
-        acceptors.setdefault((one.use, one.accepted), []).append(name)
-    for name, one in everyone:
-        if one.expires_at is not None and (ends := expiry(one, facts.now)):
-            yield Finding("warning" if one.expires_at > facts.now else "error", name, ends, renew)
-        if one.refused and one.use != "links_ca":  # which is refused together with the certificate
-            problem = f"it keeps {TITLES[one.use]} that it had, since {one.refused}"
+    for name, credential in credentials:
+        acceptors.setdefault((credential.use, credential.accepted), []).append(name)
+    for name, credential in credentials:
+        if credential.expires_at is not None and (ends := expiry(credential, facts.now)):
+            yield Finding(
+                "warning" if credential.expires_at > facts.now else "error", name, ends, renew
+            )
+        # A rejected CA is reported together with its certificate.
+        if credential.refused and credential.use != "links_ca":
+            problem = f"it keeps {TITLES[credential.use]} that it had, since {credential.refused}"
             yield Finding("warning", name, problem, "Fix that before the node is restarted.")
         refusing = [
             other
             for (use, accepted), names in acceptors.items()
-            if use == one.use and one.shown and one.shown not in accepted
+            if use == credential.use and credential.shown and credential.shown not in accepted
             for other in names
         ]
         if refusing:
             yield Finding(
                 "error",
                 name,
-                f"{TITLES[one.use]} that it uses is unknown to {', '.join(sorted(refusing))}, so new connections fail",
+                f"{TITLES[credential.use]} that it uses is unknown to {', '.join(sorted(refusing))}, so new connections fail",
                 "Put both the old and the new one into that file on all nodes, and restart none until then.",
             )
 
 
 def _clocks(facts: _Facts) -> Iterator[Finding]:
     times = {
-        name: seen.report.at + seen.age_s + facts.conditions[name].clock_set_s
-        for name, seen in facts.heard.items()
+        name: observation.report.at + observation.age_s + facts.conditions[name].clock_set_s
+        for name, observation in facts.heard.items()
         if name in facts.conditions
     }
-    usual = statistics.median_low(times.values()) if times else 0.0
+    median = statistics.median_low(times.values()) if times else 0.0
     for name, time in times.items():
-        if abs(ahead_s := time - usual) > CLOCK_S:
-            other = next(other for other in times if times[other] == usual)
+        if abs(ahead_s := time - median) > CLOCK_S:
+            other = next(other for other in times if times[other] == median)
             yield Finding(
                 "warning",
                 name,
@@ -386,15 +408,17 @@ def _clocks(facts: _Facts) -> Iterator[Finding]:
 
 def _versions(facts: _Facts) -> Iterator[Finding]:
     upgrade = facts.upgrade
-    versions = sorted({seen.report.version or "unknown" for seen in facts.heard.values()})
+    versions = sorted(
+        {observation.report.version or "unknown" for observation in facts.heard.values()}
+    )
     if upgrade.level < upgrade.newest_level and facts.caught_up:
-        held = ", ".join(one.name for one in upgrade.nodes if one.holds_back)
+        blockers = ", ".join(node.name for node in upgrade.nodes if node.holds_back)
         yield Finding(
             "warning",
             None,
             f"the upgrade from level {upgrade.level} to {upgrade.newest_level} is not finished",
-            f"Upgrade or start {held}, then run 'distroml upgrade finish'."
-            if held
+            f"Upgrade or start {blockers}, then run 'distroml upgrade finish'."
+            if blockers
             else "Run 'distroml upgrade finish'.",
         )
     elif len(versions) > 1:
@@ -406,9 +430,9 @@ def _versions(facts: _Facts) -> Iterator[Finding]:
 
 
 def _loose_files(facts: _Facts) -> Iterator[Finding]:
-    for name, own in sorted(only_copies_by_node(facts.state).items()):
+    for name, only_copies in sorted(only_copies_by_node(facts.state).items()):
         listed = name if name in facts.state.nodes else None
-        yield Finding("warning", listed, *only_copy_warning(facts.state, own))
+        yield Finding("warning", listed, *only_copy_warning(facts.state, only_copies))
     for name, condition in facts.conditions.items():
         if condition.search and condition.search.problem:
             problem = f"it may have loose files that are not listed: {condition.search.problem}"
@@ -425,22 +449,22 @@ def _copies(facts: _Facts) -> Iterator[Finding]:
             "are dropped, and their files are no longer repaired or backed up",
             "Fetch what you need of 'distroml checkpoint leftovers', and run 'distroml checkpoint free'.",
         )
-    counted = facts.conditions.get(facts.raft.leader or "")
-    if counted is None:
+    leader_condition = facts.conditions.get(facts.raft.leader or "")
+    if leader_condition is None:
         yield Finding("note", None, "not checked: only a leader of this version counts them")
         return
-    if counted.files_lost:
+    if leader_condition.files_lost:
         yield Finding(
             "error",
             None,
-            f"files of checkpoints, code or scripts that are on no running node: {counted.files_lost}",
+            f"files of checkpoints, code or scripts that are on no running node: {leader_condition.files_lost}",
             "Start the nodes that are down, with their disks, and wipe none.",
         )
-    if counted.copies_missing:
+    if leader_condition.copies_missing:
         yield Finding(
             "warning",
             None,
-            f"missing copies of checkpoints, code or script files: {counted.copies_missing}",
+            f"missing copies of checkpoints, code or script files: {leader_condition.copies_missing}",
             "They are made within minutes if enough nodes have disk space. Do not remove a node until then.",
         )
 

@@ -1,4 +1,4 @@
-"""What the API shows of the files that a script wrote: a tree in, JSON shapes out. Pure."""
+"""API representations of the files that a script wrote, and path lookups in their tree."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.trees import SET_ASIDE, Entry, Tree, is_within
 
 MAX_LINKS = 40
-"""Most links followed in one path, as in Linux."""
+"""The maximum number of symbolic links followed in one path, as in Linux."""
 
 
 class JobFile(Struct, frozen=True, kw_only=True):
-    """A file, a link, or a directory: an empty one, or with ``folders`` one that stands for its contents."""
+    """A file, symbolic link or directory. Non-empty directories are listed only with ``folders=true``."""
 
     path: str
     type: Literal["file", "link", "directory"]
@@ -31,7 +31,7 @@ class JobFile(Struct, frozen=True, kw_only=True):
 
 
 class JobFileList(Struct, frozen=True, kw_only=True):
-    """A page of what is kept of a job's working directory, by path."""
+    """A page of the stored files of a job's working directory, sorted by path."""
 
     job_id: str
     files: list[JobFile]
@@ -47,7 +47,8 @@ class JobFileList(Struct, frozen=True, kw_only=True):
 
 
 def without_set_aside(tree: Tree) -> list[Entry]:
-    return [one for one in tree.entries if not is_within(one.path, SET_ASIDE)]
+    """Return the tree's entries, except files that restarts displaced."""
+    return [entry for entry in tree.entries if not is_within(entry.path, SET_ASIDE)]
 
 
 def file_list(
@@ -60,28 +61,28 @@ def file_list(
     search: str = "",
     folders: bool = False,
 ) -> JobFileList:
-    """What is at or below ``path``, starting after the path ``after``. The totals count all levels."""
+    """Return a page of the entries at or below ``path``, starting after ``after``. Totals include all levels."""
     path = "/".join(_parts(path))
-    found = _below(tree, path) if path else without_set_aside(tree)
-    if wanted := search.casefold():
-        found = [entry for entry in found if wanted in entry.path.casefold()]
-    rows, contents = _one_level(found, path) if folders else (found, {})
+    matches = _below(tree, path) if path else without_set_aside(tree)
+    if needle := search.casefold():
+        matches = [entry for entry in matches if needle in entry.path.casefold()]
+    rows, contents = _one_level(matches, path) if folders else (matches, {})
     rest = [entry for entry in rows if entry.path > after]
     return JobFileList(
         job_id=job_id,
         files=[_view(entry, len(contents.get(entry.path, ()))) for entry in rest[:limit]],
-        total_files=len(found),
-        size_bytes=sum(entry.size_bytes for entry in found),
+        total_files=len(matches),
+        size_bytes=sum(entry.size_bytes for entry in matches),
         next_cursor=rest[limit - 1].path if len(rest) > limit else None,
         set_aside=[] if path else [_view(entry) for entry in _below(tree, SET_ASIDE)[:limit]],
     )
 
 
 def file_at(job_id: str, tree: Tree, path: str) -> Entry:
-    """The file that a path leads to, through links that stay in the tree.
+    """Return the file at a path, following symbolic links that stay within the tree.
 
     Raises:
-        NotFound: says what is there instead.
+        NotFound: the path does not lead to a file; the message explains why.
     """
     entries = {entry.path: entry for entry in tree.entries}
     resolved = _resolved(entries, path)
@@ -98,23 +99,23 @@ def file_at(job_id: str, tree: Tree, path: str) -> Entry:
 
 
 def _resolved(entries: dict[str, Entry], path: str) -> str | None:
-    done: list[str] = []
-    left, links = _parts(path), 0
-    while left:
-        part = left.pop(0)
-        entry = entries.get("/".join([*done, part]))
+    resolved: list[str] = []
+    remaining, links = _parts(path), 0
+    while remaining:
+        part = remaining.pop(0)
+        entry = entries.get("/".join([*resolved, part]))
         if entry is not None and entry.link:
             links += 1
             if links > MAX_LINKS or entry.link.startswith("/"):
                 return None
-            left[:0] = _parts(entry.link)
+            remaining[:0] = _parts(entry.link)
         elif part != "..":
-            done.append(part)
-        elif done:
-            done.pop()
+            resolved.append(part)
+        elif resolved:
+            resolved.pop()
         else:
             return None
-    return "/".join(done)
+    return "/".join(resolved)
 
 
 def _parts(path: str) -> list[str]:
@@ -123,11 +124,11 @@ def _parts(path: str) -> list[str]:
 
 def _below(tree: Tree, path: str) -> list[Entry]:
     inside = f"{path}/" if path else ""
-    return [one for one in tree.entries if one.path == path or one.path.startswith(inside)]
+    return [entry for entry in tree.entries if entry.path == path or entry.path.startswith(inside)]
 
 
 def _one_level(entries: list[Entry], path: str) -> tuple[list[Entry], dict[str, list[Entry]]]:
-    """What is directly in ``path``, with each directory as one entry; and what those contain."""
+    """Return the direct children of ``path``, with one entry per directory, and each directory's contents."""
     start = len(path) + 1 if path else 0
     rows: dict[str, Entry] = {}
     contents: dict[str, list[Entry]] = defaultdict(list)
@@ -142,7 +143,7 @@ def _one_level(entries: list[Entry], path: str) -> tuple[list[Entry], dict[str, 
             size_bytes=sum(entry.size_bytes for entry in inside),
             modified_ns=max(entry.modified_ns for entry in inside),
         )
-    return [rows[one] for one in sorted(rows)], contents
+    return [rows[child] for child in sorted(rows)], contents
 
 
 def _view(entry: Entry, contains: int = 0) -> JobFile:

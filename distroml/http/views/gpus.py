@@ -1,4 +1,4 @@
-"""What the API shows of GPUs: what the log says of each, who has it, and its latest sample. Pure."""
+"""API representations of GPUs, combining their replicated state, their jobs and their latest measurements."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import Gpu, GpuReadings, GpuSample, GpuState
 
 MAX_REPORT_AGE_S: Final = 10.0
-"""An older report no longer describes its node's GPUs."""
+"""The age beyond which the GPU measurements in a node's report are ignored."""
 
 
 class GpuView(Struct, frozen=True, kw_only=True):
-    """One GPU, or MIG instance. Measurements are null where the driver or the node does not tell them."""
+    """A GPU or MIG instance. Measurements that the driver or the node does not report are null."""
 
     node: str
     index: Annotated[int, Meta(description="as nvidia-smi counts; of a MIG instance, its GPU's")]
@@ -56,6 +56,8 @@ class GpuNodeView(Struct, frozen=True, kw_only=True):
 
 
 class GpuList(Struct, frozen=True):
+    """All GPUs, sorted by node and index, and the GPU drivers of their nodes."""
+
     gpus: list[GpuView]
     nodes: list[GpuNodeView]
 
@@ -67,11 +69,11 @@ def gpu_list(
     only: str | None = None,
     healthy: bool = True,
 ) -> GpuList:
-    """By node and index.
+    """List the cluster's GPUs, sorted by node and index.
 
     Args:
-        only: the name of a node, whose GPUs are wanted.
-        healthy: False leaves out the GPUs of which neither the log nor the driver says anything bad.
+        only: list only the GPUs of the node with this name.
+        healthy: if False, omit the GPUs that are usable and have no fault reported by the driver.
     """
     gpus: list[GpuView] = []
     nodes = []
@@ -79,8 +81,8 @@ def gpu_list(
     for name, node in sorted(state.nodes.items()):
         if only not in (None, name):
             continue
-        seen = _current(node, observed)
-        readings = (seen.report.gpus if seen else None) or GpuReadings()
+        observation = _current(node, observed)
+        readings = (observation.report.gpus if observation else None) or GpuReadings()
         faulty = {s.uuid for s in readings.samples if s.lost or s.ecc_errors or s.recovery_action}
         for gpu in node.gpus or ():
             if not healthy and gpu.is_usable and gpu.uuid not in faulty:
@@ -88,7 +90,7 @@ def gpu_list(
             user = used.get((name, gpu.uuid))
             job = state.jobs.get(user) if user else None
             gpus.append(_view(node, gpu, readings.sample(gpu.uuid), job, in_use=user is not None))
-        problem = readings.problem or (_unlisted(state, node, seen) if seen else "")
+        problem = readings.problem or (_unlisted(state, node, observation) if observation else "")
         if node.gpus or readings.samples or problem:
             nodes.append(
                 GpuNodeView(
@@ -104,15 +106,15 @@ def gpu_list(
 
 
 def _current(node: Node, observed: Mapping[str, ObservedNode]) -> ObservedNode | None:
-    seen = observed.get(node.name)
-    if seen is None or node.status in GONE or seen.age_s > MAX_REPORT_AGE_S:
+    observation = observed.get(node.name)
+    if observation is None or node.status in GONE or observation.age_s > MAX_REPORT_AGE_S:
         return None
-    return seen if seen.report.incarnation >= node.incarnation else None
+    return observation if observation.report.incarnation >= node.incarnation else None
 
 
-def _unlisted(state: ClusterState, node: Node, seen: ObservedNode) -> str:
-    """Why the scheduler cannot assign or watch the GPUs that a node has."""
-    report = seen.report
+def _unlisted(state: ClusterState, node: Node, observation: ObservedNode) -> str:
+    """Return why the scheduler cannot assign or monitor a node's GPUs, or an empty string."""
+    report = observation.report
     has_gpus = report.inventory.gpus or any(not gpu.missing for gpu in node.gpus or ())
     if not has_gpus or not node.slots:
         return ""
@@ -153,7 +155,7 @@ def _view(
 
 
 def _rank_on(job: Job, node: str, uuid: str) -> int | None:
-    """During a planned change, that of the generation which still trains."""
+    """Return the job's rank on a GPU. During a planned change, the generation that still trains takes precedence."""
     for generation in filter(None, (job.outgoing, job.generation)):
         for member in generation.members:
             if member.node == node and generation.gpu_of(member) == uuid:

@@ -1,4 +1,4 @@
-"""What the API shows of a job's failures and recoveries. Pure."""
+"""API representations of a job's failures and recoveries."""
 
 from __future__ import annotations
 
@@ -47,29 +47,31 @@ class IncidentView(Struct, frozen=True, kw_only=True):
 
 
 class IncidentList(Struct, frozen=True):
+    """A job's incidents, oldest first."""
+
     job_id: str
     incidents: list[IncidentView]
 
 
-def incident_view(one: Incident) -> IncidentView:
-    """One failure with its recovery so far."""
+def incident_view(incident: Incident) -> IncidentView:
+    """Build the API representation of an incident, including the progress of its recovery."""
     return IncidentView(
-        number=one.number,
-        generation=one.generation,
-        next_generation=one.next_generation,
-        reason=one.reason,
-        cause=one.cause,
-        collateral=list(one.collateral),
-        observed_at=timestamp(one.observed_at),
-        decided_at=timestamp(one.decided_at),
-        formed_at=timestamp_or_none(one.formed_at),
-        recovered_at=timestamp_or_none(one.recovered_at),
-        first_step_at=timestamp_or_none(one.first_step_at),
-        highest_step=one.highest_step,
-        resume_step=one.resume_step,
-        steps_lost=one.steps_lost,
-        source=one.source,
-        phases_ms=one.phases_ms,
-        remedy=one.remedy,
-        ends_generation=one.ends_generation,
+        number=incident.number,
+        generation=incident.generation,
+        next_generation=incident.next_generation,
+        reason=incident.reason,
+        cause=incident.cause,
+        collateral=list(incident.collateral),
+        observed_at=timestamp(incident.observed_at),
+        decided_at=timestamp(incident.decided_at),
+        formed_at=timestamp_or_none(incident.formed_at),
+        recovered_at=timestamp_or_none(incident.recovered_at),
+        first_step_at=timestamp_or_none(incident.first_step_at),
+        highest_step=incident.highest_step,
+        resume_step=incident.resume_step,
+        steps_lost=incident.steps_lost,
+        source=incident.source,
+        phases_ms=incident.phases_ms,
+        remedy=incident.remedy,
+        ends_generation=incident.ends_generation,
     )

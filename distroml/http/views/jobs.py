@@ -1,9 +1,8 @@
-"""What the API shows of jobs: replicated state and observed facts in, JSON shapes out. Pure.
+"""API representations of jobs, built from the replicated state and the workers' reports.
 
-Position and workers come from the reports of the current generation; where there are none (queued,
-between generations) from the newest committed checkpoint. An ended job shows nothing that only its
-processes knew, so it looks the same once all nodes were restarted. Times are RFC 3339 strings in
-UTC with milliseconds.
+Progress and workers come from the reports of the current generation. Without reports (while queued or between
+generations), progress comes from the newest committed checkpoint. A finished job shows nothing that only its processes
+knew, so it looks the same after all nodes restart. Times are RFC 3339 strings in UTC with milliseconds.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ OUTCOME_MEANING = (
 )
 
 Metrics = Mapping[str, float | None]
-"""By name. NaN and infinities are written as null."""
+"""Metric values by name. NaN and infinities are serialized as null."""
 NotFinite = Annotated[
     dict[str, str],
     Meta(
@@ -90,7 +89,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
 
 
 class GenerationView(Struct, frozen=True, kw_only=True):
-    """The fixed set of ranks a run has now."""
+    """A generation: one fixed set of ranks of a run. Every failure or resize starts a new generation."""
 
     number: int
     reason: str
@@ -117,7 +116,7 @@ VerifiedStep = Annotated[
 
 
 class CheckpointSummary(Struct, frozen=True, kw_only=True):
-    """Committed checkpoints in short."""
+    """A summary of a job's committed checkpoints."""
 
     count: int
     newest_step: int | None
@@ -126,7 +125,7 @@ class CheckpointSummary(Struct, frozen=True, kw_only=True):
 
 
 class PlatformView(Struct, frozen=True, kw_only=True):
-    """What some ranks of a run computed with."""
+    """The hardware and software on which some ranks of a run computed, and the steps for which they did."""
 
     processor: str
     instructions: Annotated[str, Meta(description="the vector instructions that torch used")]
@@ -139,7 +138,7 @@ class PlatformView(Struct, frozen=True, kw_only=True):
 
 
 class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """What a finished run left behind."""
+    """The result of a finished run: its final step, metrics, checkpoint and digests."""
 
     state_digest: Annotated[
         str,
@@ -179,7 +178,7 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class TrackerView(Struct, frozen=True, kw_only=True):
-    """How far an experiment tracker has followed the job."""
+    """The progress of exporting a job to an experiment tracker, such as MLflow."""
 
     status: tracking.TrackerStatus
     link: Annotated[str | None, Meta(description="of the run; null until it is made")]
@@ -190,7 +189,7 @@ class TrackerView(Struct, frozen=True, kw_only=True):
 
 
 class UnstoredView(Struct, frozen=True, kw_only=True):
-    """Something that a job has written and that is not stored."""
+    """Output of a job, either files or a checkpoint, that is not durably stored."""
 
     node: Annotated[str | None, Meta(description="that has the files; null for a checkpoint")]
     kind: Annotated[str, Meta(description=f"{', '.join(UnstoredKind)}; more may be added")]
@@ -199,7 +198,7 @@ class UnstoredView(Struct, frozen=True, kw_only=True):
 
 
 class JobView(Struct, frozen=True, kw_only=True):
-    """A job with its run as it stands."""
+    """A job with its specification and the current state of its run."""
 
     job_id: str
     run_id: str
@@ -308,13 +307,13 @@ class JobList(Struct, frozen=True):
 
 
 def timestamp(at: float) -> str:
-    """Unix seconds as RFC 3339 in UTC with milliseconds."""
+    """Format a Unix time as RFC 3339 in UTC with milliseconds."""
     text = datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
 def facts_of(observed: Mapping[str, ObservedNode]) -> Facts:
-    """All worker facts by (job, generation, rank, node)."""
+    """Index the workers in all nodes' reports by job id, generation, rank and node."""
     return {
         (fact.job_id, fact.generation, fact.rank, name): fact
         for name, node in observed.items()
@@ -323,12 +322,12 @@ def facts_of(observed: Mapping[str, ObservedNode]) -> Facts:
 
 
 def skipped_steps(job: Job) -> Ranges:
-    """What its specification and its anomalies leave out."""
+    """Return the ranges of steps that a job skips, as set in its specification or after anomalies."""
     return merged((*given_skips(job.spec), *job.health.run.skips))
 
 
 def audits_everything(job: Job) -> bool:
-    """Whether its ranks do so now because of a faulty host."""
+    """Return whether the job currently audits every step because it runs on a faulty host."""
     health = job.at_work.health if job.at_work and job.status in ASSIGNED else None
     return health is not None and health.audits_all
 
@@ -341,16 +340,16 @@ def job_view(
     waiting: Callable[[], Mapping[str, str]] = dict,
     level: int = levels.NEWEST,
 ) -> JobView:
-    """The full body of one job.
+    """Build the API representation of a job.
 
     Args:
-        facts: see ``facts_of``.
-        newest: what history has of it.
-        now: Unix seconds.
+        facts: the workers' reports, from ``facts_of``.
+        newest: the job's latest metrics from the history.
+        now: the current Unix time.
         waiting: returns the reasons of waiting jobs, by id; called only if this job is waiting.
-        level: the cluster's.
+        level: the cluster's feature level.
     """
-    saved, labels, span = job.newest_checkpoint(), job.labels, job.span_context
+    checkpoint, labels, span = job.newest_checkpoint(), job.labels, job.span_context
     created_at = timestamp(job.created_at)
     return JobView(
         job_id=job.job_id,
@@ -376,8 +375,8 @@ def job_view(
         current_generation=_generation_view(job.generation),
         checkpoints=CheckpointSummary(
             count=len(job.checkpoints),
-            newest_step=saved.step if saved else None,
-            newest_finite=saved.finite if saved else None,
+            newest_step=checkpoint.step if checkpoint else None,
+            newest_finite=checkpoint.finite if checkpoint else None,
             verified_step=verified_step(job),
         ),
         incidents=job.incident_count,
@@ -385,19 +384,19 @@ def job_view(
         skipped_steps=[list(pair) for pair in skipped_steps(job)],
         audits_all=audits_everything(job),
         result=_result_view(job),
-        trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
+        trackers={name: _tracker_view(progress) for name, progress in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
         layout=layout_view(job),
         datasets=pin_views(job),
         has_files=job.folder is not None,
         unstored=[
             UnstoredView(
-                node=one.node or None,
-                kind=one.kind.value,
-                message=one.text,
-                since=timestamp(one.since),
+                node=output.node or None,
+                kind=output.kind.value,
+                message=output.text,
+                since=timestamp(output.since),
             )
-            for one in job.unstored
+            for output in job.unstored
         ],
         arithmetic=None if job.started_at is None or job.spec.script else job.arithmetic,
         spec=job.spec,
@@ -406,40 +405,40 @@ def job_view(
 
 
 def verified_step(job: Job) -> int | None:
-    """That of its last verified state."""
+    """Return the step of the job's last verified checkpoint, to which a failed audit would roll back."""
     verified = job.verified_checkpoint()
     return verified.step if verified else None
 
 
 def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) -> Progress:
-    """With the arguments of ``job_view``."""
-    mine = positions.facts_of_job(job, facts)
+    """Compute the fields of a ``JobView`` that depend on reports and metrics. ``job_view`` explains the arguments."""
+    job_facts = positions.facts_of_job(job, facts)
     step, epoch = (
-        positions.at_end(job, newest, level) if job.terminal else positions.present(job, mine)
+        positions.at_end(job, newest, level) if job.terminal else positions.present(job, job_facts)
     )
-    total = job.total_steps or next((f.total_steps for f in mine if f.total_steps), None)
+    total = job.total_steps or next((f.total_steps for f in job_facts if f.total_steps), None)
     metrics = with_result(job, newest.values)
     return {
         "step": step,
         "total_steps": total,
         "epoch": epoch,
-        "eta_s": positions.eta_s(job, mine, step, total, now),
+        "eta_s": positions.eta_s(job, job_facts, step, total, now),
         "workers": _workers(job, facts),
         "metrics": metrics,
         "not_finite": not_finite(metrics),
         "not_finite_step": job.not_finite_step
-        or (None if job.terminal else first_not_finite(mine)),
-        "protection": protection_of(job, mine),
+        or (None if job.terminal else first_not_finite(job_facts)),
+        "protection": protection_of(job, job_facts),
     }
 
 
 def with_result(job: Job, metrics: Mapping[str, float]) -> dict[str, float]:
-    """Newest values from history; those of the job's result take their place once there is one."""
+    """Merge a job's latest metrics with those of its result, which take precedence."""
     return {**metrics, **(job.result.metrics if job.result else {})}
 
 
 def not_finite(metrics: Mapping[str, float]) -> dict[str, str]:
-    """The names, as JavaScript spells them, of the values that JSON can only show as null."""
+    """Map each non-finite metric to "NaN", "Infinity" or "-Infinity", since JSON shows its value as null."""
     return {
         name: "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
         for name, value in metrics.items()
@@ -448,12 +447,12 @@ def not_finite(metrics: Mapping[str, float]) -> dict[str, str]:
 
 
 def step_of(job: Job, facts: Facts) -> int:
-    """Steps that an active job has completed, as ``JobView.step``."""
+    """Return the number of steps that an active job has completed, as shown in ``JobView.step``."""
     return positions.present(job, positions.facts_of_job(job, facts))[0]
 
 
 def pid_of(job: Job | None, fact: WorkerFact) -> int | None:
-    """The process that people know as the rank."""
+    """Return the pid to show for a rank: the script's in a script job, otherwise the worker's."""
     return fact.program_pid if job is not None and job.spec.script else fact.pid
 
 
@@ -490,64 +489,64 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
     return views
 
 
-def _generation_view(one: Generation | None) -> GenerationView | None:
-    if one is None:
+def _generation_view(generation: Generation | None) -> GenerationView | None:
+    if generation is None:
         return None
     return GenerationView(
-        number=one.number,
-        reason=one.reason,
-        formed_at=timestamp(one.formed_at),
-        running_at=timestamp_or_none(one.running_at),
-        resume_step=one.resume_step,
-        checkpoint_step=one.checkpoint_step,
-        world_size=len(one.members),
-        planned=one.planned,
-        joining=list(one.joining),
-        spares=[spare.node for spare in one.spares],
+        number=generation.number,
+        reason=generation.reason,
+        formed_at=timestamp(generation.formed_at),
+        running_at=timestamp_or_none(generation.running_at),
+        resume_step=generation.resume_step,
+        checkpoint_step=generation.checkpoint_step,
+        world_size=len(generation.members),
+        planned=generation.planned,
+        joining=list(generation.joining),
+        spares=[spare.node for spare in generation.spares],
     )
 
 
 def _result_view(job: Job) -> ResultView | None:
-    one = job.result
-    if one is None:
+    result = job.result
+    if result is None:
         return None
     has_gpus = job.spec.script is None and job.spec.backend == "nccl"
     return ResultView(
-        state_digest=one.state_digest,
-        sample_digest=one.sample_digest,
-        step=one.step,
-        epoch=one.epoch,
-        metrics=one.metrics,
-        not_finite=not_finite(one.metrics),
-        checkpoint_step=one.checkpoint_step,
-        duration_s=one.duration_s,
+        state_digest=result.state_digest,
+        sample_digest=result.sample_digest,
+        step=result.step,
+        epoch=result.epoch,
+        metrics=result.metrics,
+        not_finite=not_finite(result.metrics),
+        checkpoint_step=result.checkpoint_step,
+        duration_s=result.duration_s,
         platforms=[
             PlatformView(
                 **structs.asdict(use.platform),
                 first_step=use.first_step,
-                last_step=use.last_step or one.step,
+                last_step=use.last_step or result.step,
             )
-            for use in one.platforms
+            for use in result.platforms
         ],
-        not_finite_step=one.not_finite_step,
-        skipped_steps=[list(pair) for pair in one.skipped_steps],
+        not_finite_step=result.not_finite_step,
+        skipped_steps=[list(pair) for pair in result.skipped_steps],
         deterministic_kernels=refuses_nondeterminism(job.spec, job.arithmetic)
         if has_gpus
         else None,
     )
 
 
-def _tracker_view(one: tracking.Progress) -> TrackerView:
+def _tracker_view(progress: tracking.Progress) -> TrackerView:
     return TrackerView(
-        status=one.status,
-        link=one.link or None,
-        step=one.step,
-        incomplete=one.incomplete,
-        last_error=one.error or None,
-        last_error_at=timestamp_or_none(one.error_at),
+        status=progress.status,
+        link=progress.link or None,
+        step=progress.step,
+        incomplete=progress.incomplete,
+        last_error=progress.error or None,
+        last_error_at=timestamp_or_none(progress.error_at),
     )
 
 
 def timestamp_or_none(at: float | None) -> str | None:
-    """As ``timestamp``, for a time that may not have come."""
+    """Format an optional Unix time as RFC 3339, passing None through."""
     return None if at is None else timestamp(at)

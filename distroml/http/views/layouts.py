@@ -1,4 +1,4 @@
-"""How a job's state is spread over its ranks, as the API shows it."""
+"""The API representation of how a job's state is distributed over its ranks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from distroml.spec.strategies import MESH_AXES
 
 
 class LayoutView(Struct, frozen=True, kw_only=True):
-    """A job's strategy, and who holds which piece of its state."""
+    """A job's parallelism strategy, and the ranks that hold each piece of its state."""
 
     strategy: str
     compression: Annotated[str | None, Meta(description="the method in use")]
@@ -32,7 +32,7 @@ class LayoutView(Struct, frozen=True, kw_only=True):
 
 
 def layout_view(job: Job) -> LayoutView | None:
-    """None for data_parallel without compression."""
+    """Describe how a job's state is distributed, or return None for ``data_parallel`` without compression."""
     spec, kind = job.spec, job.spec.distributed.kind
     if kind == "data_parallel" and spec.compression.codec is None:
         return None

@@ -1,4 +1,4 @@
-"""One node in detail, and its load over time. Pure."""
+"""API representations of a node's details and load history."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from distroml.security.renewal import TITLES, expiry
 MAX_INCIDENTS: Final = 50
 MAX_REASON_BYTES: Final = 400
 GAP_INTERVALS: Final = 2.5
-"""Points that are further apart are not joined."""
+"""The distance between samples, in sampling intervals, beyond which the history shows a gap."""
 
 
 class CertificateView(Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ class CertificateView(Struct, frozen=True, kw_only=True):
 
 
 class NodeIncident(Struct, frozen=True, kw_only=True):
-    """A failure of a job that began on a node."""
+    """A job failure that originated on a node."""
 
     job_id: str
     job_name: str
@@ -54,7 +54,7 @@ class NodeIncident(Struct, frozen=True, kw_only=True):
 
 
 class NodeDetail(Struct, frozen=True, kw_only=True):
-    """One node. What it reports is as last heard: see ``node.heartbeat_age_s``."""
+    """The details of one node. Measured values come from its latest report, whose age is ``node.heartbeat_age_s``."""
 
     node: NodeView
     disks: list[DiskFact]
@@ -79,7 +79,7 @@ _Percents = Annotated[list[float | None], Meta(description="null: not reported")
 
 
 class GpuHistory(Struct, frozen=True, kw_only=True):
-    """The load of one GPU, at the times of its node's history. Null is what the driver has not told."""
+    """The load of one GPU at each time in its node's history. Values that the driver did not report are null."""
 
     uuid: str
     index: int
@@ -88,7 +88,7 @@ class GpuHistory(Struct, frozen=True, kw_only=True):
 
 
 class NodeHistory(Struct, frozen=True, kw_only=True):
-    """A node's load in columns, the oldest first. A point that is all null marks a time without reports."""
+    """A node's load as parallel arrays, oldest first. A point whose values are all null marks a gap in reports."""
 
     node: str
     recorded_by: Annotated[str, Meta(description="the responding node, which keeps it in memory")]
@@ -113,32 +113,37 @@ def node_detail(
     now: float,
     found: Diagnosis | None,
 ) -> NodeDetail:
-    """Of a registered node. ``found`` is None for a caller who may not see the diagnosis."""
+    """Build the detailed view of a registered node. ``found`` is the diagnosis, if the caller may see it."""
     node = state.nodes[name]
     used, loose = state.slots_used().get(name, 0), list(only_copies(state, name).values())
     view = node_view(
         node, observed, raft, self_name, caller, used, now, state=state, only_copies=loose
     )
-    seen = {name: observed[name]} if view.heartbeat_age_s is not None else {}
-    condition = (seen[name].report.condition if seen else None) or Condition()
-    gpus = gpu_list(state, seen, only=name)
-    began_here = [
-        (job, one)
+    observations = {name: observed[name]} if view.heartbeat_age_s is not None else {}
+    condition = (observations[name].report.condition if observations else None) or Condition()
+    gpus = gpu_list(state, observations, only=name)
+    incidents = [
+        (job, incident)
         for job in state.jobs.values()
-        for one in job.all_incidents
-        if one.cause.node == name
+        for incident in job.all_incidents
+        if incident.cause.node == name
     ]
-    newest = heapq.nlargest(MAX_INCIDENTS, began_here, key=lambda pair: pair[1].observed_at)
+    newest = heapq.nlargest(MAX_INCIDENTS, incidents, key=lambda pair: pair[1].observed_at)
     return NodeDetail(
         node=view,
         disks=list(condition.disks),
         gpus=gpus.gpus,
         driver=next(iter(gpus.nodes), None),
-        workers=worker_list(state, seen).workers,
-        incidents=[_incident(job, one) for job, one in newest],
-        incident_count=len(began_here),
+        workers=worker_list(state, observations).workers,
+        incidents=[_incident(job, incident) for job, incident in newest],
+        incident_count=len(incidents),
         certificates=_certificates(condition, now) if found else None,
-        findings=[one for some in found.checks.values() for one in some if one.node == name]
+        findings=[
+            finding
+            for findings in found.checks.values()
+            for finding in findings
+            if finding.node == name
+        ]
         if found
         else None,
     )
@@ -147,27 +152,27 @@ def node_detail(
 def _certificates(condition: Condition, now: float) -> list[CertificateView]:
     return [
         CertificateView(
-            use=one.use,
-            title=TITLES[one.use],
-            expires_at=timestamp(one.expires_at),
-            ends_soon=bool(expiry(one, now)),
+            use=credential.use,
+            title=TITLES[credential.use],
+            expires_at=timestamp(credential.expires_at),
+            ends_soon=bool(expiry(credential, now)),
         )
-        for one in condition.credentials
-        if one.expires_at is not None
+        for credential in condition.credentials
+        if credential.expires_at is not None
     ]
 
 
-def _incident(job: Job, one: Incident) -> NodeIncident:
+def _incident(job: Job, incident: Incident) -> NodeIncident:
     return NodeIncident(
         job_id=job.job_id,
         job_name=job.name,
         project=job.project,
-        number=one.number,
-        kind=one.cause.kind,
-        rank=one.cause.rank,
-        reason=shortened(one.reason, MAX_REASON_BYTES),
-        observed_at=timestamp(one.observed_at),
-        steps_lost=one.steps_lost,
+        number=incident.number,
+        kind=incident.cause.kind,
+        rank=incident.cause.rank,
+        reason=shortened(incident.reason, MAX_REASON_BYTES),
+        observed_at=timestamp(incident.observed_at),
+        steps_lost=incident.steps_lost,
     )
 
 
@@ -181,36 +186,40 @@ def node_history(
     began_s: float,
     zero: float,
 ) -> NodeHistory:
-    """``zero`` is the Unix time at which the monotonic clock of ``loads`` and ``began_s`` showed 0."""
+    """Convert a node's load samples to their API representation, marking gaps with null points.
+
+    ``zero`` is the Unix time at which the monotonic clock of ``loads`` and ``began_s`` read 0.
+    """
     points: list[Load] = []
-    for one in loads:
-        if points and one.at_s - points[-1].at_s > GAP_INTERVALS * interval_s:
+    for load in loads:
+        if points and load.at_s - points[-1].at_s > GAP_INTERVALS * interval_s:
             points.append(
                 Load(points[-1].at_s + interval_s, math.nan, math.nan, math.nan, math.nan)
             )
-        points.append(one)
+        points.append(load)
     return NodeHistory(
         node=name,
         recorded_by=recorded_by,
         recorded_since=timestamp(zero + began_s),
         interval_s=interval_s,
-        at=[round(zero + one.at_s, 1) for one in points],
-        cpu_percent=[_known(one.cpu_percent) for one in points],
-        memory_percent=[_known(one.memory_percent) for one in points],
-        disk_percent=[_known(one.disk_percent) for one in points],
-        slots_used=[_known(one.ranks) for one in points],
+        at=[round(zero + point.at_s, 1) for point in points],
+        cpu_percent=[_known(point.cpu_percent) for point in points],
+        memory_percent=[_known(point.memory_percent) for point in points],
+        disk_percent=[_known(point.disk_percent) for point in points],
+        slots_used=[_known(point.ranks) for point in points],
         gpus=[_gpu_history(gpu, points) for gpu in gpus],
     )
 
 
 def _gpu_history(gpu: Gpu, points: Sequence[Load]) -> GpuHistory:
-    loads = [one.gpus.get(gpu.uuid) or GpuLoad() for one in points]
+    loads = [point.gpus.get(gpu.uuid) or GpuLoad() for point in points]
     return GpuHistory(
         uuid=gpu.uuid,
         index=gpu.device.index,
-        utilization_percent=[_known(one.utilization_percent) for one in loads],
+        utilization_percent=[_known(load.utilization_percent) for load in loads],
         memory_used_bytes=[
-            None if math.isnan(one.memory_gib) else round(one.memory_gib * 2**30) for one in loads
+            None if math.isnan(load.memory_gib) else round(load.memory_gib * 2**30)
+            for load in loads
         ],
     )
 

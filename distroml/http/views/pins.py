@@ -1,4 +1,4 @@
-"""What the API shows of the datasets that a job has pinned. Pure."""
+"""API representations of the dataset versions that a job has pinned."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.model.datasets.dataset import Lanes
 
 
 class PinView(Struct, frozen=True, kw_only=True):
-    """A registered dataset as it was meant when the job was submitted."""
+    """The version of a registered dataset that was pinned when the job was submitted."""
 
     dataset: Annotated[str, Meta(description="name and version, such as wiki@3")]
     digest: str
@@ -25,11 +25,11 @@ class PinView(Struct, frozen=True, kw_only=True):
 def pin_views(job: Job) -> list[PinView]:
     return [
         PinView(
-            dataset=one.dataset.reference,
-            digest=one.dataset.digest,
-            samples=one.dataset.extent.samples,
-            weight=one.weight,
-            lanes=one.lanes,
+            dataset=pinned.dataset.reference,
+            digest=pinned.dataset.digest,
+            samples=pinned.dataset.extent.samples,
+            weight=pinned.weight,
+            lanes=pinned.lanes,
         )
-        for one in job.datasets
+        for pinned in job.datasets
     ]

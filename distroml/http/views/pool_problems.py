@@ -1,4 +1,4 @@
-"""Finds what is wrong with pools and says what to do, for ``pool show``, the doctor and the dashboard. Pure."""
+"""Detection of problems in autoscaling pools, with advice, for ``pool show``, ``doctor`` and the dashboard."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from distroml.model.nodes.pools import (
 from distroml.runtime.coordinator.autoscaling.defects import defect_of
 
 SLOW_S: Final = 60.0
-"""A host that has waited for so long to hand its files over is worth a warning."""
+"""How long a host may take to hand over its files before a warning is shown."""
 STUCK_S: Final = 900.0
-"""So is one that takes this long to leave for another reason."""
+"""How long a host may take to leave its pool, for any other reason, before a warning is shown."""
 MAX_NAMED: Final = 8
 _CONFIRM: Final = "If the original cluster is gone, run 'distroml restore confirm'."
 
 
 class PoolProblem(Struct, frozen=True):
-    """Something about a pool that a person should know."""
+    """A problem with an autoscaling pool or one of its hosts, with advice on how to resolve it."""
 
     kind: Annotated[
         str,
@@ -51,7 +51,7 @@ def problems_of(state: ClusterState, pool: Pool, now: float) -> Iterator[PoolPro
         problem = f"pool {pool.name} creates and terminates no hosts until the restore is confirmed"
         yield PoolProblem("unconfirmed", "warning", None, problem, _CONFIRM)
         return
-    # Setting a pool would call its removal off.
+    # Do not suggest 'pool set' during a removal, which it would cancel.
     retry = (
         "It keeps trying."
         if pool.removing
@@ -59,8 +59,12 @@ def problems_of(state: ClusterState, pool: Pool, now: float) -> Iterator[PoolPro
     )
     if pool.trouble:
         problem = f"pool {pool.name} cannot use its provider: {pool.trouble}"
-        left = pool.having(HostStatus.TERMINATING)
-        cost = f" Until then you may be paying for {first_of(left, MAX_NAMED)}." if left else ""
+        terminating = pool.having(HostStatus.TERMINATING)
+        cost = (
+            f" Until then you may be paying for {first_of(terminating, MAX_NAMED)}."
+            if terminating
+            else ""
+        )
         advice = f"Fix the --provider-command of the voters, or its credentials.{cost} {retry}"
         yield PoolProblem("provider", "warning", None, problem, advice)
     if pool.failures:
@@ -75,8 +79,8 @@ def problems_of(state: ClusterState, pool: Pool, now: float) -> Iterator[PoolPro
         advice = "The pool leaves them alone. Terminate them at the provider, unless another cluster with this id uses them."
         yield PoolProblem("strays", "warning", None, problem, advice)
     for name in pool.hosts:
-        if found := _of_host(pool, name, state.nodes.get(name), now):
-            yield found
+        if host_problem := _of_host(pool, name, state.nodes.get(name), now):
+            yield host_problem
 
 
 def _of_host(pool: Pool, name: str, node: Node | None, now: float) -> PoolProblem | None:
@@ -101,7 +105,7 @@ def _of_host(pool: Pool, name: str, node: Node | None, now: float) -> PoolProble
 
 
 def _to_release(name: str, node: Node | None, what: str) -> str:
-    """Say how to save the files for which a host is kept, and how to give them up."""
+    """Return advice on how to save or abandon the files that prevent a host's termination."""
     if node is not None and node.status not in GONE:
         return (
             "It goes once other nodes have the files, so see that they have disk space; 'distroml storage ls' has more. "
@@ -117,15 +121,15 @@ def _to_release(name: str, node: Node | None, what: str) -> str:
 def unmanaged_hosts(
     state: ClusterState, labels: Mapping[str, Mapping[str, str]]
 ) -> Iterator[PoolProblem]:
-    """Warn of nodes that a pool started before a restore and that none manages now.
+    """Yield warnings about hosts that a pool started before a restore and that no pool manages now.
 
     Args:
-        labels: by node that runs.
+        labels: the labels of each running node.
     """
     by_pool: defaultdict[str, list[str]] = defaultdict(list)
-    for name, own in labels.items() if state.refoundings else ():
-        pool = state.pools.get(label := own.get(POOL_LABEL, ""))
-        # A pool that may ask its provider finds them itself.
+    for name, node_labels in labels.items() if state.refoundings else ():
+        pool = state.pools.get(label := node_labels.get(POOL_LABEL, ""))
+        # A pool that is allowed to query its provider discovers such hosts itself.
         is_unseen = pool is None or (not state.may_act_outside and name not in pool.hosts)
         if is_unseen and is_host_name(label, name):
             by_pool[label].append(name)

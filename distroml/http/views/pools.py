@@ -1,4 +1,4 @@
-"""Pools and their hosts, as the API shows them. Pure."""
+"""API representations of autoscaling pools and their hosts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class PoolHostView(Struct, frozen=True, kw_only=True):
 
 
 class PoolView(Struct, frozen=True, kw_only=True):
-    """A pool with its hosts, the oldest first."""
+    """An autoscaling pool with its settings, its problems and its hosts, oldest first."""
 
     name: str
     settings: PoolSettings
@@ -44,7 +44,7 @@ class PoolView(Struct, frozen=True, kw_only=True):
 
 
 class PoolList(Struct, frozen=True):
-    """All pools, by name."""
+    """All autoscaling pools, sorted by name."""
 
     pools: list[PoolView]
 

@@ -1,4 +1,4 @@
-"""How far a job has come, and how long it has to go: by the reports of its ranks, or else by what it has saved. Pure."""
+"""A job's step, epoch and remaining time, computed from its ranks' reports or else from its checkpoints."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from distroml.model.reports import WorkerFact
 from distroml.runtime.history.newest import Newest
 
 WorkerKey = tuple[str, int, int, str]
-"""(job id, generation, rank, node)"""
+"""The key of a worker's report: job id, generation, rank and node."""
 Facts = Mapping[WorkerKey, WorkerFact]
 
 
@@ -20,7 +20,7 @@ def facts_of_job(job: Job, facts: Facts) -> list[WorkerFact]:
 
 
 def fact_of(job: Job, member: Member, facts: Facts) -> WorkerFact | None:
-    """What is known of a rank, in the newest generation that it has come to."""
+    """Return a rank's report from the newest generation that it has joined, if there is one."""
     for generation in (job.generation, job.outgoing):
         if generation is not None:
             fact = facts.get((job.job_id, generation.number, member.rank, member.node))
@@ -29,21 +29,21 @@ def fact_of(job: Job, member: Member, facts: Facts) -> WorkerFact | None:
     return None
 
 
-def present(job: Job, mine: list[WorkerFact]) -> tuple[int, int]:
-    """(steps completed, epoch) of an active job."""
+def present(job: Job, job_facts: list[WorkerFact]) -> tuple[int, int]:
+    """Return the completed steps and the epoch of an active job."""
     if job.ending and job.ending.result:
         return job.ending.result.step, job.ending.result.epoch
     if job.spec.script and job.release and job.status in WITHOUT_SLOTS:
         return job.release.step, 0
-    sound = (fact for fact in mine if not job.is_rolled_back(fact.generation))
-    return max([_saved_position(job), *((fact.step, fact.epoch) for fact in sound)])
+    valid = (fact for fact in job_facts if not job.is_rolled_back(fact.generation))
+    return max([_saved_position(job), *((fact.step, fact.epoch) for fact in valid)])
 
 
 def at_end(job: Job, newest: Newest, level: int) -> tuple[int, int]:
-    """(steps completed, epoch) of a job that has ended; without a result, the furthest that it came."""
+    """Return the completed steps and the epoch of a finished job. Without a result, use the furthest it reached."""
     if job.result is not None:
         return job.result.step, job.result.epoch
-    if level == levels.FIRST:  # nodes of the first version respond too, and report what it saved
+    if level == levels.FIRST:  # match first-version nodes, which report the saved step
         return _saved_position(job)
     step, epoch = max(_saved_position(job), (newest.step, newest.epoch))
     failed_at = [incident.highest_step for incident in job.incidents]
@@ -51,22 +51,23 @@ def at_end(job: Job, newest: Newest, level: int) -> tuple[int, int]:
 
 
 def _saved_position(job: Job) -> tuple[int, int]:
-    """(steps completed, epoch) of the state that ranks without one begin with."""
-    saved = job.origin()
-    steps = job.steps_in(saved)
-    return (steps, saved.epoch) if saved is not None and steps else (0, 0)
+    """Return the step and epoch of the checkpoint that new ranks would start from, or (0, 0)."""
+    checkpoint = job.origin()
+    steps = job.steps_in(checkpoint)
+    return (steps, checkpoint.epoch) if checkpoint is not None and steps else (0, 0)
 
 
 def eta_s(
-    job: Job, mine: list[WorkerFact], step: int, total: int | None, now: float
+    job: Job, job_facts: list[WorkerFact], step: int, total: int | None, now: float
 ) -> float | None:
+    """Estimate the seconds until a running job finishes, or return None if there is no basis for an estimate."""
     generation = job.generation
     if job.status not in ASSIGNED or generation is None or generation.running_at is None:
         return None
     done = step - generation.resume_step
     if total is None or done <= 0 or job.is_to_end:
         return None
-    steps_s = [fact.timing.step_s for fact in mine if fact.timing is not None]
-    # What the workers measured; the clock of this node may not be the one that the times in the log are from.
+    steps_s = [fact.timing.step_s for fact in job_facts if fact.timing is not None]
+    # Prefer the workers' measurements, since the times in the log may come from another node's clock.
     pace_s = max(steps_s) if steps_s else max(0.0, now - generation.running_at) / done
     return round(max(0, total - step) * pace_s, 1)

@@ -1,4 +1,4 @@
-"""The documents of projects: their settings, and what they use."""
+"""API representations of projects, with their settings and usage."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from distroml.model.projects import Project
 
 
 class UsageView(Struct, frozen=True, kw_only=True):
-    """What counts against each limit of a quota, and how many jobs there are."""
+    """A project's current usage of each resource in its quota, and its job counts."""
 
     slots: int
     gpus: int
     running_jobs: int
     stored_bytes: int
     leftover_bytes: int
-    """The part of them that deleted jobs have left."""
+    """The part of ``stored_bytes`` that belongs to deleted jobs."""
     queued_jobs: int
     paused_jobs: int
     jobs: int
-    """Finished ones included."""
+    """The number of all jobs, including finished ones."""
 
 
 class ProjectView(Project, frozen=True, gc=False, kw_only=True):
-    """A project with what it uses now."""
+    """A project with its settings and current usage."""
 
     usage: UsageView
 
@@ -44,7 +44,7 @@ class ProjectList(Struct, frozen=True):
 
 
 class DailyUsage(Struct, frozen=True, kw_only=True):
-    """What the ranks of a project's jobs held, with one value for each day. Spares do not count."""
+    """The slot time and GPU time of a project's ranks, with one value per day. Spare workers do not count."""
 
     project: str
     slot_seconds: list[int]
@@ -61,21 +61,21 @@ class UsageHistory(Struct, frozen=True, kw_only=True):
 def daily_usage(
     project: str, counted: Mapping[int, DayOfUse], admitted: Sequence[Job], days: range, now: float
 ) -> DailyUsage:
-    """From what is counted in the state, and what the jobs have held since their last change."""
+    """Return a project's usage per day: the recorded totals, plus admitted jobs' use since their last change."""
     for job in admitted:
         counted = with_use(counted, usage_of(job), max(job.changed_at, days[0] * DAY_S), now)
     used = [counted.get(day, UNUSED) for day in days]
     return DailyUsage(
         project=project,
-        slot_seconds=[round(one.slot_s) for one in used],
-        gpu_seconds=[round(one.gpu_s) for one in used],
+        slot_seconds=[round(usage.slot_s) for usage in used],
+        gpu_seconds=[round(usage.gpu_s) for usage in used],
     )
 
 
 def project_view(
     project: Project, jobs: Sequence[Job], leftover_bytes: int, loose_bytes: int
 ) -> ProjectView:
-    """The document of a project that has these jobs, and so many bytes of removed jobs and of loose files."""
+    """Build a project's API representation from its jobs and the sizes of its leftover and loose files."""
     admitted = (usage_of(job) + spares_of(job) for job in jobs if job.status in ADMITTED)
     counts = Counter(job.status for job in jobs)
     usage = UsageView(

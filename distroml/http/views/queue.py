@@ -1,4 +1,4 @@
-"""The queue as the scheduler sees it. Pure; state and schedule hold only what the caller may read."""
+"""The API representation of the scheduler's queue. Its inputs are already restricted to the caller's projects."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ _PASSED_OVER = (WaitKind.TOO_LARGE, WaitKind.STORAGE, WaitKind.DEPENDENCY)
 
 
 class BlockerView(Struct, frozen=True, kw_only=True):
+    """A job that another job is waiting for."""
+
     job_id: str
     name: str
     project: str
@@ -30,7 +32,7 @@ class BlockerView(Struct, frozen=True, kw_only=True):
 
 
 class QueueWaitView(Struct, frozen=True, kw_only=True):
-    """Why a job does not run yet."""
+    """The reason why a job is waiting, and the jobs that block it."""
 
     kind: WaitKind
     reason: str
@@ -47,6 +49,8 @@ class QueueWaitView(Struct, frozen=True, kw_only=True):
 
 
 class QueuedJobView(Struct, frozen=True, kw_only=True):
+    """A waiting job with its position in the queue."""
+
     job_id: str
     name: str
     project: str
@@ -66,7 +70,7 @@ class QueuedJobView(Struct, frozen=True, kw_only=True):
 
 
 class ShareView(Struct, frozen=True, kw_only=True):
-    """A project with jobs that run or wait."""
+    """The current usage and fair share of a project that has running or waiting jobs."""
 
     project: str
     weight: float
@@ -82,7 +86,10 @@ class ShareView(Struct, frozen=True, kw_only=True):
 
 
 class QueueView(Struct, frozen=True, kw_only=True):
-    """The order holds for this moment: each start of a job can give another project the turn."""
+    """A page of waiting jobs in scheduling order, and each project's share of the cluster.
+
+    The order can change whenever a job starts, because that changes which project is next.
+    """
 
     jobs: list[QueuedJobView]
     total: Annotated[int, Meta(description="on all pages")]
@@ -93,7 +100,7 @@ class QueueView(Struct, frozen=True, kw_only=True):
 def queue_view(
     state: ClusterState, plan: Schedule, project: str | None, offset: int, limit: int
 ) -> QueueView:
-    """One page of the jobs that wait, of one project or all."""
+    """Build one page of the queue, for one project or for all."""
     jobs = list(state.jobs.values())
     holders = [job for job in jobs if job.status in ADMITTED]
     holders.sort(key=lambda job: (-usage_of(job).slots, job.submit_index))
@@ -131,9 +138,14 @@ def queue_view(
 
 
 def _in_order(waiting: list[Job], plan: Schedule) -> list[tuple[Job, Obstacle]]:
-    """Those that the scheduler has looked at, then the rest of each line in turns, then those that it passes over."""
+    """Return the waiting jobs in queue order, each with its obstacle.
+
+    Jobs that the scheduler examined come first, then the remaining jobs round-robin by project, then those it skips.
+    """
     by_id = {job.job_id: job for job in waiting}
-    seen = [(by_id.pop(key), one) for key, one in plan.obstacles.items() if key in by_id]
+    examined = [
+        (by_id.pop(key), obstacle) for key, obstacle in plan.obstacles.items() if key in by_id
+    ]
     rest = sorted(by_id.values(), key=queue_order)
     depths: Counter[str] = Counter()
     behind = []
@@ -143,9 +155,9 @@ def _in_order(waiting: list[Job], plan: Schedule) -> list[tuple[Job, Obstacle]]:
             behind.append((depths[job.project], job))
     far = Obstacle(WaitKind.FAR_BEHIND)
     return [
-        *(one for one in seen if one[1].kind not in _PASSED_OVER),
-        *((job, far) for _, job in sorted(behind, key=lambda one: one[0])),
-        *(one for one in seen if one[1].kind in _PASSED_OVER),
+        *(pair for pair in examined if pair[1].kind not in _PASSED_OVER),
+        *((job, far) for _, job in sorted(behind, key=lambda pair: pair[0])),
+        *(pair for pair in examined if pair[1].kind in _PASSED_OVER),
         *((job, Obstacle(WaitKind.DEPENDENCY, job.spec.after or "")) for job in rest if job.awaits),
     ]
 
@@ -155,30 +167,30 @@ def _wait(
 ) -> QueueWaitView:
     blockers: Iterable[Job | None] = [state.jobs.get(obstacle.ahead)]
     if obstacle.kind is WaitKind.QUOTA:
-        blockers = (one for one in holders if one.project == job.project)
+        blockers = (holder for holder in holders if holder.project == job.project)
     elif obstacle.kind is WaitKind.SLOTS:
         blockers = (
-            one
-            for one in holders
-            if one.generation
-            and any(rank.node in obstacle.nodes for rank in one.generation.members)
+            holder
+            for holder in holders
+            if holder.generation
+            and any(rank.node in obstacle.nodes for rank in holder.generation.members)
         )
-    found = [one for one in blockers if one is not None and one is not job]
-    usual = _REASONS.get(obstacle.kind, job.reason)
+    blocking_jobs = [blocker for blocker in blockers if blocker is not None and blocker is not job]
+    default_reason = _REASONS.get(obstacle.kind, job.reason)
     return QueueWaitView(
         kind=obstacle.kind,
-        reason=plan.waiting.get(job.job_id, usual),
+        reason=plan.waiting.get(job.job_id, default_reason),
         blocked_by=[
             BlockerView(
-                job_id=one.job_id,
-                name=one.spec.name,
-                project=one.project,
-                status=one.status,
-                slots=usage_of(one).slots if one.status in ADMITTED else 0,
+                job_id=blocker.job_id,
+                name=blocker.spec.name,
+                project=blocker.project,
+                status=blocker.status,
+                slots=usage_of(blocker).slots if blocker.status in ADMITTED else 0,
             )
-            for one in found[:MAX_BLOCKERS]
+            for blocker in blocking_jobs[:MAX_BLOCKERS]
         ],
-        blocked_by_more=max(0, len(found) - MAX_BLOCKERS),
+        blocked_by_more=max(0, len(blocking_jobs) - MAX_BLOCKERS),
         blocked_by_others=obstacle.hidden,
     )
 

@@ -1,4 +1,4 @@
-"""Says what a restored cluster will do outside once an admin confirms the restore. Pure."""
+"""Descriptions of the external effects of confirming a restore."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_NAMED = 10
 
 
 def effects_of_confirming(state: ClusterState, *, has_archive: bool) -> Iterator[str]:
-    """Describe what waits for the confirmation, in one sentence for each kind."""
+    """Yield a description of each action that a restored cluster will take once the restore is confirmed."""
     if state.unconfirmed_restore and (unread := state.unconfirmed_restore.unread_stores):
         yield (
             f"Saves from after the backup may be DELETED in {first_of(unread, MAX_NAMED)}, which the restore could not read. "
@@ -29,15 +29,19 @@ def effects_of_confirming(state: ClusterState, *, has_archive: bool) -> Iterator
             "Retired checkpoints, replaced files and unfinished uploads of this cluster's jobs are deleted in "
             f"{first_of(sorted(stores), MAX_NAMED)}."
         )
-    asked = [name for name, one in state.leftovers.items() if one.deletion and one.store != LOCAL]
-    if asked:
-        yield f"Files of removed jobs are deleted in shared stores, as was asked for: {first_of(asked, MAX_NAMED)}."
+    deletions = [
+        name
+        for name, leftover in state.leftovers.items()
+        if leftover.deletion and leftover.store != LOCAL
+    ]
+    if deletions:
+        yield f"Files of removed jobs are deleted in shared stores, as was asked for: {first_of(deletions, MAX_NAMED)}."
     if state.unconfirmed_restore and (paused := state.unconfirmed_restore.paused):
         yield f"Preparations of datasets resume, and overwrite their files: {first_of(paused, MAX_NAMED)}."
-    if waiting := sum(len(one.pending) for one in state.notifications.outboxes.values()):
+    if waiting := sum(len(outbox.pending) for outbox in state.notifications.outboxes.values()):
         yield f"Webhooks get {counted(waiting, 'waiting notification')}."
     if tracked := sum(
-        any(not one.status.is_terminal for one in job.trackers.values())
+        any(not tracker.status.is_terminal for tracker in job.trackers.values())
         for job in state.jobs.values()
     ):
         yield f"Experiment trackers get the metrics and status of {counted(tracked, 'job')}."

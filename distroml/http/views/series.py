@@ -1,4 +1,4 @@
-"""What the API shows of one metric over steps. Pure."""
+"""The API representation of a metric series."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.http.views.jobs import not_finite
 
 
 class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One metric over steps; its lists have the same length."""
+    """The values of one metric over steps, as parallel arrays."""
 
     name: str
     rank: Annotated[int | None, Meta(description="left out unless ranks were asked for")] = None
@@ -49,7 +49,7 @@ class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def check_steps(from_step: int, to_step: int | None) -> None:
-    """Raises InvalidRequest for a range that ends before it begins."""
+    """Raise InvalidRequest if ``to_step`` is before ``from_step``."""
     if to_step is not None and to_step < from_step:
         raise InvalidRequest(
             f"to_step ({to_step}) is before from_step ({from_step}).", field="to_step"
@@ -57,7 +57,7 @@ def check_steps(from_step: int, to_step: int | None) -> None:
 
 
 def series_view(name: str, series: Series, rank: int | None = None, *, times: bool) -> SeriesView:
-    """A series of history as a document."""
+    """Build the API representation of a metric series. ``times`` adds its timestamps and means."""
     at_step = dict(zip(map(str, series.steps), series.values, strict=True))
     return SeriesView(
         name=name,

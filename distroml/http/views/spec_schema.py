@@ -1,6 +1,7 @@
-"""What a form needs to know of a job specification, and JSON Schema does not say. Pure.
+"""JSON Schema extensions that let a form be generated for a job specification.
 
-Choices are no ``enum``: a newer node may have more of them, and generated clients must still read its jobs.
+Choices are not declared as ``enum``: a newer node may have more of them, and generated clients must still parse its
+jobs.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from distroml.spec.frameworks.fine_tunes import checks as fine_tune_checks
 from distroml.spec.names import BUILT_IN
 
 _OPEN = {"model": CHOICES["model"], "dataset": BUILT_IN}
-"""Fields that take other values too."""
+"""Example values for the fields that also accept other values."""
 
 
 def annotate(components: dict[str, Any]) -> None:

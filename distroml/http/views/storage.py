@@ -1,4 +1,4 @@
-"""What the API and ``distroml doctor`` show of the inventory. Pure."""
+"""Representations of the storage inventory for the API and ``distroml doctor``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class LooseView(Struct, frozen=True, kw_only=True):
 
 
 class StoredItem(Struct, frozen=True, kw_only=True):
-    """What one owner stores of one kind in one place."""
+    """An entry of the storage inventory: one type of data of one job or dataset, in one location."""
 
     owner: Annotated[str | None, Meta(description="a job or a dataset; null: not known")]
     project: str | None
@@ -44,7 +44,10 @@ class StoredItem(Struct, frozen=True, kw_only=True):
 
 
 class StorageList(Struct, frozen=True, kw_only=True):
-    """The inventory: only copies first, then by size. The totals include the items beyond the limit."""
+    """The storage inventory, with unreplicated loose files first and then the largest items.
+
+    The totals include the items beyond the limit.
+    """
 
     items: list[StoredItem]
     total_items: int
@@ -57,22 +60,24 @@ def storage_list(
 ) -> StorageList:
     """List the inventory, or only its loose files if ``loose`` or ``node`` is given."""
     if loose or node is not None:
-        records = ((name, one) for name, one in state.loose.items() if node in (None, one.node))
-        found = [inventory.loose_item(state, name, one) for name, one in records]
+        records = (
+            (name, record) for name, record in state.loose.items() if node in (None, record.node)
+        )
+        items = [inventory.loose_item(state, name, record) for name, record in records]
     else:
-        found = list(inventory.items(state))
-    found = [one for one in found if project in (None, one.project)]
-    found.sort(key=lambda one: (not one.node, -one.size_bytes))
+        items = list(inventory.items(state))
+    items = [item for item in items if project in (None, item.project)]
+    items.sort(key=lambda item: (not item.node, -item.size_bytes))
     return StorageList(
-        items=[stored_item(state, one) for one in found[:limit]],
-        total_items=len(found),
-        size_bytes=sum(one.size_bytes for one in found),
-        counted_bytes=sum(one.counted_bytes for one in found),
+        items=[stored_item(state, item) for item in items[:limit]],
+        total_items=len(items),
+        size_bytes=sum(item.size_bytes for item in items),
+        counted_bytes=sum(item.counted_bytes for item in items),
     )
 
 
 def stored_item(state: ClusterState, item: inventory.Item) -> StoredItem:
-    """Make the document of one item."""
+    """Build the API representation of an inventory item."""
     return StoredItem(
         owner=item.owner or None,
         project=item.project or None,
@@ -85,39 +90,39 @@ def stored_item(state: ClusterState, item: inventory.Item) -> StoredItem:
 
 
 def loose_view(state: ClusterState, loose_id: str) -> LooseView:
-    """Make the document of one record of loose files."""
-    one = state.loose[loose_id]
+    """Build the API representation of a set of loose files."""
+    record = state.loose[loose_id]
     return LooseView(
         loose_id=loose_id,
-        node=one.node,
-        path=one.directory.path,
-        file_count=one.directory.file_count,
-        status=_status(state, one),
-        problem=one.problem,
-        found_at=timestamp(one.found_at),
+        node=record.node,
+        path=record.directory.path,
+        file_count=record.directory.file_count,
+        status=_status(state, record),
+        problem=record.problem,
+        found_at=timestamp(record.found_at),
     )
 
 
-def _status(state: ClusterState, one: LooseFiles) -> LooseStatus:
-    if not one.is_only_copy:
-        return "deleting" if one.discarded else "replicated"
-    if inventory.is_lost(state, one):
+def _status(state: ClusterState, record: LooseFiles) -> LooseStatus:
+    if not record.is_only_copy:
+        return "deleting" if record.discarded else "replicated"
+    if inventory.is_lost(state, record):
         return "lost"
-    return "unreachable" if state.nodes[one.node].status in GONE else "only-copy"
+    return "unreachable" if state.nodes[record.node].status in GONE else "only-copy"
 
 
-def only_copy_warning(state: ClusterState, own: Sequence[LooseFiles]) -> tuple[str, str]:
-    """Word the problem and the advice for the only copies of one node."""
-    node, files = own[0].node, f"loose files ({inventory.describe(own)})"
+def only_copy_warning(state: ClusterState, records: Sequence[LooseFiles]) -> tuple[str, str]:
+    """Return the problem and advice messages for loose files whose only copies are on one node."""
+    node, files = records[0].node, f"loose files ({inventory.describe(records)})"
     listing = f"'distroml storage ls --node {node}' lists them"
     give_up = "'distroml storage discard ID' gives them up"
-    match _status(state, own[0]):
+    match _status(state, records[0]):
         case "lost":
             return f"{files} were lost with node {node}", f"{listing}, and {give_up}."
         case "unreachable":
             advice = f"Start it with its disk. {listing}, and {give_up}."
             return f"it is down, and has the only copy of {files}", advice
-    if problem := next((one.problem for one in own if one.problem), ""):
+    if problem := next((record.problem for record in records if record.problem), ""):
         advice = f"Fix that, or take them from the host yourself. {listing}, and {give_up}."
         return f"it has the only copy of {files}, and cannot hand them over: {problem}", advice
     advice = f"{listing}, 'distroml storage copy --node {node}' replicates them, and {give_up}."

@@ -1,4 +1,4 @@
-"""How far a job is, in a few numbers. Pure."""
+"""Progress summaries of jobs: steps, rate, remaining time and loss."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Duration = Annotated[
 
 
 class JobSummary(Struct, frozen=True, kw_only=True):
-    """How far a job is."""
+    """A summary of a job's progress: its steps, rate, remaining time and loss."""
 
     job_id: str
     run_id: str
@@ -52,7 +52,7 @@ class JobSummaryList(Struct, frozen=True):
 
 
 def summary_of(job: Job, view: JobView, now: float) -> JobSummary:
-    """The summary of a job at ``now`` (Unix seconds)."""
+    """Summarize a job's progress as of the Unix time ``now``."""
     loss = view.metrics.get(loss_name(view.metrics) or "")
     return JobSummary(
         job_id=job.job_id,
@@ -77,7 +77,10 @@ def summary_of(job: Job, view: JobView, now: float) -> JobSummary:
 
 
 def duration_s(job: Job) -> float | None:
-    """How long an ended job ran. Its result has that by one clock, its times may be from two."""
+    """Return how long a finished job ran, excluding pauses, or None if it is active or never ran.
+
+    The duration in its result is preferred, since its start and finish times may come from different clocks.
+    """
     if job.result is not None and job.result.duration_s:
         return job.result.duration_s
     return None if job.finished_at is None else _ran_s(job, job.finished_at)
@@ -95,7 +98,7 @@ def _between_s(began_at: float | None, ended_at: float | None) -> float | None:
 
 
 def share_done(view: JobView) -> float | None:
-    """From 0 to 1; None while the total is unknown."""
+    """Return the completed fraction of a job, from 0 to 1, or None while its total is unknown."""
     if view.status is JobStatus.COMPLETED:
         return 1.0
     return min(1.0, view.step / view.total_steps) if view.total_steps else None
@@ -110,7 +113,7 @@ def _steps_per_s(job: Job, view: JobView, now: float) -> float | None:
     elif measured_s:
         steps, took_s = 1, max(measured_s)
     elif job.spec.script is not None and job.generation.number > 1:
-        return None  # only the script knows at which step it went on
+        return None  # only the script knows from which step it resumed
     else:
         steps = view.step - job.generation.resume_step
         took_s = _between_s(job.generation.running_at, now)
@@ -118,7 +121,7 @@ def _steps_per_s(job: Job, view: JobView, now: float) -> float | None:
 
 
 def loss_name(metrics: Mapping[str, float | None]) -> str | None:
-    """The metric that stands for a job's loss: ``loss``, else one such as ``train/loss``."""
+    """Return the name of the metric to show as a job's loss: ``loss``, or else one such as ``train/loss``."""
     if "loss" in metrics:
         return "loss"
     names = [name for name in metrics if "loss" in name.lower()]

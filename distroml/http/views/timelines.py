@@ -1,4 +1,4 @@
-"""What the API shows of a job's past: what it did when, where its ranks were, and its goodput. Pure."""
+"""The API representation of a job's timeline: its periods, the placement of its ranks, and its goodput."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _End = Annotated[Timestamp | None, Meta(description="null while it lasts")]
 
 
 class PeriodView(Struct, frozen=True, kw_only=True):
-    """A time in which the job did one thing."""
+    """An interval that a job spent on one activity, such as queueing, training or recovering."""
 
     part: TimePart
     began_at: Timestamp
@@ -53,7 +53,7 @@ class RanksView(Struct, frozen=True, kw_only=True):
 
 
 class PastGenerationView(Struct, frozen=True, kw_only=True):
-    """One fixed set of ranks."""
+    """A generation (one fixed set of ranks) in a job's timeline, with the ranks that it added or moved."""
 
     number: int
     began_at: Timestamp
@@ -70,7 +70,7 @@ class PastGenerationView(Struct, frozen=True, kw_only=True):
 
 
 class FailureView(Struct, frozen=True, kw_only=True):
-    """An incident in short. More of these are kept than of incidents."""
+    """A summary of a failure and the time that it cost. Summaries are retained longer than full incidents."""
 
     number: int
     kind: FailureKind
@@ -86,7 +86,7 @@ class FailureView(Struct, frozen=True, kw_only=True):
 
 
 class CommitView(Struct, frozen=True, kw_only=True):
-    """When a checkpoint was committed."""
+    """The commit of a checkpoint, as an event in a job's timeline."""
 
     step: int
     committed_at: Timestamp
@@ -94,7 +94,7 @@ class CommitView(Struct, frozen=True, kw_only=True):
 
 
 class LossView(Struct, frozen=True, kw_only=True):
-    """What the failures of one kind have cost."""
+    """The time and steps that a job lost to failures of one type."""
 
     kind: FailureKind
     failures: int
@@ -103,7 +103,7 @@ class LossView(Struct, frozen=True, kw_only=True):
 
 
 class TimelineView(Struct, frozen=True, kw_only=True):
-    """The past of a job. Lists are oldest first; the totals cover its whole life."""
+    """The history of a job's activity and failures. Lists are oldest first; totals cover the job's whole life."""
 
     job_id: str
     as_of: Annotated[Timestamp, Meta(description="now, or when the job ended")]
@@ -126,7 +126,7 @@ class TimelineView(Struct, frozen=True, kw_only=True):
 
 
 def timeline_view(job: Job, now: float) -> TimelineView:
-    """At ``now`` in Unix seconds."""
+    """Build a job's timeline as of the Unix time ``now``."""
     timeline = timeline_of(job)
     totals = timesheet_of(job).totals + elapsed(job, now)
     lost_s = sum(totals.losses.values(), Loss()).seconds
@@ -138,9 +138,9 @@ def timeline_view(job: Job, now: float) -> TimelineView:
         seconds={part.value: round(totals.seconds.get(part, 0.0), 3) for part in TimePart},
         losses=[
             LossView(
-                kind=kind, failures=one.failures, seconds=round(one.seconds, 3), steps=one.steps
+                kind=kind, failures=loss.failures, seconds=round(loss.seconds, 3), steps=loss.steps
             )
-            for kind, one in totals.losses.items()
+            for kind, loss in totals.losses.items()
         ],
         periods=[*_inferred_periods(job, timeline), *_recorded_periods(timeline.periods)],
         dropped_periods=timeline.dropped,
@@ -151,7 +151,10 @@ def timeline_view(job: Job, now: float) -> TimelineView:
 
 
 def goodput(totals: Totals) -> float | None:
-    """As the recording rule for Prometheus has it."""
+    """Return the fraction of a job's active time that was lost neither to startup nor to failures.
+
+    The formula matches the Prometheus recording rule. The result is None if no active time was counted.
+    """
     parts = (TimePart.TRAINING, TimePart.WAITING, TimePart.RECOVERING)
     ran_s = sum(totals.seconds.get(part, 0.0) for part in parts)
     all_s = ran_s + totals.seconds.get(TimePart.STARTING, 0.0)
@@ -160,20 +163,20 @@ def goodput(totals: Totals) -> float | None:
 
 
 def _recorded_periods(periods: Sequence[Period]) -> Iterator[PeriodView]:
-    for index, one in enumerate(periods, 1):
-        if one.part is not None:
+    for index, period in enumerate(periods, 1):
+        if period.part is not None:
             yield PeriodView(
-                part=one.part,
-                began_at=timestamp(one.since),
+                part=period.part,
+                began_at=timestamp(period.since),
                 ended_at=timestamp(periods[index].since) if index < len(periods) else None,
-                generation=one.generation or None,
-                reason=one.reason,
+                generation=period.generation or None,
+                reason=period.reason,
                 inferred=False,
             )
 
 
 class _Turn(NamedTuple):
-    """From then on the job did this. None: not known."""
+    """A job's transition to an activity, inferred from its incidents. None marks an unknown time or activity."""
 
     at: float | None
     part: TimePart | None
@@ -185,48 +188,60 @@ def _inferred_periods(job: Job, timeline: Timeline) -> Iterator[PeriodView]:
     if timeline.dropped:
         return
     until = timeline.periods[0].since if timeline.periods else job.finished_at or job.changed_at
-    turns = [(one.at, one) for one in _turns(job) if one.at is not None and one.at < until]
-    for (began_at, one), (ended_at, _) in pairwise([*turns, (until, _Turn(until, None))]):
-        if one.part is not None and began_at < ended_at:
+    transitions = [
+        (transition.at, transition)
+        for transition in _turns(job)
+        if transition.at is not None and transition.at < until
+    ]
+    for (began_at, transition), (ended_at, _) in pairwise(
+        [*transitions, (until, _Turn(until, None))]
+    ):
+        if transition.part is not None and began_at < ended_at:
             yield PeriodView(
-                part=one.part,
+                part=transition.part,
                 began_at=timestamp(began_at),
                 ended_at=timestamp(ended_at),
-                generation=one.generation,
-                reason=one.reason,
+                generation=transition.generation,
+                reason=transition.reason,
                 inferred=True,
             )
 
 
 def _turns(job: Job) -> Iterator[_Turn]:
-    numbers = {one.number for one in job.incidents}
+    numbers = {incident.number for incident in job.incidents}
 
     def training_after(number: int) -> TimePart | None:
-        """Unless the failure that ended it is no longer kept."""
+        """Return TRAINING for the period after an incident, or None if the next incident is no longer retained."""
         return TimePart.TRAINING if number == job.failures or number + 1 in numbers else None
 
     yield _Turn(job.created_at, TimePart.QUEUED)
     yield _Turn(job.started_at, training_after(0))
-    for one in job.incidents:
-        yield _Turn(one.decided_at, TimePart.WAITING, None, one.reason)
-        yield _Turn(one.formed_at, TimePart.RECOVERING, one.next_generation)
-        if training_after(one.number) or one.recovered_at is not None:
-            yield _Turn(one.recovered_at, training_after(one.number))
+    for incident in job.incidents:
+        yield _Turn(incident.decided_at, TimePart.WAITING, None, incident.reason)
+        yield _Turn(incident.formed_at, TimePart.RECOVERING, incident.next_generation)
+        if training_after(incident.number) or incident.recovered_at is not None:
+            yield _Turn(incident.recovered_at, training_after(incident.number))
         else:
-            yield _Turn(one.formed_at or one.decided_at, None)
+            yield _Turn(incident.formed_at or incident.decided_at, None)
 
 
 def _generations(timeline: Timeline) -> list[PastGenerationView]:
-    """Newest first in the making, since each period says where ranks were before it."""
-    groups = [list(same) for _, same in groupby(timeline.periods, lambda one: one.generation)]
+    """Reconstruct a timeline's generations, oldest first.
+
+    They are computed newest first, because each period records only where ranks were before it.
+    """
+    groups = [list(same) for _, same in groupby(timeline.periods, lambda period: period.generation)]
     firsts: list[Period | None] = [*(group[0] for group in groups), None]
-    spans = [(one, end) for one, end in pairwise(firsts) if one and one.generation]
+    spans = [(start, end) for start, end in pairwise(firsts) if start and start.generation]
     nodes, views = nodes_by_rank(timeline.places), []
     for index in reversed(range(len(spans))):
         first, end = spans[index]
         earlier = nodes_by_rank(first.before)
         known = spans[index - 1][0].world_size if index else 0
-        new = {*range(known, first.world_size), *(one for one in earlier if one < first.world_size)}
+        new = {
+            *range(known, first.world_size),
+            *(rank for rank in earlier if rank < first.world_size),
+        }
         views.append(
             PastGenerationView(
                 number=first.generation,
@@ -234,7 +249,9 @@ def _generations(timeline: Timeline) -> list[PastGenerationView]:
                 ended_at=timestamp(end.since) if end else None,
                 ended_because=end.reason if end else "",
                 world_size=first.world_size,
-                placed=_ranks(as_ranges((one, nodes[one]) for one in sorted(new & nodes.keys()))),
+                placed=_ranks(
+                    as_ranges((rank, nodes[rank]) for rank in sorted(new & nodes.keys()))
+                ),
             )
         )
         nodes |= earlier
@@ -242,11 +259,13 @@ def _generations(timeline: Timeline) -> list[PastGenerationView]:
 
 
 def _last_generation(job: Job) -> list[PastGenerationView]:
-    """All that is known of the ranks of a job that had ended before timelines were recorded."""
+    """Return the only known generation of a job that finished before timelines were recorded."""
     last = job.generation
     if last is None or job.timeline is not None or not job.terminal:
         return []
-    failure = next((one for one in job.incidents if one.generation == last.number), None)
+    failure = next(
+        (incident for incident in job.incidents if incident.generation == last.number), None
+    )
     view = PastGenerationView(
         number=last.number,
         began_at=timestamp(last.formed_at),
@@ -260,8 +279,8 @@ def _last_generation(job: Job) -> list[PastGenerationView]:
 
 def _ranks(ranges: Sequence[RankRange]) -> list[RanksView]:
     return [
-        RanksView(first_rank=one.first, last_rank=one.first + one.count - 1, node=one.node)
-        for one in ranges
+        RanksView(first_rank=span.first, last_rank=span.first + span.count - 1, node=span.node)
+        for span in ranges
     ]
 
 
@@ -281,24 +300,28 @@ def _failures(job: Job, periods: Sequence[Period], lost_s: float) -> list[Failur
                 lost_s=round(max(0.0, lost_s - mark.lost_before_s), 3),
             )
             lost_s = mark.lost_before_s
-    for one in job.incidents:  # they also know what came of probing a GPU
-        marked = views.get(one.number)
-        views[one.number] = FailureView(
-            number=one.number,
-            kind=one.cause.kind,
-            reason=one.reason,
-            rank=one.cause.rank,
-            node=one.cause.node,
-            observed_at=timestamp(one.observed_at),
-            decided_at=timestamp(one.decided_at),
+    for incident in job.incidents:  # incidents also include the result of a GPU probe
+        marked = views.get(incident.number)
+        views[incident.number] = FailureView(
+            number=incident.number,
+            kind=incident.cause.kind,
+            reason=incident.reason,
+            rank=incident.cause.rank,
+            node=incident.cause.node,
+            observed_at=timestamp(incident.observed_at),
+            decided_at=timestamp(incident.decided_at),
             lost_s=marked.lost_s if marked else None,
         )
     return [views[number] for number in sorted(views)]
 
 
 def _commits(job: Job, timeline: Timeline) -> list[CommitView]:
-    good = (one for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED)
-    kept = {(one.committed_at, one.step) for one in good}
+    committed = (
+        checkpoint
+        for checkpoint in job.checkpoints
+        if checkpoint.status is CheckpointStatus.COMMITTED
+    )
+    kept = {(checkpoint.committed_at, checkpoint.step) for checkpoint in committed}
     return [
         CommitView(step=step, committed_at=timestamp(at), kept=(at, step) in kept)
         for at, step in sorted({*kept, *timeline.commits})

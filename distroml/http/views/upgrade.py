@@ -1,4 +1,4 @@
-"""How far a cluster is upgraded: the level that it works at, what each node knows, and who holds the next one back. Pure."""
+"""The status of a rolling upgrade: the cluster's feature level, each node's, and the nodes that block it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from distroml.http.services import ObservedNode, RaftView
 from distroml.model import GONE, Node, levels
 
 MAX_COMING = 100
-"""The newest level is what another node reports."""
+"""The maximum number of upcoming levels listed. The newest level comes from other nodes and is unbounded."""
 
 
 class NodeVersion(Struct, frozen=True, kw_only=True):
-    """What one node runs."""
+    """The version that a node runs, and the newest feature level that it supports."""
 
     name: str
     role: Annotated[str, Meta(description="voter, or learner: it follows the log without a vote")]
@@ -31,21 +31,21 @@ class NodeVersion(Struct, frozen=True, kw_only=True):
 
 
 class Difference(Struct, frozen=True, kw_only=True):
-    """A node whose copy of the replicated state is another one than the responding node's: a defect."""
+    """A node whose replicated state differs from the responding node's, which indicates a bug."""
 
     node: str
     index: Annotated[int, Meta(description="index of the log where that was seen last")]
 
 
 class ComingLevel(Struct, frozen=True, kw_only=True):
-    """A level that is not in use yet."""
+    """A feature level that finishing the upgrade will enable."""
 
     level: int
     brings: Annotated[str | None, Meta(description="null: the responding node does not know it")]
 
 
 class ClusterView(Struct, frozen=True, kw_only=True):
-    """The level that a cluster works at, and whether its nodes know a newer one."""
+    """The cluster's current feature level, and the progress of an upgrade to a newer one."""
 
     level: Annotated[int, Meta(description="what is newer is not used yet")]
     newest_level: Annotated[int, Meta(description="the newest that any node knows")]
@@ -66,18 +66,21 @@ def cluster_view(
     raft: RaftView,
     differing: Mapping[str, int],
 ) -> ClusterView:
-    """The cluster as the responding node knows it."""
+    """Build the cluster's upgrade status from the responding node's state and reports."""
     names = sorted({*raft.voters, *state.nodes})
-    heard = {name: _last_report(state.nodes.get(name), observed.get(name)) for name in names}
-    known = [one.report.level for one in heard.values() if one is not None]
-    newest = max(state.level, levels.NEWEST, *known)
+    observations = {name: _last_report(state.nodes.get(name), observed.get(name)) for name in names}
+    node_levels = [
+        observation.report.level for observation in observations.values() if observation is not None
+    ]
+    newest = max(state.level, levels.NEWEST, *node_levels)
     nodes = [
-        _node_version(name, state, heard[name], newest, votes=name in raft.voters) for name in names
+        _node_version(name, state, observations[name], newest, votes=name in raft.voters)
+        for name in names
     ]
     return ClusterView(
         level=state.level,
         newest_level=newest,
-        can_finish=state.level < newest and not any(one.holds_back for one in nodes),
+        can_finish=state.level < newest and not any(node.holds_back for node in nodes),
         coming=[
             ComingLevel(level=level, brings=levels.INTRODUCED.get(level))
             for level in range(state.level + 1, newest + 1)[:MAX_COMING]
@@ -87,27 +90,27 @@ def cluster_view(
     )
 
 
-def _last_report(node: Node | None, seen: ObservedNode | None) -> ObservedNode | None:
-    """The last report of a live node's current incarnation."""
-    if node is None or seen is None or node.status in GONE:
+def _last_report(node: Node | None, observation: ObservedNode | None) -> ObservedNode | None:
+    """Return the node's latest report if the node is live and the report is from its current incarnation."""
+    if node is None or observation is None or node.status in GONE:
         return None
-    return seen if seen.report.incarnation == node.incarnation else None
+    return observation if observation.report.incarnation == node.incarnation else None
 
 
 def _node_version(
-    name: str, state: ClusterState, seen: ObservedNode | None, newest: int, *, votes: bool
+    name: str, state: ClusterState, observation: ObservedNode | None, newest: int, *, votes: bool
 ) -> NodeVersion:
-    node, why = state.nodes.get(name), ""
+    node, reason = state.nodes.get(name), ""
     if state.level == newest:
         pass  # there is nothing to hold back
-    elif seen is not None and seen.report.level < newest:
-        why = f"it knows level {seen.report.level}: install the new version there and restart it"
-    elif seen is None and (votes or (node is not None and node.status not in GONE)):
-        why = "it does not report: start it, with the new version"
+    elif observation is not None and observation.report.level < newest:
+        reason = f"it knows level {observation.report.level}: install the new version there and restart it"
+    elif observation is None and (votes or (node is not None and node.status not in GONE)):
+        reason = "it does not report: start it, with the new version"
     return NodeVersion(
         name=name,
         role="voter" if votes else "learner",
-        version=(seen.report.version or None) if seen else None,
-        newest_level=seen.report.level if seen else None,
-        holds_back=why,
+        version=(observation.report.version or None) if observation else None,
+        newest_level=observation.report.level if observation else None,
+        holds_back=reason,
     )

@@ -1,4 +1,4 @@
-"""The API's documents about webhooks. They never have more of a receiver's URL than its host."""
+"""API representations of webhooks. They omit the path and query of a receiver's URL, which may be secret."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from distroml.runtime.integrations.webhooks.destinations import shown
 
 
 class WebhookView(Struct, frozen=True, kw_only=True):
-    """A receiver of notifications; of all jobs of its project unless it names one."""
+    """A webhook, which receives notifications for one job or, if ``job_id`` is null, for its whole project."""
 
     webhook_id: str
     project: str
@@ -20,13 +20,13 @@ class WebhookView(Struct, frozen=True, kw_only=True):
 
 
 class WebhookList(Struct, frozen=True):
-    """Webhooks, by project and age."""
+    """Webhooks, sorted by project and then by age."""
 
     webhooks: list[WebhookView]
 
 
 class DeliveryView(Struct, frozen=True, kw_only=True):
-    """One notification for one receiver, with what came of its last attempt."""
+    """One notification to one receiver, with the result of its last delivery attempt."""
 
     delivery_id: str
     project: str
@@ -42,7 +42,7 @@ class DeliveryView(Struct, frozen=True, kw_only=True):
 
 
 class DeliveryList(Struct, frozen=True):
-    """Notifications, the newest first."""
+    """Webhook deliveries, newest first."""
 
     deliveries: list[DeliveryView]
 
@@ -54,7 +54,7 @@ class QueuedPing(Struct, frozen=True):
 
 
 class WebhookSecret(Struct, frozen=True, kw_only=True):
-    """What signs the notifications of a project."""
+    """The secret with which a project's webhook notifications are signed."""
 
     project: str
     secret: str
@@ -66,30 +66,30 @@ class AllowedDestinations(Struct, frozen=True):
     allowed: tuple[str, ...]
 
 
-def webhook_view(project: str, webhook_id: str, one: Webhook) -> WebhookView:
-    """The document of a webhook."""
+def webhook_view(project: str, webhook_id: str, webhook: Webhook) -> WebhookView:
+    """Build the API representation of a webhook, with its URL redacted."""
     return WebhookView(
         webhook_id=webhook_id,
         project=project,
-        job_id=one.job_id,
-        url=shown(one.url),
-        events=one.events,
+        job_id=webhook.job_id,
+        url=shown(webhook.url),
+        events=webhook.events,
     )
 
 
-def delivery_view(project: str, one: Delivery) -> DeliveryView:
-    """The document of a notification."""
-    waits = one.status is DeliveryStatus.PENDING
+def delivery_view(project: str, delivery: Delivery) -> DeliveryView:
+    """Build the API representation of a delivery, with its URL redacted."""
+    waits = delivery.status is DeliveryStatus.PENDING
     return DeliveryView(
-        delivery_id=one.delivery_id,
+        delivery_id=delivery.delivery_id,
         project=project,
-        webhook_id=one.webhook_id,
-        job_id=one.job.job_id if one.job else None,
-        event=one.event,
-        url=shown(one.url),
-        status=one.status,
-        attempts=one.attempts,
-        result=one.result,
-        created_at=timestamp(one.created_at),
-        next_attempt_at=timestamp(max(one.due_at, one.created_at)) if waits else None,
+        webhook_id=delivery.webhook_id,
+        job_id=delivery.job.job_id if delivery.job else None,
+        event=delivery.event,
+        url=shown(delivery.url),
+        status=delivery.status,
+        attempts=delivery.attempts,
+        result=delivery.result,
+        created_at=timestamp(delivery.created_at),
+        next_attempt_at=timestamp(max(delivery.due_at, delivery.created_at)) if waits else None,
     )

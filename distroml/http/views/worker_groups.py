@@ -1,4 +1,4 @@
-"""What external workers send, and the documents that they and their owners get. Only its worker is given a session."""
+"""Request and response types for external workers. A session id is revealed only to its own worker."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ Label = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A process asks for a rank.
+    """A request to register a process for a rank in a group.
 
-    With a random `session` of its own choice the request can be repeated safely. A process that registers again
-    names its `previous_session`, and is refused if another has replaced it. If `damaged_step` is that of the newest
-    checkpoint, the group goes back to the one before, in a new generation.
+    Choose a random `session` to make the request safe to retry. A process that registers again passes its
+    `previous_session`, and is rejected if another process has replaced it. If `damaged_step` is the step of the newest
+    checkpoint, the group rolls back to the previous checkpoint in a new generation.
     """
 
     worker_id: Label
@@ -46,14 +46,14 @@ class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class WorkerRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The caller, as the response to its registration named it."""
+    """The identity of the calling worker: the rank and session that its registration returned."""
 
     rank: Rank
     session: Session
 
 
 class WaitingRequest(WorkerRequest, frozen=True, kw_only=True):
-    """One that is repeated until all ranks have made it."""
+    """A long-polling request that a worker repeats until all ranks have sent it."""
 
     wait_s: Annotated[
         float, Meta(ge=0, le=30, description="the longest time that the response is held back")
@@ -61,21 +61,25 @@ class WaitingRequest(WorkerRequest, frozen=True, kw_only=True):
 
 
 class BarrierRequest(WaitingRequest, frozen=True, kw_only=True):
-    """A rank has reached a barrier. `round` counts its barriers and agreements since it registered, from 0."""
+    """A rank's arrival at a barrier. `round` counts its barriers and agreements since it registered, from 0."""
 
     name: Label
     round: Natural
 
 
 class AgreementRequest(BarrierRequest, frozen=True, kw_only=True):
-    """A rank proposes a value. All get the first one proposed, a list of all by rank, or the least or greatest."""
+    """A rank's proposed value in an agreement.
+
+    Depending on `rule`, all ranks get the first value proposed, the list of all values by rank, the minimum or the
+    maximum.
+    """
 
     value: Any
     rule: Rule = "first"
 
 
 class RankFileRequest(WaitingRequest, frozen=True, kw_only=True):
-    """A rank's part of a checkpoint is durable."""
+    """A rank's report that its file of a checkpoint is durably stored."""
 
     step: Step
     path: Annotated[str, Meta(min_length=1, max_length=512)]
@@ -84,7 +88,7 @@ class RankFileRequest(WaitingRequest, frozen=True, kw_only=True):
 
 
 class RegistrationView(Struct, frozen=True, kw_only=True):
-    """The place of a process in its group, and the step to resume from."""
+    """A registered worker's rank, session and generation, and the step to resume from."""
 
     project: str
     group: str
@@ -95,14 +99,17 @@ class RegistrationView(Struct, frozen=True, kw_only=True):
 
 
 class HeartbeatView(Struct, frozen=True, kw_only=True):
-    """The worker still belongs to this generation. `lost` has the ranks that are dead or have left."""
+    """Confirmation that the worker is still in its generation. `lost` lists the ranks that died or left."""
 
     generation: int
     lost: list[int]
 
 
 class WaitView(Struct, frozen=True, kw_only=True):
-    """Unless it is `done`, send the same request again. `value` is what was agreed, or the rank's committed file."""
+    """The status of a barrier, agreement or checkpoint. Repeat the request until `done` is true.
+
+    `missing` lists the ranks that have not arrived. `value` is the agreed value, or the rank's committed file.
+    """
 
     done: bool
     missing: list[int] = []
@@ -110,7 +117,7 @@ class WaitView(Struct, frozen=True, kw_only=True):
 
 
 class ExternalWorkerView(Struct, frozen=True, kw_only=True):
-    """The process that registered last for a rank; a `member` if that was for the current generation."""
+    """The last process that registered for a rank. `member` is true if it belongs to the current generation."""
 
     rank: int
     worker_id: str
@@ -139,7 +146,7 @@ class GroupCheckpointView(Struct, frozen=True, kw_only=True):
 
 
 class WorkerGroupRow(Struct, frozen=True, kw_only=True):
-    """A group of workers in short."""
+    """A summary of a group of external workers."""
 
     project: str
     name: str
@@ -151,13 +158,13 @@ class WorkerGroupRow(Struct, frozen=True, kw_only=True):
 
 
 class WorkerGroupList(Struct, frozen=True, kw_only=True):
-    """The groups of a project, by name."""
+    """A project's groups of external workers, sorted by name."""
 
     groups: list[WorkerGroupRow]
 
 
 class WorkerGroupView(WorkerGroupRow, frozen=True, kw_only=True):
-    """A group of workers: why its generation began, and where it waits for which ranks."""
+    """A group of external workers, with its members, its checkpoints and the ranks that it is waiting for."""
 
     reason: str
     rounds: int
@@ -169,7 +176,7 @@ class WorkerGroupView(WorkerGroupRow, frozen=True, kw_only=True):
 
 
 class DataShardPage(Struct, frozen=True, kw_only=True):
-    """Some of the `total` shards of a rank, in the order in which it reads them."""
+    """A page of a rank's data shards, in reading order. `total` counts the shards on all pages."""
 
     shards: list[DataShard]
     total: int
@@ -177,12 +184,12 @@ class DataShardPage(Struct, frozen=True, kw_only=True):
 
 
 def group_row(group: WorkerGroup) -> WorkerGroupRow:
-    """A group as it is listed."""
+    """Build the summary of a worker group that lists show."""
     return WorkerGroupRow(
         project=group.project,
         name=group.name,
         world_size=group.world_size,
-        alive=sum(one.status is WorkerStatus.ALIVE for one in group.workers.values()),
+        alive=sum(worker.status is WorkerStatus.ALIVE for worker in group.workers.values()),
         generation=group.generation,
         checkpoint_step=group.checkpoint.step if group.checkpoint else None,
         changed_at=timestamp(group.changed_at),
@@ -190,20 +197,20 @@ def group_row(group: WorkerGroup) -> WorkerGroupRow:
 
 
 def group_view(group: WorkerGroup, only_rank: int | None) -> WorkerGroupView:
-    """A group with the workers and files of all ranks, or of one."""
+    """Build the detailed view of a worker group, with the workers and files of all ranks or of ``only_rank``."""
     waiting_at, missing = _waiting(group)
     vacant = set(group.vacant)
     workers = [
         ExternalWorkerView(
             rank=rank,
-            worker_id=one.worker_id,
-            status=one.status,
+            worker_id=worker.worker_id,
+            status=worker.status,
             member=rank not in vacant,
-            ip=one.ip,
-            port=one.port,
-            registered_by=one.registered_by,
+            ip=worker.ip,
+            port=worker.port,
+            registered_by=worker.registered_by,
         )
-        for rank, one in sorted(group.workers.items())
+        for rank, worker in sorted(group.workers.items())
         if only_rank in (None, rank)
     ]
     return WorkerGroupView(

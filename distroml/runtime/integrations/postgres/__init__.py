@@ -1,6 +1,6 @@
-"""The archive: a copy of all runs in PostgreSQL, for analysts and for after the cluster has deleted them.
+"""The archive: a copy of all runs in PostgreSQL, for analysis and for retention after jobs are deleted.
 
-Every voter notes what each log entry did to a run (``changes``), keeps that on its own disk (``outbox``) and writes it
-when the database is available (``archiver``). No writer is elected: a voter that caught up by a snapshot has missed entries,
-so only all of them together have everything. ``writing`` makes their repeated and late writes harmless.
+Every voter computes how each log entry changed a run (``changes``), stores that on its own disk (``outbox``), and
+writes it when the database is available (``archiver``). No single writer is elected, because a voter that caught up
+from a Raft snapshot has missed entries. ``writing`` makes repeated and late writes harmless.
 """

@@ -1,4 +1,4 @@
-"""The loop of a voter that writes its outbox and its history to the database. Nothing waits for it."""
+"""A voter's background loop that writes its outbox and metric history to PostgreSQL. Nothing blocks on it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ _log = logging.getLogger(__name__)
 
 
 class Archiver:
-    """``open`` it before the log is applied, and ``run`` it once the node has caught up and the cluster has a uid.
+    """Copies runs and their metrics from this voter to the PostgreSQL archive.
+
+    Call ``open`` before the log is applied, and ``run`` once the node has caught up and the cluster has a uid.
 
     Args:
         release: deletes the history of a removed job, which the node keeps while the job is ``pending``.
@@ -61,7 +63,7 @@ class Archiver:
         release: Callable[[str], None],
     ) -> None:
         self.pending: dict[str, float] = {}
-        """By job: since when the database may be missing some of it, in Unix seconds."""
+        """The jobs that may have unwritten data, each with the Unix time since which it has been pending."""
         self.up = False
         self.points = 0
         self.errors = Counter(database=0, run=0)
@@ -71,11 +73,11 @@ class Archiver:
         self._replica, self._history, self._release = replica, history, release
         self._state = replica.state
         self._touched: set[str] = set()
-        """Jobs with news since their last write began."""
+        """The jobs that changed since their last write started."""
         self._reported: set[str] = set()
         """Pending jobs that have new metrics."""
         self._differing: set[str] = set()
-        """Jobs of which changes may have been missed."""
+        """The jobs that must be rewritten in full, because changes may have been missed."""
         self._retry_at: dict[str, float] = {}
         self._snapshots = 0
         self._compared: tuple[int, ...] = ()
@@ -98,7 +100,7 @@ class Archiver:
         now = time.time()
         return max(0.0, now - min(self.pending.values(), default=now))
 
-    # --- noting what there is to write ---
+    # --- tracking pending changes ---
 
     def _on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         before, after = self._state, self._replica.state
@@ -131,11 +133,14 @@ class Archiver:
         self._touched.add(job_id)
 
     def _gaps(self) -> tuple[int, ...]:
-        """Changes whenever the outbox may not be all that is missing. A new connection may be to a restored backup."""
+        """Return counters that change whenever the database may be missing more than the outbox holds.
+
+        They count Raft snapshots, dropped changes and reconnects. A new connection may lead to a restored database.
+        """
         return self._snapshots, self.losses.counts["changes"], self._database.connects
 
     async def _compare(self) -> None:
-        """Find the runs that differ between the cluster and the database."""
+        """Mark the runs that differ between the cluster and the database as pending."""
         state, gaps = self._state, self._gaps()
         submitted = [job.submit_index for job in state.jobs.values()]
         async with self._database.transaction() as connection:
@@ -151,7 +156,7 @@ class Archiver:
             await asyncio.sleep(0)
         self._compared = gaps
 
-    # --- writing it ---
+    # --- writing to the database ---
 
     async def run(self) -> None:
         while True:
@@ -172,7 +177,7 @@ class Archiver:
             for job_id in list(self.pending):
                 if self._retry_at.get(job_id, 0.0) <= time.monotonic():
                     more |= await self._try(job_id)
-        except Exception as error:  # not even a defect here may end the node
+        except Exception as error:  # not even a bug here may crash the node
             self.errors["database"] += 1
             self._compared = ()
             self._report(_described(error))
@@ -194,7 +199,7 @@ class Archiver:
             return await self._advance(job_id)
         except Exception as error:
             async with self._database.transaction():
-                pass  # it works, so the fault is this run's
+                pass  # if this succeeds, the error is specific to this run
             self.errors["run"] += 1
             self._retry_at[job_id] = time.monotonic() + RETRY_RUN_S
             _log.error("archive: job %s will be tried again: %s", job_id, _described(error))
@@ -212,8 +217,8 @@ class Archiver:
         if copied is None:
             return False
         self.points += copied.points
-        why = f"history no longer had them, or they are unreadable (job {job_id})"
-        self.losses.add("metric_records", copied.dropped_records, why)
+        reason = f"history no longer had them, or they are unreadable (job {job_id})"
+        self.losses.add("metric_records", copied.dropped_records, reason)
         if job_id in self._touched and job_id not in self._state.jobs:
             copied.complete = False  # its late metrics need the run, which only the outbox has
         if batch is not None:
@@ -227,7 +232,7 @@ class Archiver:
         return copied.full
 
     async def _write(self, run: Run, batch: Batch | None) -> Copied | None:
-        """One transaction; None if another node is writing the run."""
+        """Write a run and a batch of its metrics in one transaction. Return None if another node holds its lock."""
         uid, job = self._state.uid, run.job
         async with self._database.transaction() as connection:
             if not await writing.try_lock(connection, uid, job.job_id):
@@ -257,7 +262,7 @@ class Archiver:
 
 
 def _newest(state: ClusterState, job_id: str, batch: Batch | None, now: float) -> Run | None:
-    """The newest known version of the run that is to be written next."""
+    """Return the newest known version of the job's next run to write, from the state or else from the outbox."""
     job = state.jobs.get(job_id)
     if job is not None and (batch is None or batch.run.job.submit_index == job.submit_index):
         return run_in(state, job)

@@ -1,4 +1,4 @@
-"""What a log entry did to a run. Pure."""
+"""Pure functions that compute how a log entry changed a run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _T = TypeVar("_T")
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """A job as it stood at a log index."""
+    """A version of a job at a given log index, as it is written to the archive."""
 
     index: int
     level: int
@@ -23,15 +23,15 @@ class Run(Struct, frozen=True, kw_only=True):
     project_uid: str
     forgotten_at: float | None = None
     refounded_index: int = 0
-    """Where the log began when the cluster was last restored or revived."""
+    """The log index at which the cluster was last restored or revived."""
 
     def record(self) -> bytes:
-        """The job, as all nodes of the cluster can read it."""
+        """Serialize the job at the cluster's feature level, so that every node can read it."""
         return msgspec.msgpack.encode(levels.as_of(self.level, self.job))
 
 
 class State(Struct, frozen=True):
-    """A status that a run entered, or a new reason for the one that it has."""
+    """A change of a run's status, or of the reason for its status."""
 
     index: int
     at: float
@@ -39,11 +39,11 @@ class State(Struct, frozen=True):
     reason: str
     generation: int
     inferred: bool = False
-    """The entry was not seen: the run had this status by then."""
+    """Whether this was inferred from the job's record, without seeing the entry. ``at`` is then an upper bound."""
 
 
 class Change(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The parts of a run that differ after an entry. Of two versions of a part, the later one counts."""
+    """The parts of a run that one log entry changed. If a part appears twice, the later version wins."""
 
     index: int
     at: float
@@ -55,7 +55,7 @@ class Change(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def run_in(state: ClusterState, job: Job) -> Run:
-    """A job of ``state`` as a run."""
+    """Wrap a job as a ``Run`` at the log index of ``state``."""
     project = state.project(job.project)
     uid = project.uid if project else ""
     refounded_index = state.refoundings[-1].index if state.refoundings else 0
@@ -69,22 +69,23 @@ def run_in(state: ClusterState, job: Job) -> Run:
 
 
 def is_undone(stored: Job, job: Job) -> bool:
-    """Whether a lost cluster had a result, a failure or a whole run of a job that the refounded one would overwrite.
+    """Return whether a restore has undone a result, a failure or a whole run that the archived job records.
 
-    What it has merely trained and saved is no such thing: generations leap.
+    Writing ``job`` would then overwrite that history. Lost training and checkpoints alone do not count, because
+    generation numbers skip ahead after a restore.
     """
-    failures = {one.observed_at for one in job.incidents}
+    failures = {incident.observed_at for incident in job.incidents}
     return (
         (stored.terminal and stored.finished_at != job.finished_at)
         or (stored.generation is not None and stored.run_id != job.run_id)
-        or any(one.observed_at not in failures for one in stored.incidents[-1:])
+        or any(incident.observed_at not in failures for incident in stored.incidents[-1:])
     )
 
 
 def changes_of(
     before: ClusterState, after: ClusterState, job_ids: Iterable[str], at: float
 ) -> Iterator[tuple[Run, Change | None]]:
-    """Those of the jobs that one entry changed or removed."""
+    """Yield the run and its change, if any, for each of ``job_ids`` that one log entry modified or removed."""
     for job_id in job_ids:
         old, new = before.jobs.get(job_id), after.jobs.get(job_id)
         if new is not None and new.submit_index == after.index:
@@ -97,7 +98,7 @@ def changes_of(
 
 
 def as_known(run: Run) -> Change:
-    """All that a job itself says of its past, for a run whose entries may not all have been seen."""
+    """Reconstruct a run's history from its current record, for when log entries may have been missed."""
     job = run.job
     queued = State(job.submit_index, job.created_at, JobStatus.QUEUED, "submitted", 0, True)
     at = job.finished_at or job.changed_at
@@ -108,29 +109,38 @@ def as_known(run: Run) -> Change:
 
 def _between(old: Job | None, new: Job, index: int, at: float) -> Change:
     moved = old is None or (old.status, old.reason) != (new.status, new.reason)
-    had = old.checkpoints if old else ()
-    listed = {(one.step, one.generation) for one in new.checkpoints}
+    old_checkpoints = old.checkpoints if old else ()
+    listed = {(checkpoint.step, checkpoint.generation) for checkpoint in new.checkpoints}
     return Change(
         index=index,
         at=at,
         states=(State(index, at, new.status, new.reason, new.generation_number),) if moved else (),
         generations=_differing(_generations(old), _generations(new)),
         incidents=_differing(old.all_incidents if old else (), new.all_incidents),
-        checkpoints=_without(new.checkpoints, had),
-        retired=tuple(one for one in had if (one.step, one.generation) not in listed),
+        checkpoints=_without(new.checkpoints, old_checkpoints),
+        retired=tuple(
+            checkpoint
+            for checkpoint in old_checkpoints
+            if (checkpoint.step, checkpoint.generation) not in listed
+        ),
     )
 
 
 def _generations(job: Job | None) -> list[Generation]:
-    return [one for one in (job.outgoing, job.generation) if one] if job else []
+    return (
+        [generation for generation in (job.outgoing, job.generation) if generation] if job else []
+    )
 
 
 def _differing(old: Sequence[_T], new: Sequence[_T]) -> tuple[_T, ...]:
-    """What went is included: it may be older than the archive, and this is the last chance."""
+    """Return the removed parts followed by the added ones.
+
+    A removed part may predate the archive, so this is the last chance to write it.
+    """
     return _without(old, new) + _without(new, old)
 
 
 def _without(parts: Sequence[_T], others: Sequence[_T]) -> tuple[_T, ...]:
-    """By identity, since handlers keep the objects that they do not change."""
+    """Return the parts that are not in ``others``, compared by identity, since handlers reuse unchanged objects."""
     known = set(map(id, others))
-    return tuple(one for one in parts if id(one) not in known)
+    return tuple(part for part in parts if id(part) not in known)

@@ -1,4 +1,4 @@
-"""Connections to PostgreSQL, and transactions that end in time whatever the server does."""
+"""PostgreSQL connections, and transactions that time out even if the server stops responding."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CONNECT_TIMEOUT_S: Final = 10.0
 TRANSACTION_TIMEOUT_S: Final = 60.0
 MIGRATION_TIMEOUT_S: Final = 3600.0
 IDLE_TIMEOUT_S: Final = 30.0
-"""The server then ends the transaction of a node that froze or lost power, which frees its locks."""
+"""The idle time after which the server aborts a transaction, releasing the locks of a frozen or dead node."""
 
 _FAILURES: Final = (
     OSError,
@@ -33,13 +33,14 @@ class DatabaseError(Exception):
 
 
 class Database:
-    """At most ``connections`` transactions at a time.
+    """A pool of PostgreSQL connections that runs at most ``connections`` transactions at a time.
 
-    The library's pool and transactions are not used: after a timeout they wait for the server to confirm the rollback.
+    asyncpg's pool and transactions are not used, because after a timeout they wait for the server to confirm the
+    rollback.
 
     Args:
-        password: asked at each connect, so that it can be rotated.
-        node: shown in ``pg_stat_activity``.
+        password: called for each new connection, so that the password can be rotated.
+        node: the name shown in ``pg_stat_activity``.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class Database:
             self._idle.pop().terminate()
 
     async def migrate(self) -> bool:
-        """Migrate the tables to this version; returns whether they were older. Raises DatabaseError."""
+        """Migrate the schema to this version, and return whether it was older. Raises DatabaseError."""
         async with self._transaction(TRANSACTION_TIMEOUT_S) as connection:
             if not await schema.is_behind(connection):
                 return False
@@ -65,7 +66,7 @@ class Database:
 
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[asyncpg.Connection]:
-        """Commits at its end. Raises DatabaseError, also if the tables are of another version."""
+        """Run a transaction that commits on exit. Raises DatabaseError on failure or a schema version mismatch."""
         async with self._transaction(TRANSACTION_TIMEOUT_S) as connection:
             await schema.hold(connection)
             yield connection
@@ -77,12 +78,12 @@ class Database:
                 yield connection
                 await connection.execute("COMMIT")
         except _FAILURES as error:
-            # Further lines quote the rows.
+            # Keep only the first line, since the others quote row data.
             raise DatabaseError(str(error).partition("\n")[0] or "no response in time") from error
 
     @contextlib.asynccontextmanager
     async def _begun(self) -> AsyncIterator[asyncpg.Connection]:
-        self._idle = [one for one in self._idle if not one.is_closed()]
+        self._idle = [idle for idle in self._idle if not idle.is_closed()]
         connection = self._idle.pop() if self._idle else await self._connect()
         with contextlib.ExitStack() as unless_usable:
             unless_usable.callback(connection.terminate)

@@ -1,4 +1,4 @@
-"""Queries of the archive, and their results. This needs no driver."""
+"""Query and result types of the archive, which can be imported without the PostgreSQL driver."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from distroml.model import Job
 
 
 class Search(Struct, frozen=True, kw_only=True):
-    """Conditions that a run has to meet; None: any."""
+    """A filter on archived runs. A field that is None matches every run."""
 
     projects: dict[str, str] | None
     """The uid of each project whose runs the caller may see, by name."""
@@ -16,30 +16,30 @@ class Search(Struct, frozen=True, kw_only=True):
     """The id of a job or its run."""
     project: str | None = None
     name: str | None = None
-    """With * and ? as wildcards."""
+    """A pattern for the job's name, with * and ? as wildcards."""
     forgotten: bool | None = None
     submitted_before: int | None = None
-    """A log index."""
+    """An exclusive upper bound on the log index at which the job was submitted."""
     limit: int = 100
 
 
 class ArchivedRun(Struct, frozen=True, kw_only=True):
-    """A job as the cluster last had it."""
+    """The last archived state of a job, with its key in the database."""
 
     key: int
     job: Job
     project_uid: str
     forgotten_at: float | None
     step: int
-    """The last one with metrics."""
+    """The last step that has metrics."""
 
 
 class Points(Struct, frozen=True):
-    """One metric over steps, thinned."""
+    """A downsampled series of one archived metric."""
 
     steps: tuple[int, ...]
     values: tuple[float, ...]
     total: int
-    """Before thinning."""
+    """The number of points before downsampling."""
     times: tuple[float | None, ...] = ()
-    """Of each point, in Unix seconds; None for one that the database had no place for."""
+    """The Unix time of each point, or None where the reported time could not be stored."""

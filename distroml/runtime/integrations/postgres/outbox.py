@@ -1,7 +1,7 @@
-"""Changes that the database does not have yet, in an SQLite file of the node. One thread does all its I/O.
+"""A local SQLite queue of the changes that PostgreSQL does not have yet. One thread does all its I/O.
 
-A restart replays the log from the last snapshot, which makes the same changes again. So they have to be on disk only
-before a snapshot takes the place of their entries (``sync``).
+A restart replays the log from the last Raft snapshot, which regenerates the same changes. They therefore need to be
+durable only before a snapshot replaces their entries (``sync``).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from distroml.runtime.integrations.postgres.changes import Change, Run
 MAX_BYTES: Final = 256 * 1024 * 1024
 """Size of the file beyond which new changes are dropped."""
 MAX_BUFFERED: Final = 100_000
-"""Changes in memory while the disk stalls."""
+"""The maximum number of changes buffered in memory while the disk stalls."""
 BATCH_CHANGES: Final = 256
 SYNC_TIMEOUT_S: Final = 2.0
 WARN_EVERY_S: Final = 60.0
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 class Losses:
-    """Counts and logs what this node will never write."""
+    """Counts and logs the data that this node dropped instead of archiving."""
 
     def __init__(self) -> None:
         self.counts = Counter(changes=0, metric_records=0, histories=0, outboxes=0)
@@ -69,7 +69,7 @@ class Batch(Struct, frozen=True):
 
 
 class Outbox:
-    """``open`` it before the log is applied."""
+    """A persistent queue of run changes that wait for the database. Call ``open`` before the log is applied."""
 
     def __init__(self, path: Path, losses: Losses) -> None:
         self.size_bytes = 0
@@ -78,7 +78,7 @@ class Outbox:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="outbox")
 
     async def open(self) -> dict[str, float]:
-        """Returns since when each job waits, in Unix seconds.
+        """Open the file, and return the Unix time since which each queued job has been waiting.
 
         Raises:
             OSError: the file cannot be used.
@@ -94,7 +94,7 @@ class Outbox:
         self._thread.shutdown()
 
     def add(self, run: Run, change: Change | None) -> None:
-        """Never waits."""
+        """Queue a version of a run and its change without blocking. They are dropped if the buffer is full."""
         if len(self._buffer) >= MAX_BUFFERED:
             self._losses.add("changes", 1, f"{self._path} is written too slowly")
             return
@@ -106,18 +106,18 @@ class Outbox:
         await self._in_thread(self._flush)
 
     def sync(self) -> None:
-        """Block until all that was added is on disk. A failing disk does not hold up the log."""
+        """Block until all queued changes are on disk, giving up after a timeout so that the Raft log is not stalled."""
         try:
             self._thread.submit(self._sync).result(SYNC_TIMEOUT_S)
         except (TimeoutError, sqlite3.Error) as error:
             _log.warning("archive: %s is not on disk before a snapshot: %r", self._path, error)
 
     async def peek(self, job_id: str) -> Batch | None:
-        """What is to be written next of a job. An import can reintroduce an id; its earlier run comes first."""
+        """Return a job's next batch without removing it. If an import reused the id, the earlier run comes first."""
         return await self._in_thread(lambda: self._peek(job_id))
 
     async def remove(self, batch: Batch, *, with_run: bool) -> None:
-        """Delete what the database has committed. What was added since stays."""
+        """Remove a batch that the database has committed. Changes that were added since remain queued."""
         await self._in_thread(lambda: self._remove(batch, with_run))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
@@ -127,12 +127,12 @@ class Outbox:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             return self._open()
-        except sqlite3.OperationalError:  # no disk space or no access: the file itself may be sound
+        except sqlite3.OperationalError:  # disk full or no access: the file may be intact
             raise
         except sqlite3.DatabaseError as error:
             self._file.close()
-            aside = self._path.replace(self._path.with_suffix(".damaged"))
-            self._losses.add("outboxes", 1, f"{error}; it is kept as {aside}")
+            damaged_path = self._path.replace(self._path.with_suffix(".damaged"))
+            self._losses.add("outboxes", 1, f"{error}; it is kept as {damaged_path}")
             return self._open()
 
     def _open(self) -> dict[str, float]:
@@ -155,25 +155,25 @@ class Outbox:
 
     def _flush(self) -> None:
         while count := min(len(self._buffer), BATCH_CHANGES):
-            taken = [self._buffer.popleft() for _ in range(count)]
+            entries = [self._buffer.popleft() for _ in range(count)]
             if self.size_bytes >= MAX_BYTES:
                 self._losses.add(
                     "changes", count, f"{self._path} is full; make the database available again"
                 )
                 continue
             try:
-                self._insert(taken)
+                self._insert(entries)
             except sqlite3.Error as error:
                 self._losses.add("changes", count, f"{self._path}: {error}")
 
-    def _insert(self, taken: list[tuple[Run, Change | None]]) -> None:
+    def _insert(self, entries: list[tuple[Run, Change | None]]) -> None:
         encode = msgspec.msgpack.encode
-        newest = {_key(run): run for run, _ in taken}
+        newest = {_key(run): run for run, _ in entries}
         runs = (
             (*key, run.index, time.time(), encode(levels.as_of(run.level, run)))
             for key, run in newest.items()
         )
-        changes = ((*_key(run), one.index, encode(one)) for run, one in taken if one)
+        changes = ((*_key(run), change.index, encode(change)) for run, change in entries if change)
         with self._file:
             self._file.executemany(_PUT_RUN, runs)
             self._file.executemany("INSERT OR IGNORE INTO changes VALUES (?, ?, ?, ?)", changes)
@@ -182,10 +182,10 @@ class Outbox:
     def _peek(self, job_id: str) -> Batch | None:
         self._flush()
         query = "SELECT body FROM runs WHERE job_id = ? ORDER BY submit_index LIMIT 1"
-        found = self._file.execute(query, (job_id,)).fetchone()
-        if found is None:
+        row = self._file.execute(query, (job_id,)).fetchone()
+        if row is None:
             return None
-        run = msgspec.msgpack.decode(found[0], type=Run)
+        run = msgspec.msgpack.decode(row[0], type=Run)
         rows = self._file.execute(
             f"SELECT body FROM changes WHERE {_UP_TO} ORDER BY log_index LIMIT ?",
             (*_key(run), run.index, BATCH_CHANGES),

@@ -1,4 +1,7 @@
-"""Copies metrics from history. A stream is numbered alike on all nodes, so they share one cursor in the database."""
+"""Copying of metrics from the history to the archive.
+
+A stream has the same sequence numbers on every node, so all nodes share one cursor per stream in the database.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.integrations.postgres import rows
 
 BATCH_BYTES: Final = 64 * 1024
-"""Of records in one transaction; decoding them takes a few milliseconds."""
+"""The size limit of the records in one transaction. Decoding this much takes a few milliseconds."""
 
 _BIGINT: Final = range(-(2**63), 2**63)
 _CURSORS: Final = "SELECT generation, rank, next_seq FROM metric_cursors WHERE run_key = $1"
@@ -52,20 +55,21 @@ _Point = tuple[str, int, int, datetime | None, float]
 
 
 class Copied(Struct):
-    """What one transaction did."""
+    """The result of copying one batch of metrics."""
 
     points: int = 0
     dropped_records: int = 0
     complete: bool = True
-    """The database has all that this node had when it began."""
+    """Whether the database now has every record that this node had when the batch started."""
     full: bool = False
-    """It ended at ``BATCH_BYTES``."""
+    """Whether the batch stopped at ``BATCH_BYTES``."""
 
 
 def heads_of(history: HistoryStore, job: Job) -> dict[StreamKey, int]:
-    """How many records each stream of a run's metrics has.
+    """Return the number of records in each metric stream of a run.
 
-    Those on their way to the disk count once it has ended. Before that there are always some.
+    Records that are still being written to disk count only once the job has finished, since a running job always has
+    some.
     """
     written = {} if job.imported else history.heads(job.job_id)
     return {
@@ -78,11 +82,11 @@ def heads_of(history: HistoryStore, job: Job) -> dict[StreamKey, int]:
 async def copy_points(
     connection: Connection, run_key: int, history: HistoryStore, job: Job
 ) -> Copied:
-    """Copy the next batch. The caller has the job's lock."""
+    """Copy the next batch of a run's metrics to the database. The caller must hold the job's lock."""
     copied, remaining_bytes = Copied(), BATCH_BYTES
     heads = heads_of(history, job)
-    found = await connection.fetch(_CURSORS, run_key) if heads else ()
-    cursors = {(generation, rank): seq for generation, rank, seq in found}
+    cursor_rows = await connection.fetch(_CURSORS, run_key) if heads else ()
+    cursors = {(generation, rank): seq for generation, rank, seq in cursor_rows}
     for key, head in heads.items():
         stream, cursor = (key.generation, key.rank), cursors.get((key.generation, key.rank), 0)
         if cursor >= head:
@@ -107,14 +111,20 @@ async def copy_points(
 async def _insert(
     connection: Connection, stream: tuple[int, int, int], points: list[_Point]
 ) -> int:
-    """Store the last value of each name and step, and the steps that each name has passed. Returns the number of values."""
-    found = await connection.fetch(_PASSAGES, *stream, list({name for name, *_ in points}))
-    passages = defaultdict(Passage, {name: Passage(*fields) for name, *fields in found})
+    """Insert the last value for each metric and step, and return the number of values.
+
+    The range of steps that each metric has covered is updated too.
+    """
+    passage_rows = await connection.fetch(_PASSAGES, *stream, list({name for name, *_ in points}))
+    passages = defaultdict(Passage, {name: Passage(*fields) for name, *fields in passage_rows})
     for name, step, *_ in points:
         passages[name].add(step)
     last = {point[:2]: point for point in points}
     await connection.execute(_INSERT, *stream, *zip(*last.values(), strict=True))
-    passed = [(name, one.first, one.rising_lead, bool(one.steps)) for name, one in passages.items()]
+    passed = [
+        (name, passage.first, passage.rising_lead, bool(passage.steps))
+        for name, passage in passages.items()
+    ]
     await connection.execute(_SET_PASSAGES, *stream, *zip(*passed, strict=True))
     return len(last)
 

@@ -1,4 +1,4 @@
-"""Serves the API from the database, on any node."""
+"""The archive queries behind the API's archive routes. Any node can run them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from distroml.runtime.integrations.postgres.writing import JOB_LOCK
 
 CONNECTIONS: Final = 4
 MAX_REQUESTS: Final = 16
-"""More are refused at once, so that an unresponsive database cannot use up the API's request slots."""
+"""The limit on concurrent queries, so that an unresponsive database cannot use up the API's request slots."""
 
 _RUNS: Final = """
 SELECT run_key, record, project_uid, forgotten_at, (
@@ -59,7 +59,7 @@ WITH numbered AS (
 SELECT step, value, total, extract(epoch FROM reported_at)::float8
 FROM ranked WHERE 1 IN (lowest, highest) ORDER BY step
 """
-"""The buckets of ``series.thin``, so that millions of points need not come to the node."""
+"""The query that downsamples a series like ``series.thin``, so that millions of points stay in the database."""
 _ERASE: Final = """
 WITH gone AS (DELETE FROM runs WHERE run_key = $1 RETURNING cluster_uid, job_id, submit_index)
 INSERT INTO erased_runs SELECT * FROM gone
@@ -68,7 +68,7 @@ _log = logging.getLogger(__name__)
 
 
 class Reader:
-    """Implements ``http.services.Archive`` for the runs of one cluster."""
+    """Reads and erases the archived runs of one cluster. Implements ``http.services.Archive``."""
 
     def __init__(self, database: Database, cluster_uid: Callable[[], str]) -> None:
         self._database, self._cluster_uid = database, cluster_uid
@@ -81,12 +81,12 @@ class Reader:
         projects = search.projects
         texts = (search.reference, search.project, search.name and _like(search.name))
         async with self._transaction() as connection:
-            found = await connection.fetch(
-                # Of the runs of one job, the one that the cluster knew last.
+            rows = await connection.fetch(
+                # Among the runs of one job, the most recently written comes first.
                 _RUNS.format(newest="log_index" if search.reference else "submit_index"),
                 self._cluster_uid(),
                 None if projects is None else msgspec.json.encode(projects).decode(),
-                *(one and text(one) for one in texts),
+                *(value and text(value) for value in texts),
                 search.forgotten,
                 search.submitted_before,
                 search.limit,
@@ -99,7 +99,7 @@ class Reader:
                 forgotten_at=forgotten_at and forgotten_at.timestamp(),
                 step=step or 0,
             )
-            for key, record, project_uid, forgotten_at, step in found
+            for key, record, project_uid, forgotten_at, step in rows
         ]
 
     async def latest_metrics(self, run: ArchivedRun, limit: int) -> dict[str, float]:
@@ -110,13 +110,13 @@ class Reader:
         self, run: ArchivedRun, name: str, from_step: int, to_step: int | None, max_points: int
     ) -> Points:
         last = LAST_STEP if to_step is None else to_step
-        most = max(max_points, 4)  # both ends and one bucket
+        limit = max(max_points, 4)  # both ends and one bucket
         async with self._transaction() as connection:
-            found = await connection.fetch(_SERIES, run.key, text(name), from_step, last, most)
-        if not found:
+            rows = await connection.fetch(_SERIES, run.key, text(name), from_step, last, limit)
+        if not rows:
             return Points((), (), 0)
-        kept = (found[index] for index in thin([row["value"] for row in found], max_points))
-        steps, values, totals, times = zip(*kept, strict=True)
+        sampled = (rows[index] for index in thin([row["value"] for row in rows], max_points))
+        steps, values, totals, times = zip(*sampled, strict=True)
         return Points(steps, values, totals[0], times)
 
     async def erase(self, run: ArchivedRun) -> None:

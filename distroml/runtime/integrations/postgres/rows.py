@@ -1,4 +1,4 @@
-"""Runs and their parts as rows that PostgreSQL takes. Pure."""
+"""Conversion of runs and their parts to PostgreSQL rows."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _UNSTORABLE = re.compile(r"[\0\ud800-\udfff]")
 
 
 def text(value: str) -> str:
-    """PostgreSQL has no NUL and no lone surrogate, neither in text nor in JSON."""
+    """Replace NUL characters and lone surrogates, which PostgreSQL rejects in both text and JSON."""
     return _UNSTORABLE.sub("\N{REPLACEMENT CHARACTER}", value)
 
 
 def moment(at: float | None) -> datetime | None:
-    """Unix seconds as a time; None also for a number that is none."""
+    """Convert a Unix time to a UTC datetime, or return None if it is missing or out of range."""
     try:
         return None if at is None else datetime.fromtimestamp(at, UTC)
     except (ValueError, OverflowError, OSError):
@@ -76,7 +76,7 @@ def of_incident(incident: Incident, index: int) -> Row:
 
 
 def output_of(incident: Incident) -> tuple[str | None, list[str]]:
-    """Traceback and last lines of the process that failed."""
+    """Return the traceback and the last output lines of the process that failed."""
     return _plain(incident.cause.traceback), _plain(incident.cause.last_lines)
 
 
@@ -91,7 +91,7 @@ def of_checkpoint(checkpoint: Checkpoint, index: int, retired_at: float | None =
 
 
 def _columns(source: object, names: str) -> Row:
-    """Columns that are named as the attributes that they hold."""
+    """Copy the space-separated attributes of ``source`` to columns of the same names."""
     return {
         name: (moment if name.endswith("_at") else _plain)(getattr(source, name))
         for name in names.split()
@@ -109,7 +109,7 @@ def _plain(value: Any) -> Any:
         case float() if not math.isfinite(value):
             return json.dumps(value)  # "NaN" or "Infinity", which SQL can cast to a number
         case dict():
-            return {_plain(key): _plain(one) for key, one in value.items()}
+            return {_plain(key): _plain(item) for key, item in value.items()}
         case list() | tuple():
-            return [_plain(one) for one in value]
+            return [_plain(item) for item in value]
     return value

@@ -1,4 +1,7 @@
-"""The version of the tables: the number of numbered files in ``migrations`` that were applied. Released files never change."""
+"""Schema migrations of the archive.
+
+The schema version is the number of numbered files in ``migrations`` that were applied. Released files never change.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,17 @@ if TYPE_CHECKING:
 
 MIGRATIONS: Final = tuple(sorted(Path(__file__).with_name("migrations").glob("[0-9]*.sql")))
 ADDITIONS: Final = tuple(sorted(Path(__file__).with_name("migrations").glob("addition_*.sql")))
-"""Changes with which older nodes can still use the tables. They leave the version alone, so that an upgrade can be taken back."""
+"""Backward-compatible schema changes. They do not raise the version, so an upgrade can be rolled back."""
 _LOCK: Final = int.from_bytes(b"distroml")
-"""A migration holds this advisory lock alone, and all other transactions share it."""
+"""The advisory lock that a migration holds exclusively and all other transactions share."""
 
 
 class WrongSchema(Exception):
-    """This version must not use the database as it is."""
+    """The database's schema version or encoding is incompatible with this node."""
 
 
 async def migrate(connection: Connection, migrations: Sequence[Path] = MIGRATIONS) -> None:
-    """Apply what is missing, within the caller's transaction: a kill leaves all or nothing."""
+    """Apply all missing migrations and additions atomically, within the caller's transaction."""
     if (encoding := await connection.fetchval("SHOW server_encoding")) != "UTF8":
         raise WrongSchema(f"its encoding is {encoding}; create it with ENCODING 'UTF8'")
     await connection.execute("SET LOCAL statement_timeout = 0")
@@ -47,13 +50,13 @@ async def migrate(connection: Connection, migrations: Sequence[Path] = MIGRATION
 
 
 async def is_behind(connection: Connection) -> bool:
-    """Whether migrations or additions are missing. Raises WrongSchema if there are unknown migrations."""
+    """Return whether migrations or additions are missing. Raises WrongSchema if the schema is newer."""
     version = await _version(connection, len(MIGRATIONS))
     return version < len(MIGRATIONS) or bool(await _missing_additions(connection))
 
 
 async def hold(connection: Connection) -> None:
-    """Check the version, and keep it from changing until the transaction ends."""
+    """Check the schema version, and block migrations until the transaction finishes."""
     await connection.execute(f"SELECT pg_advisory_xact_lock_shared({_LOCK})")
     if await _version(connection, len(MIGRATIONS)) < len(MIGRATIONS):
         raise WrongSchema("no voter has migrated its tables yet")

@@ -1,4 +1,4 @@
-"""What the driver does not do with the TLS parameters of a database's URL."""
+"""Handling of the TLS parameters in a database URL that asyncpg does not cover."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from urllib.parse import parse_qsl, urlsplit
 from distroml.errors import ConfigError
 
 SYSTEM: Final = "system"
-"""As ``sslrootcert``, libpq takes it for the system's authorities, and asyncpg for the name of a file."""
+"""The ``sslrootcert`` value that means the system's CAs in libpq. asyncpg would treat it as a file name."""
 _UNCHECKED_MODES: Final = ("disable", "allow", "prefer")
 
 
 def context_for(url: str) -> ssl.SSLContext | None:
-    """For ``sslrootcert=system``; None leaves TLS to the driver.
+    """Return an SSL context for a URL with ``sslrootcert=system``, or None to leave TLS to the driver.
 
     Raises:
-        ConfigError: a file cannot be read; the driver would not say which.
+        ConfigError: a certificate or key file cannot be read. The driver's own error would not name it.
     """
-    given = dict(parse_qsl(urlsplit(url).query))
-    is_system = given.get("sslrootcert") == SYSTEM
-    if given.get("sslmode", "verify-full" if is_system else "prefer") in _UNCHECKED_MODES:
+    params = dict(parse_qsl(urlsplit(url).query))
+    is_system = params.get("sslrootcert") == SYSTEM
+    if params.get("sslmode", "verify-full" if is_system else "prefer") in _UNCHECKED_MODES:
         return None
     for name in ("sslcert", "sslkey") if is_system else ("sslcert", "sslkey", "sslrootcert"):
-        if name in given and not os.access(given[name], os.R_OK):
+        if name in params and not os.access(params[name], os.R_OK):
             raise ConfigError(
-                f"{name} of database_url, {given[name]}, is missing or cannot be read."
+                f"{name} of database_url, {params[name]}, is missing or cannot be read."
             )
     if not is_system:
         return None
-    # It always checks the host's name: anybody can have a certificate of these authorities.
+    # Always verify the host name, since anybody can get a certificate from a public CA.
     context = ssl.create_default_context()
-    if "sslcert" in given:
-        context.load_cert_chain(given["sslcert"], given.get("sslkey"), password="")
+    if "sslcert" in params:
+        context.load_cert_chain(params["sslcert"], params.get("sslkey"), password="")
     return context

@@ -1,6 +1,6 @@
-"""Writes what the log says of a run, so that any voter may write any change, at any time and more than once.
+"""Idempotent writes of runs to the archive: any voter may write any change, late or more than once.
 
-Each row has a natural key and the log index that it stands for. That index fences a writer that is behind.
+Each row has a natural key and the log index that it reflects. That index fences stale writers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CONFLICTS: Final = {
     "incidents": ("run_key, incident", _NOT_OLDER),
     "checkpoints": ("run_key, step, generation", _NOT_OLDER),
 }
-"""By table: its key, and when a row replaces the stored one."""
+"""The key columns of each table, and the condition under which a new row replaces the stored one."""
 _DROP_REDUNDANT_STATES: Final = """
 DELETE FROM states later WHERE run_key = $1 AND inferred AND status = (
     SELECT status FROM states WHERE run_key = $1 AND log_index < later.log_index
@@ -49,43 +49,48 @@ WHERE run_key = $1
 
 
 async def try_lock(connection: Connection, cluster_uid: str, job_id: str) -> bool:
-    """Become the job's only writer until the transaction ends; False if another node is."""
+    """Try to acquire the job's write lock for this transaction. Return False if another node holds it."""
     query = f"SELECT pg_try_advisory_xact_lock({JOB_LOCK})"
     return bool(await connection.fetchval(query, cluster_uid, job_id))
 
 
 async def key_of(connection: Connection, cluster_uid: str, run: Run) -> int | None:
-    """The ``run_key``, if the run has a row."""
+    """Return the run's primary key in the database, or None if it has no row."""
     query, job = f"SELECT run_key FROM runs WHERE {_THE_RUN}", run.job
     key: int | None = await connection.fetchval(query, cluster_uid, job.job_id, job.submit_index)
     return key
 
 
 async def set_apart_undone(connection: Connection, cluster_uid: str, run: Run) -> None:
-    """Keep what a lost cluster wrote of a run after its backup, as a deleted run of its own. The caller has the job's lock."""
+    """Preserve a run's archived history that a restore or revival has undone, as a separate deleted run.
+
+    The caller must hold the job's lock.
+    """
     if run.job.submit_index >= run.refounded_index:
         return
     query = f"SELECT run_key, record FROM runs WHERE {_THE_RUN} AND log_index < $4"
     job = run.job
-    found = await connection.fetchrow(
+    row = await connection.fetchrow(
         query, cluster_uid, job.job_id, job.submit_index, run.refounded_index
     )
-    if found and is_undone(stored := msgspec.msgpack.decode(found["record"], type=Job), job):
+    if row and is_undone(stored := msgspec.msgpack.decode(row["record"], type=Job), job):
         index, reason = (
             stored.change_index,
             rows.text(f"undone by a restore or revival: {stored.reason}"),
         )
         record = replace(run, job=replace(stored, submit_index=index, reason=reason)).record()
-        await connection.execute(_SET_APART, found["run_key"], index, record, reason)
+        await connection.execute(_SET_APART, row["run_key"], index, record, reason)
 
 
 async def write_run(
     connection: Connection, cluster_uid: str, run: Run, changes: Sequence[Change], *, whole: bool
 ) -> int | None:
-    """Returns the ``run_key``; None for a run that was erased. The caller has the job's lock.
+    """Write a run and its changes, and return its ``run_key``, or None if the run was erased.
+
+    The caller must hold the job's lock.
 
     Args:
-        whole: changes may have been missed, so write all that the job itself says too.
+        whole: also write everything in the job's current record, because changes may have been missed.
     """
     erased = f"SELECT true FROM erased_runs WHERE {_THE_RUN}"
     if await connection.fetchval(erased, cluster_uid, run.job.job_id, run.job.submit_index):
@@ -105,17 +110,23 @@ async def _write_changes(connection: Connection, key: int, changes: Sequence[Cha
     for change in changes:
         index = change.index
         tables["states"] += map(rows.of_state, change.states)
-        tables["generations"] += (rows.of_generation(one, index) for one in change.generations)
-        tables["incidents"] += (rows.of_incident(one, index) for one in change.incidents)
-        tables["checkpoints"] += (rows.of_checkpoint(one, index) for one in change.checkpoints)
-        tables["checkpoints"] += (rows.of_checkpoint(o, index, change.at) for o in change.retired)
+        tables["generations"] += (
+            rows.of_generation(generation, index) for generation in change.generations
+        )
+        tables["incidents"] += (rows.of_incident(incident, index) for incident in change.incidents)
+        tables["checkpoints"] += (
+            rows.of_checkpoint(checkpoint, index) for checkpoint in change.checkpoints
+        )
+        tables["checkpoints"] += (
+            rows.of_checkpoint(retired, index, change.at) for retired in change.retired
+        )
         for incident in change.incidents:
             if any(output := rows.output_of(incident)):
                 outputs[incident.number] = (key, incident.number, *output)
     for table, new in tables.items():
         if new:
             await _upsert(connection, table, new, run_key=key)
-    if outputs:  # not fenced: an ended job drops most output, so older versions know more
+    if outputs:  # not fenced: a finished job drops most output, so older versions have more
         await connection.executemany(_KEEP_OUTPUT, outputs.values())
     if tables["states"]:
         await connection.execute(_DROP_REDUNDANT_STATES, key)
@@ -124,10 +135,10 @@ async def _write_changes(connection: Connection, key: int, changes: Sequence[Cha
 async def _upsert(connection: Connection, table: str, new: Sequence[Row], **shared: object) -> None:
     key, replaces = _CONFLICTS[table]
     columns = [*shared, *new[0]]
-    places = ", ".join(f"${number + 1}" for number in range(len(columns)))
+    placeholders = ", ".join(f"${number + 1}" for number in range(len(columns)))
     updates = ", ".join(f"{name} = excluded.{name}" for name in new[0])
     await connection.executemany(
-        f"INSERT INTO {table} AS stored ({', '.join(columns)}) VALUES ({places}) "
+        f"INSERT INTO {table} AS stored ({', '.join(columns)}) VALUES ({placeholders}) "
         f"ON CONFLICT ({key}) DO UPDATE SET {updates} WHERE {replaces}",
         [(*shared.values(), *row.values()) for row in new],
     )

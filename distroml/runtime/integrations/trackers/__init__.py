@@ -1,8 +1,8 @@
-"""Feeding experiment trackers from the history of jobs. The leader does it; workers know nothing of it.
+"""Export of job metrics to experiment trackers. The leader does this; workers are not involved.
 
-Each batch of records is in the log before it is sent, and its confirmation afterwards. What a batch becomes depends only on the log
-and the history, so whoever repeats it sends the same again, and each tracker has a way to take that once.
+Each batch is recorded in the Raft log before it is sent, and confirmed there afterwards. Its contents depend only on
+the log and the history, so a retry by any node sends identical data, which each tracker deduplicates in its own way.
 
-``service`` gives turns to each ``follower``, which reads ``rows`` and hands them to a ``sink``: ``mlflow``, ``wandb`` or
-``tensorboard``. ``permissions`` says where those may write. No tracker's own library is used.
+``service`` schedules each ``follower``, which reads ``rows`` and passes them to a ``sink``: ``mlflow``, ``wandb`` or
+``tensorboard``. ``permissions`` decides where sinks may write. The trackers' own client libraries are not used.
 """

@@ -1,4 +1,4 @@
-"""Encodes the records of TensorBoard's event files. Pure.
+"""A minimal encoder for the records of TensorBoard's event files.
 
 These few messages are not worth having tensorboard, protobuf and gRPC on every node.
 """
@@ -27,27 +27,27 @@ _FIELDS: Final = {
     "MapEntry": {"key": 1, "value": 2},
     "Value": {"number_value": 2, "string_value": 3, "bool_value": 4},
 }
-"""Numbers of fields, from TensorBoard's .proto files."""
+"""The protobuf field numbers, from TensorBoard's .proto files."""
 _VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
 _START, _DT_STRING, _SUCCESS, _FAILURE = 1, 7, 1, 2
 
 
 class _Float32(float):
-    """Encoded in four bytes."""
+    """A float that is encoded with single precision."""
 
 
 def file_version(at: float) -> bytes:
-    """What a file begins with."""
+    """Return the version record with which every event file starts."""
     return _event(at, file_version="brain.Event:2")
 
 
 def restart(at: float, step: int) -> bytes:
-    """Makes readers drop what they have from ``step`` on. They ignore the first one of a run."""
+    """Return a record that makes readers discard all data from ``step`` on. They ignore a run's first one."""
     return _event(at, step=step, session_log=_message("SessionLog", status=_START))
 
 
 def scalars(row: Row) -> bytes:
-    values = (_summary(name, simple_value=_Float32(one)) for name, one in row.values.items())
+    values = (_summary(name, simple_value=_Float32(value)) for name, value in row.values.items())
     return _event(row.at, step=row.step, summary=b"".join(values))
 
 
@@ -57,8 +57,10 @@ def text(at: float, tag: str, markdown: str) -> bytes:
 
 
 def session_start(at: float, params: Params) -> bytes:
-    """The run's row in the HParams table."""
-    entries = (_message("MapEntry", key=name, value=_value(one)) for name, one in params.items())
+    """Return the record that adds the run and its parameters to TensorBoard's HParams table."""
+    entries = (
+        _message("MapEntry", key=name, value=_value(value)) for name, value in params.items()
+    )
     info = b"".join(_message("SessionStartInfo", hparams=entry) for entry in entries)
     return _hparams(at, "session_start_info", info)
 
@@ -70,7 +72,7 @@ def session_end(at: float, *, succeeded: bool) -> bytes:
 
 def _hparams(at: float, field: str, info: bytes) -> bytes:
     metadata = _plugin("hparams", _message("HParamsPluginData", **{field: info}))
-    tensor = _message("TensorProto", dtype=_DT_STRING, string_val="")  # readers want one
+    tensor = _message("TensorProto", dtype=_DT_STRING, string_val="")  # required by readers
     return _event(at, summary=_summary(f"_hparams_/{field}", tensor=tensor, metadata=metadata))
 
 

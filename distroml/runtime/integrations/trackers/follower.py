@@ -1,4 +1,4 @@
-"""One tracker of one job, a turn at a time: make the run, send a batch, finish."""
+"""Export of one job to one tracker, in short turns that create the run, send a batch or finish the run."""
 
 from __future__ import annotations
 
@@ -26,15 +26,18 @@ from distroml.spec.tracking import Progress, TrackerStatus
 
 INTERVAL_S = 3.0
 BATCH_INTERVAL_S = {"wandb": 15.0}
-"""While a job runs. W&B limits the requests of a whole project, and its library sends at this pace."""
+"""The minimum interval between the batches of a running job, by tracker.
+
+W&B rate-limits a whole project, and its own library sends at this pace.
+"""
 HEARTBEAT_S = 30.0
 MAX_BACKOFF_S = 10.0
 SETTLE_S = 3.0
-"""The last records of a job may arrive after its end."""
+"""How long to wait after a job finishes for its last records to arrive."""
 RECORDS_TIMEOUT_S = 60.0
 """How long to wait for records that only an absent node has; they may be lost with it."""
 GIVE_UP_S = 7 * 24 * 3600.0
-"""Counted from the end of the job."""
+"""How long after a job finishes a failing tracker is still retried."""
 PROPOSE_TIMEOUT_S = 10.0
 MAX_ERROR_CHARACTERS = 500
 
@@ -42,21 +45,24 @@ _log = logging.getLogger(__name__)
 
 
 class Sources(Struct, frozen=True, kw_only=True):
-    """What followers use of their node."""
+    """The parts of a node that a ``Follower`` depends on."""
 
     state: Callable[[], ClusterState]
     propose: Callable[[AnyCommand, float], Awaitable[Outcome]]
     history: HistoryStore
     caught_up: Callable[[str], Awaitable[None]]
-    """Returns once this node has what its peers have of a job."""
+    """Waits until this node has all of a job's records that its peers have."""
     sinks: Sinks
     clock: Callable[[], float]
-    """Unix seconds, as the log has them."""
+    """Returns the Unix time, on the same clock as the times in the log."""
     monotonic: Callable[[], float] = time.monotonic
 
 
 class Follower:
-    """It may be dropped between any two lines: the next one resumes from the log."""
+    """Exports one job's metrics and status to one experiment tracker.
+
+    It can be cancelled at any point, because its successor resumes from the progress in the Raft log.
+    """
 
     def __init__(self, sources: Sources, job: Job, tracker: str) -> None:
         self._sources, self._job, self._tracker = sources, job, tracker
@@ -67,14 +73,14 @@ class Follower:
         self._finish_due_s: float | None = None
         self._backoff_s = 0.0
         self.due_s = self._began_s
-        """When it wants its next turn."""
+        """The monotonic time at which the next turn is due."""
 
     @property
     def _progress(self) -> Progress:
         return self._job.trackers[self._tracker]
 
     async def turn(self) -> None:
-        """Do what is due. A failure is recorded, never raised."""
+        """Run one round of the export. Failures are recorded in the job's tracker status, never raised."""
         self.due_s = self._sources.monotonic() + INTERVAL_S
         try:
             await self._advance()
@@ -85,7 +91,7 @@ class Follower:
             await self._failed(str(error), error.wait_s, is_final=isinstance(error, RunDeleted))
         except OSError as error:
             await self._failed(str(error))
-        except Exception as error:  # no tracker is worth the node that leads
+        except Exception as error:  # a tracker must never crash the leader
             _log.exception("%s of job %s", self._tracker, self._job.job_id)
             await self._failed(f"unexpected {type(error).__name__}; see the leader's log")
 
@@ -114,7 +120,7 @@ class Follower:
                 await self._record(status=TrackerStatus.FOLLOWING)
 
     def _is_settled(self) -> bool:
-        """Whether the job has ended, and no more of its records are to be expected."""
+        """Return whether the job has finished and no more of its records are expected."""
         if not self._job.terminal:
             return False
         now_s = self._sources.monotonic()
@@ -157,7 +163,7 @@ class Follower:
         self._backoff_s = min(MAX_BACKOFF_S, 1.5 * self._backoff_s + 0.5)
         self.due_s = self._sources.monotonic() + max(self._backoff_s, wait_s)
         job, progress, now = self._job, self._progress, self._sources.clock()
-        if job.terminal:  # thousands may wait for a tracker: they keep nothing in memory
+        if job.terminal:  # free memory, since thousands of jobs may wait for a tracker
             self._reader, self._described = self._new_reader(), None
         is_hopeless = job.finished_at is not None and now - job.finished_at > GIVE_UP_S
         status = TrackerStatus.ABANDONED if is_final or is_hopeless else TrackerStatus.RETRYING
@@ -168,7 +174,7 @@ class Follower:
                 await self._record(status=status, error=error, error_at=now)
 
     async def _record(self, **changes: Any) -> None:
-        """Put changes into the log. Raises DistroMLError unless they are the newest there."""
+        """Record changes to the export's progress in the log. Raises DistroMLError if that fails or is superseded."""
         changed = replace(self._progress, **changes)
         if changed == self._progress:
             return

@@ -1,6 +1,6 @@
-"""A run in MLflow, through its REST API.
+"""Export of a job to MLflow through its REST API.
 
-Its database keeps a metric with the same name, step, time and value once, so a batch may be repeated.
+MLflow deduplicates metric points with the same name, step, time and value, so a batch can safely be sent again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PER_REQUEST: Final = {"metrics": 1000, "params": 100, "tags": 100}
 _API: Final = "/api/2.0/mlflow/"
 _RUN_TAG: Final = "distroml.run_id"
 _LABELS_TAG: Final = "distroml.labels"
-"""Lists the tags that came from the job's labels, to distinguish them from those that people add in MLflow."""
+"""The tag that lists which tags came from the job's labels, as opposed to those that users add in MLflow."""
 _STATUSES: Final = {JobStatus.COMPLETED: "FINISHED", JobStatus.FAILED: "FAILED"}
 _KEY_PART: Final = re.compile(r"[\w -][\w. :-]*")
 _DATABRICKS: Final = re.compile(r"https://[^/]+\.(databricks\.com|azuredatabricks\.net)(/|\Z)")
@@ -73,15 +73,15 @@ class _FoundRuns(Struct):
 
 
 class MlflowSink:
-    """See ``Sink``."""
+    """A ``Sink`` that exports one job to a run in MLflow."""
 
     def __init__(self, job: Job, params: Params, target: Mlflow, server: Server) -> None:
         self._job, self._params, self._target, self._server = job, params, target, server
 
     async def create(self) -> Run:
         experiment = await self._own_experiment()
-        found = await self._search(experiment)
-        run_id = (found[0] if found else await self._new_run(experiment)).info.run_id
+        existing = await self._search(experiment)
+        run_id = (existing[0] if existing else await self._new_run(experiment)).info.run_id
         site = f"{self._server.url}/{'ml' if _DATABRICKS.match(self._server.url) else '#'}"
         return Run(run_id, f"{site}/experiments/{experiment}/runs/{run_id}")
 
@@ -92,13 +92,13 @@ class MlflowSink:
         for key in present.get(_LABELS_TAG, "").split(","):
             if key in present and key not in labels:
                 await self._post("runs/delete-tag", run_id=run_id, key=key)
-        own = {
+        system_tags = {
             _RUN_TAG: job.run_id,
             _LABELS_TAG: ",".join(labels),
             "distroml.job_id": job.job_id,
             "distroml.project": job.project,
         }
-        await self._log(run_id, "tags", _pairs(labels | own))
+        await self._log(run_id, "tags", _pairs(labels | system_tags))
         known = {param.key for param in data.params}  # MLflow refuses to change one
         new = [pair for pair in _pairs(self._params) if pair["key"] not in known]
         await self._log(run_id, "params", new)
@@ -135,26 +135,29 @@ class MlflowSink:
         except TrackerError as error:
             if named or "must be an absolute path" not in str(error):
                 raise
-        return await self._active_experiment(f"/Shared/{project}")  # it is Databricks
+        return await self._active_experiment(f"/Shared/{project}")  # Databricks needs a path
 
     async def _active_experiment(self, name: str) -> str:
-        """A deleted experiment keeps its name and takes no runs. Restoring it would bring back all that it had."""
+        """Find or create an experiment and return its id, appending a number to the name if it was deleted.
+
+        A deleted experiment keeps its name but accepts no runs, and restoring it would bring back all of its old runs.
+        """
         for number in range(1, MAX_DELETED_EXPERIMENTS + 1):
-            found = await self._experiment(name if number == 1 else f"{name} ({number})")
-            if found.lifecycle_stage != "deleted":
-                return found.experiment_id
+            experiment = await self._experiment(name if number == 1 else f"{name} ({number})")
+            if experiment.lifecycle_stage != "deleted":
+                return experiment.experiment_id
         raise TrackerError(
             f"the experiment '{name}' and its successors are deleted; restore one, or remove them with 'mlflow gc'"
         )
 
     async def _experiment(self, name: str) -> _Experiment:
-        if found := await self._find_experiment(name):
-            return found
+        if experiment := await self._find_experiment(name):
+            return experiment
         try:
             return await self._server.post(f"{_API}experiments/create", {"name": name}, _Experiment)
         except TrackerError as error:  # the jobs of a sweep all try at once
-            if not error.wait_s and (found := await self._find_experiment(name)):
-                return found
+            if not error.wait_s and (experiment := await self._find_experiment(name)):
+                return experiment
             raise
 
     async def _find_experiment(self, name: str) -> _Experiment | None:
@@ -177,8 +180,8 @@ class MlflowSink:
         return (await self._server.post(f"{_API}runs/create", body, _FoundRun)).run
 
     async def _search(self, experiment: str) -> list[_Run]:
-        wanted = f"tags.`{_RUN_TAG}` = '{self._job.run_id}'"
-        body = {"experiment_ids": [experiment], "filter": wanted}
+        condition = f"tags.`{_RUN_TAG}` = '{self._job.run_id}'"
+        body = {"experiment_ids": [experiment], "filter": condition}
         return (await self._server.post(f"{_API}runs/search", body, _FoundRuns)).runs
 
     async def _run(self, run_id: str) -> _Run:
@@ -197,12 +200,15 @@ class MlflowSink:
             await self._server.post(_API + path, {"run_id": run_id, **body}, Reply)
         except TrackerError as error:
             if error.status == HTTPStatus.BAD_REQUEST and path != "runs/delete":
-                await self._run(run_id)  # the response for a deleted run is that for any bad value
+                await self._run(run_id)  # a 400 may mean that the run was deleted
             raise
 
 
 def key_of(name: str) -> str:
-    """A name that MLflow takes; one bad name would make it refuse the whole batch. A checksum keeps changed names apart."""
+    """Convert a name to a valid MLflow key, since one invalid key makes MLflow reject the whole batch.
+
+    A changed name gets a checksum suffix to avoid collisions.
+    """
     if len(name) <= MAX_KEY_CHARACTERS and all(map(_KEY_PART.fullmatch, name.split("/"))):
         return name
     plain = re.sub(r"\W", "_", name.replace("@", "_at_"))[: MAX_KEY_CHARACTERS - 5]
@@ -228,7 +234,7 @@ def _pairs(values: Mapping[str, object]) -> list[dict[str, str]]:
 
 
 def _number(value: float) -> float | str:
-    """Protobuf's JSON has NaN and the infinities as text."""
+    """Return a number for protobuf's JSON format, in which NaN and the infinities are strings."""
     return value if math.isfinite(value) else json.dumps(value)
 
 

@@ -1,4 +1,4 @@
-"""Makes the sink of a job's tracker, with the permissions and the secret that its project has at that moment."""
+"""Creation of a job's tracker sink, using the current permissions and secret of its project."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ THREADS_PER_PROJECT = 4
 
 
 class Sinks:
-    """Those of one node."""
+    """A node's factory of tracker sinks."""
 
     def __init__(
         self,
@@ -45,9 +45,9 @@ class Sinks:
 
     @asynccontextmanager
     async def open(self, state: ClusterState, job: Job, tracker: str) -> AsyncIterator[Sink]:
-        """Raises TrackerError where a permission or the secret is missing."""
+        """Open the sink for one of a job's trackers. Raises TrackerError if a permission or secret is missing."""
         target = targets_of(job.spec.tracking)[tracker]
-        # People put tokens into variables, and a tracker has other readers than the project.
+        # Omit environment variables: they may hold tokens, and people outside the project can read the tracker.
         params = self._params_of(replace(job.spec, env={}), job.datasets)
         try:
             check_target(state, job.project, tracker, target)

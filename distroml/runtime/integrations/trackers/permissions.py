@@ -1,7 +1,7 @@
-"""Where the nodes may write for a job's trackers. Pure.
+"""Checks of the servers and directories that a job's trackers may write to.
 
-With accounts, a server must be among the destinations that are allowed for webhooks, and a directory within a store of the job's
-project. Without them everybody is an administrator already.
+With accounts, a server must be an allowed webhook destination, and a directory must be within a store of the job's
+project. Without accounts, every user is already an administrator.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _ANYWHERE: Final = ("*", "0.0.0.0/0", "::/0")
 
 
 def destinations(state: ClusterState) -> tuple[str, ...]:
-    """The rules for the addresses of trackers."""
+    """Return the allowlist for tracker servers: that of webhooks with accounts, and wildcards without."""
     return state.notifications.allowed if state.accounts.required else _ANYWHERE
 
 
 def check_target(state: ClusterState, project: str, tracker: str, target: Target) -> None:
-    """Raises PermissionDenied unless a job of ``project`` may use it now."""
+    """Raise PermissionDenied unless jobs of ``project`` may currently write to the tracker's target."""
     if not isinstance(target, Tensorboard):
         _check_server(state, target.url, f"tracking.{tracker}.url")
     elif state.accounts.required:
@@ -49,7 +49,7 @@ def _check_server(state: ClusterState, url: str, field: str) -> None:
 
 def _check_directory(state: ClusterState, name: str, directory: str, field: str) -> None:
     project = state.project(name)
-    stores = [parse_project_store(one, field) for one in project.stores] if project else []
+    stores = [parse_project_store(url, field) for url in project.stores] if project else []
     roots = [store.place for store in stores if store.scheme == "file"]
     if not any(map(PurePosixPath(directory).is_relative_to, roots)):
         raise PermissionDenied(

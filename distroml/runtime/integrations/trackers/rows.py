@@ -1,7 +1,8 @@
-"""A job's metric records as rows for a tracker, in which each metric has each step once.
+"""Conversion of a job's metric records to tracker rows, with at most one value per metric and step.
 
-Records repeat steps, after a rollback and where several ranks log the same name. They may also arrive late, from a node that was
-away. So the highest step is not enough to know what a tracker has: ``Points`` remembers every one.
+Records repeat steps after a rollback, and when several ranks log the same name. They can also arrive late, from a node
+that was unreachable. The highest step therefore does not determine what a tracker has, so ``Points`` records every
+point that was sent.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from distroml.spec.tracking import Progress, RecordRange, joined
 BATCH_BYTES = 256 * 1024
 MAX_BATCH_RANGES = 64
 PORTION_BYTES = 32 * 1024
-"""Decoded before the event loop gets its turn again."""
+"""The number of bytes that are decoded before yielding to the event loop."""
 BLOCK_STEPS = 1024
 MAX_BLOCKS = 50_000
-"""About 15 MB, for up to 50 million points. Beyond it the oldest are evicted."""
+"""The size limit of a ``Points`` set: about 15 MB, or 50 million points. The oldest blocks are evicted."""
 
 Stream = tuple[int, int]
-"""Generation and rank."""
+"""The generation and rank that identify a stream of metric records."""
 
 
 class Row(NamedTuple):
-    """Values of one step."""
+    """The metric values of one step, and the time at which they were reported."""
 
     step: int
     at: float
@@ -41,7 +42,7 @@ class Row(NamedTuple):
 
 
 class Points:
-    """A set of (metric, step), one bit each."""
+    """A set of (metric, step) pairs, stored as bitmaps."""
 
     def __init__(self) -> None:
         self._blocks: OrderedDict[tuple[str, int], int] = OrderedDict()
@@ -57,7 +58,7 @@ class Points:
 
 
 class RowReader:
-    """Reads one run for one tracker. All that it remembers can be read again from the history."""
+    """Reads a run's metrics in deduplicated batches for one tracker. Its state can be rebuilt from the history."""
 
     def __init__(self, store: HistoryStore, job_id: str, run_id: str) -> None:
         self._store, self._job_id, self._run_id = store, job_id, run_id
@@ -65,12 +66,12 @@ class RowReader:
         self._recalled: dict[Stream, int] = {}
         self._earlier_ends: dict[Stream, int] = {}
         self.newest: dict[str, tuple[int, float]] = {}
-        """Step and value of each metric, among what was sent before the batch that was read last."""
+        """The highest step of each metric, and its value, among the records sent before the current batch."""
         self.is_behind = False
-        """Whether the batch that was chosen last was full."""
+        """Whether the most recently chosen batch was full."""
 
     def unsent(self, progress: Progress) -> Iterator[RecordRange]:
-        """What this node has and the tracker has not, by generation and rank."""
+        """Yield the ranges of local records that the tracker does not have yet, by generation and rank."""
         sent = _ends(progress.sent)
         for key, (first, end) in sorted(self._store.spans(self._job_id).items()):
             stream = key.generation, key.rank
@@ -78,23 +79,26 @@ class RowReader:
                 yield RecordRange(*stream, start, end)
 
     def next_batch(self, progress: Progress) -> tuple[RecordRange, ...]:
-        """Choose what to send. Other ranks are one call behind rank 0, so that its value counts where all log the same name."""
+        """Choose the ranges of records to send next.
+
+        Other ranks lag one call behind rank 0, so that rank 0's value wins when several ranks log the same name.
+        """
         unsent = list(self.unsent(progress))
         earlier, self._earlier_ends = self._earlier_ends, _ends(unsent)
         batch: list[RecordRange] = []
         remaining_bytes, self.is_behind = BATCH_BYTES, False
-        for one in unsent:
-            end = earlier.get((one.generation, one.rank), 0) if one.rank else one.end
-            if end <= one.first:
+        for part in unsent:
+            end = earlier.get((part.generation, part.rank), 0) if part.rank else part.end
+            if end <= part.first:
                 continue
-            records = self._store.read(self._key(one), one.first, remaining_bytes)[
-                : end - one.first
+            records = self._store.read(self._key(part), part.first, remaining_bytes)[
+                : end - part.first
             ]
             if records:
-                batch.append(replace(one, end=one.first + len(records)))
+                batch.append(replace(part, end=part.first + len(records)))
                 remaining_bytes -= sum(map(len, records))
             if (
-                one.first + len(records) < end
+                part.first + len(records) < end
                 or remaining_bytes <= 0
                 or len(batch) == MAX_BATCH_RANGES
             ):
@@ -103,26 +107,26 @@ class RowReader:
         return tuple(batch)
 
     def lacks(self, progress: Progress) -> bool:
-        """Whether a former leader has read records that have yet to arrive here."""
+        """Return whether this node is still waiting for records that a previous leader has already read."""
         return any(
-            self._store.span(key := self._key(one))[1] < one.end
+            self._store.span(key := self._key(part))[1] < part.end
             and self._store.wanted(key) is not None
-            for one in progress.sent + progress.batch
+            for part in progress.sent + progress.batch
         )
 
     def has_gap(self, progress: Progress) -> bool:
-        """Whether records are gone that the tracker should have by the end of the batch."""
+        """Return whether any records up to the end of the current batch were lost before they could be sent."""
         sent = _ends(progress.sent)
-        for one in progress.batch:
-            first, end = self._store.span(self._key(one))
-            if max(first, one.first) > sent.get((one.generation, one.rank), 0) or end < one.end:
+        for part in progress.batch:
+            first, end = self._store.span(self._key(part))
+            if max(first, part.first) > sent.get((part.generation, part.rank), 0) or end < part.end:
                 return True
         return self._store.evicted(self._job_id)
 
     async def rows(self, progress: Progress) -> list[Row]:
-        """What is new in the batch, by step. The same on every node."""
-        for one in progress.sent:
-            await self._recall(one)
+        """Return the current batch's values that were not sent before, sorted by step. Every node gets the same."""
+        for part in progress.sent:
+            await self._recall(part)
         rows: dict[int, Row] = {}
         async for record in self._records(progress.batch):
             _merge(rows, record, self._sent)
@@ -131,7 +135,7 @@ class RowReader:
     async def rows_from(
         self, step: int, progress: Progress, limit: int, names: Set[str] | None = None
     ) -> list[Row] | None:
-        """All rows from ``step`` on, sent or in the batch; None if that takes more than ``limit`` values.
+        """Return all sent and batched rows from ``step`` on, or None if they have more than ``limit`` values.
 
         Args:
             names: only these metrics; None: all.
@@ -140,14 +144,16 @@ class RowReader:
         nothing, count = Points(), 0
         async for record in self._records(joined(progress.sent, progress.batch)):
             if record.step >= step:
-                values = {n: one for n, one in record.values.items() if names is None or n in names}
+                values = {
+                    n: value for n, value in record.values.items() if names is None or n in names
+                }
                 count += _merge(rows, replace(record, values=values), nothing)
             if count > limit:
                 return None
         return sorted(rows.values())
 
     def late_names(self, row: Row) -> set[str]:
-        """Return the metrics of a row of which a later step was sent before."""
+        """Return the names of the row's metrics for which a later step has already been sent."""
         return {
             name for name in row.values if name in self.newest and self.newest[name][0] > row.step
         }
@@ -167,9 +173,9 @@ class RowReader:
         self._recalled[stream] = end
 
     async def _records(self, ranges: Iterable[RecordRange]) -> AsyncIterator[MetricRecord]:
-        for one in ranges:
-            key, seq = self._key(one), one.first
-            end = min(one.end, self._store.span(key)[1])
+        for part in ranges:
+            key, seq = self._key(part), part.first
+            end = min(part.end, self._store.span(key)[1])
             while (seq := max(seq, self._store.first_seq(key))) < end:
                 records = self._store.read(key, seq, PORTION_BYTES)[: end - seq]
                 if not records:
@@ -182,17 +188,20 @@ class RowReader:
                 seq += len(records)
                 await asyncio.sleep(0)
 
-    def _key(self, one: RecordRange) -> StreamKey:
-        return StreamKey(self._job_id, self._run_id, one.generation, one.rank, "metrics")
+    def _key(self, part: RecordRange) -> StreamKey:
+        return StreamKey(self._job_id, self._run_id, part.generation, part.rank, "metrics")
 
 
 def _ends(ranges: Iterable[RecordRange]) -> dict[Stream, int]:
-    return {(one.generation, one.rank): one.end for one in ranges}
+    return {(part.generation, part.rank): part.end for part in ranges}
 
 
 def _merge(rows: dict[int, Row], record: MetricRecord, known: Points) -> int:
-    """The first value of a step stays, since trackers cannot take one back. Returns how many were added."""
-    new = {name: one for name, one in record.values.items() if not known.has(name, record.step)}
+    """Add a record's values that are not in ``known`` to ``rows``, and return how many were added.
+
+    The first value for a step wins, since trackers cannot retract a value.
+    """
+    new = {name: value for name, value in record.values.items() if not known.has(name, record.step)}
     if not new:
         return 0
     row = rows.get(record.step) or Row(record.step, record.at, {})

@@ -1,4 +1,4 @@
-"""JSON requests to a tracker's server: to allowed addresses only, through no proxy and along no redirect."""
+"""A JSON client for tracker servers. It connects only to allowed addresses, without proxies or redirects."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from distroml.runtime.integrations.webhooks.posting import AllowedSockets, cause
 RESPONSE_TIMEOUT_S = 30.0
 MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 USUAL_WAIT_S = 30.0
-"""After a 429 that does not say how long."""
+"""The delay after a 429 response that does not specify one."""
 MAX_WAIT_S = 3600.0
 
 _Response = TypeVar("_Response")
 
 
 class Reply(msgspec.Struct):
-    """Any JSON object, with what MLflow, W&B and GraphQL say in it about a failure."""
+    """The error fields that MLflow, W&B or GraphQL may include in any JSON response."""
 
     message: str = ""
     error: str | None = None
@@ -38,10 +38,10 @@ class Reply(msgspec.Struct):
 
 
 class Server:
-    """A session with one server; ``close`` ends it.
+    """An HTTP client session with one tracker server. Call ``close`` when done.
 
     Args:
-        secret: the password of ``username``, or a bearer token without one; empty: no credentials.
+        secret: the password of ``username``, or a bearer token if that is empty. If empty, no credentials are sent.
     """
 
     def __init__(self, url: str, allowed: Sequence[str], username: str, secret: str) -> None:
@@ -108,7 +108,11 @@ class Server:
 
 
 def _wait_s(status: int, headers: Mapping[str, str]) -> float:
-    """W&B sends RateLimit-Reset with every response; it is the time until the project's quota is renewed."""
+    """Return the retry delay that a response requests, up to ``MAX_WAIT_S``.
+
+    RateLimit-Reset, the time until the project's quota renews, counts only for a 429, because W&B sends it with every
+    response.
+    """
     is_limited = status == HTTPStatus.TOO_MANY_REQUESTS
     for name in ("Retry-After", "RateLimit-Reset") if is_limited else ("Retry-After",):
         if re.fullmatch(r"[0-9]+(\.[0-9]+)?", seconds := headers.get(name, "")):

@@ -1,4 +1,4 @@
-"""The leader's loop that gives the followers of all jobs their turns."""
+"""The leader's loop that schedules the tracker exports of all jobs."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from distroml.runtime.integrations.trackers.follower import Follower, Sources
 POLL_INTERVAL_S = 0.5
 JOBS_PER_TURN = 500
 MAX_TURNS = 32
-"""At a time. This also bounds what followers add to the log."""
+"""The maximum number of concurrent follower turns. This also bounds their load on the Raft log."""
 MAX_TURNS_PER_TRACKER = 4
-"""Within one project, so that an unresponsive server holds up neither other trackers nor other projects."""
+"""The limit on concurrent turns per project and tracker, so that an unresponsive server blocks no others."""
 
 
 class _Key(NamedTuple):
@@ -25,7 +25,7 @@ class _Key(NamedTuple):
 
 
 class TrackingService:
-    """Runs on every node, and has followers while that node leads."""
+    """Schedules the export of jobs to experiment trackers. It runs on every node but acts only on the leader."""
 
     def __init__(self, sources: Sources, leads: Callable[[], bool]) -> None:
         self._sources, self._leads = sources, leads
@@ -33,7 +33,7 @@ class TrackingService:
         self._turns: dict[_Key, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """For as long as the node runs."""
+        """Start follower turns as they become due, until cancelled."""
         try:
             while True:
                 await pause(POLL_INTERVAL_S)
@@ -50,20 +50,22 @@ class TrackingService:
             self._sources.sinks.close()
 
     async def _wanted(self) -> dict[_Key, Follower]:
-        """A follower for each unfinished tracker of the jobs that have left the queue."""
-        wanted = {}
+        """Return a follower for each unfinished tracker of the jobs that have left the queue."""
+        followers = {}
         tracked = [job for job in self._sources.state().jobs.values() if job.trackers]
         for number, job in enumerate(tracked, 1):
             for tracker, progress in job.trackers.items():
                 if (job.generation or job.terminal) and not progress.status.is_terminal:
                     key = _Key(job.project, tracker, job.job_id)
-                    wanted[key] = self._followers.get(key) or Follower(self._sources, job, tracker)
+                    followers[key] = self._followers.get(key) or Follower(
+                        self._sources, job, tracker
+                    )
             if number % JOBS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        return wanted
+        return followers
 
     def _begin_turns(self) -> None:
-        """Those who have waited longest come first."""
+        """Start the turns that are due, most overdue first, within the concurrency limits."""
         now_s = self._sources.monotonic()
         busy = Counter((key.project, key.tracker) for key in self._turns)
         for key, follower in sorted(self._followers.items(), key=lambda item: item[1].due_s):

@@ -1,4 +1,4 @@
-"""What a follower needs of a tracker."""
+"""The interface that every experiment tracker implements, and its errors."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ Params = Mapping[str, bool | int | float | str]
 
 
 class TrackerError(Exception):
-    """A tracker cannot be fed now. The job's readers see the message.
+    """Writing to a tracker failed. The message is shown to everyone who can read the job.
 
     Args:
-        status: of the server's response, if there was one.
-        wait_s: the pause that the server has asked for.
+        status: the HTTP status of the server's response, if there was one.
+        wait_s: the retry delay that the server requested.
     """
 
     def __init__(self, message: str, status: int | None = None, wait_s: float = 0.0) -> None:
@@ -25,27 +25,30 @@ class TrackerError(Exception):
 
 
 class RunDeleted(TrackerError):
-    """No later attempt can succeed."""
+    """The run was deleted in the tracker, so retrying cannot succeed."""
 
 
 class Run(NamedTuple):
-    """A tracker's name for a run, and where people find it."""
+    """A run's identifier in a tracker, and the URL at which users can view it."""
 
     name: str
     link: str
 
 
 class Sink(Protocol):
-    """One job in one tracker. Every call may be repeated, also by another node, and raises ``TrackerError``."""
+    """Writes one job to one experiment tracker.
+
+    Every method must be safe to repeat, even from another node, and raises ``TrackerError`` on failure.
+    """
 
     async def create(self) -> Run:
-        """Find the job's run, or make it."""
+        """Find the job's run in the tracker, or create it."""
 
     async def describe(self, progress: Progress) -> None:
-        """Give the run the job's parameters and present labels."""
+        """Send the job's parameters and current labels."""
 
     async def write(self, progress: Progress, rows: Sequence[Row], reader: RowReader) -> int:
-        """Store the rows of the batch and return the next offset. Without rows it is a sign of life."""
+        """Write a batch of rows and return the next offset. An empty batch serves as a heartbeat."""
 
     async def finish(self, progress: Progress) -> None:
-        """Report how the job has ended."""
+        """Mark the run as finished, with the job's outcome."""

@@ -1,6 +1,7 @@
-"""A run as one event file for TensorBoard.
+"""Export of a job to a single TensorBoard event file.
 
-A batch is written at its offset, so a repetition completes what was cut off and changes nothing that a reader has seen.
+Each batch is written at a fixed offset, so a retry completes a partial write and changes nothing that a reader has
+seen.
 """
 
 from __future__ import annotations
@@ -22,18 +23,19 @@ from distroml.spec.tracking import Progress, Tensorboard
 
 WRITE_TIMEOUT_S = 30.0
 VALUES_PER_TURN = 128
-"""Encoded before the event loop gets its turn again."""
+"""The number of values that are encoded before yielding to the event loop."""
 MAX_REWRITTEN_VALUES = 250_000
-"""A value that comes later than this many values of the metrics that are late is left out."""
+"""The maximum number of values rewritten to insert a late value. If more are needed, it is dropped."""
 _TO_PASS_THROUGH = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
-"""macOS has no ``O_PATH``."""
+"""The flags for opening a directory only to traverse it. macOS has no ``O_PATH``."""
 
 
 class TensorboardSink:
-    """See ``Sink``.
+    """A ``Sink`` that exports one job to a TensorBoard event file.
 
     Args:
-        confined: the cluster has accounts, so jobs must not lead the node elsewhere, nor read what others have logged.
+        confined: reject links and restrict file permissions. With accounts, a job must not be able to redirect the
+            node's writes or read what other jobs have logged.
     """
 
     def __init__(
@@ -53,17 +55,17 @@ class TensorboardSink:
         return Run(self._file.parent.name, self._file.parent.as_uri())
 
     async def describe(self, progress: Progress) -> None:
-        """The file begins with the labels of the specification: what is at an offset must never change."""
+        """Do nothing: the file starts with the labels from the specification, and written bytes must not change."""
 
     async def write(self, progress: Progress, rows: Sequence[Row], reader: RowReader) -> int:
         at, data = self._job.created_at, bytearray()
         if progress.offset == 0:
             data += events.file_version(at) + events.restart(at, 0) + self._description()
         if late := next(filter(reader.late_names, rows), None):
-            # An earlier step makes TensorBoard drop all later ones, so they have to follow again.
-            if again := await reader.rows_from(late.step, progress, MAX_REWRITTEN_VALUES):
+            # An earlier step makes TensorBoard drop all later steps, so those must be written again.
+            if rewritten := await reader.rows_from(late.step, progress, MAX_REWRITTEN_VALUES):
                 data += events.restart(late.at, late.step) + self._description() * (late.step == 0)
-                rows = [row for row in rows if row.step < late.step] + again
+                rows = [row for row in rows if row.step < late.step] + rewritten
             else:
                 rows = await _with_late_curves(rows, late.step, progress, reader)
         data += await _encoded(rows)
@@ -103,13 +105,13 @@ async def _with_late_curves(
     TensorBoard's data server then replaces those curves. Its Python reader shows their later points twice.
     """
     names = {name for row in rows for name in reader.late_names(row)}
-    again = await reader.rows_from(step, progress, MAX_REWRITTEN_VALUES, names) or []
+    rewritten = await reader.rows_from(step, progress, MAX_REWRITTEN_VALUES, names) or []
     others = []
     for row in rows:
-        omitted = names if again and row.step >= step else reader.late_names(row)
-        if values := {name: one for name, one in row.values.items() if name not in omitted}:
+        omitted = names if rewritten and row.step >= step else reader.late_names(row)
+        if values := {name: value for name, value in row.values.items() if name not in omitted}:
             others.append(row._replace(values=values))
-    return others + again
+    return others + rewritten
 
 
 async def _encoded(rows: Sequence[Row]) -> bytearray:
@@ -124,7 +126,7 @@ async def _encoded(rows: Sequence[Row]) -> bytearray:
 
 
 def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:
-    """Write durably into a file that is at least ``offset`` bytes long, or make it."""
+    """Durably write data at an offset, creating the file if needed. Raises TrackerError if it is too short."""
     guard, mode = (os.O_NOFOLLOW, 0o750) if confined else (0, 0o777)
     with ExitStack() as stack:
         parent = None
@@ -137,10 +139,10 @@ def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:
         file = stack.enter_context(
             open(os.open(path.name, flags, mode & 0o666, dir_fd=parent), "wb")
         )
-        found = os.fstat(file.fileno())
-        if confined and found.st_nlink > 1:
+        stat = os.fstat(file.fileno())
+        if confined and stat.st_nlink > 1:
             raise TrackerError(f"{path} is a hard link, so it may be somebody else's file")
-        if found.st_size < offset:
+        if stat.st_size < offset:
             raise TrackerError(
                 f"{path} is missing what was written before: it was deleted, or the voters do not share its directory"
             )

@@ -1,7 +1,7 @@
-"""A run in Weights & Biases, through the two requests with which its library keeps one.
+"""Export of a job to Weights & Biases, through the GraphQL and file stream endpoints that its library uses.
 
-That library needs a process for each run, does not report what has arrived, and connects wherever it is redirected to. Lines of a run's
-history are sent with their offset, so a batch may be repeated.
+The library itself needs a process per run, does not confirm delivery, and follows any redirect. History lines are sent
+with their offset, so a batch can safely be sent again.
 """
 
 from __future__ import annotations
@@ -25,9 +25,12 @@ from distroml.spec.tracking import Progress, Wandb
 USERNAME: Final = "api"
 MAX_TAG_CHARACTERS: Final = 64
 STEP: Final = "distroml/step"
-"""W&B's own ``_step`` must rise with every line, and an evaluation may come after later steps."""
+"""The metric that holds the training step.
+
+W&B's own ``_step`` must increase with every line, but an evaluation may arrive after later steps.
+"""
 _X_AXIS: Final = {"m": [{"2": "*", "5": 2, "6": [1], "7": []}, {"1": STEP, "6": [], "7": []}]}
-"""``define_metric("*", step_metric=STEP)``, as a run's configuration holds it."""
+"""The encoding of ``define_metric("*", step_metric=STEP)`` in a run's configuration."""
 _EXIT_CODES: Final = {JobStatus.COMPLETED: 0, JobStatus.FAILED: 1}
 _INTERRUPTED: Final = 255
 _UPSERT: Final = """
@@ -43,13 +46,13 @@ query RunResumeStatus($project: String, $entity: String, $name: String!) {
   model(name: $project, entityName: $entity) { bucket(name: $name, missingOk: true) { config tags } }
 }"""
 _SENT: Final = "distroml_labels"
-"""In a run's configuration: the job's labels as last sent, to distinguish them from what people set in W&B."""
+"""The configuration key with the job's labels as last sent, to distinguish them from edits made in W&B."""
 _SITES: Final = (
     (r"://api\.wandb\.", "://wandb."),
     (r"://(?:api\.)?((?:qa\.)?forge\.coreweave\.com)(?:/api/wandb)?\Z", r"://\1/wandb"),
     (r"://api\.", "://app."),
 )
-"""From the address of the API to that of the pages; the first that fits counts."""
+"""Substitutions that turn the API's URL into the web UI's. The first match applies."""
 
 
 class _Named(Struct):
@@ -94,7 +97,7 @@ class _ReadResponse(Struct):
 
 
 class _Labels(Struct, rename="camel"):
-    """By the names of the mutation's variables."""
+    """A job's labels, with fields named after the variables of the upsert mutation."""
 
     group_name: str = ""
     notes: str = ""
@@ -102,7 +105,7 @@ class _Labels(Struct, rename="camel"):
 
 
 class WandbSink:
-    """See ``Sink``."""
+    """A ``Sink`` that exports one job to a run in Weights & Biases."""
 
     def __init__(self, job: Job, params: Params, target: Wandb, server: Server) -> None:
         self._job, self._params, self._target, self._server = job, params, target, server
@@ -112,16 +115,16 @@ class WandbSink:
         values = {**self._params, "distroml_job_id": job.job_id, "_wandb": _X_AXIS}
         config = {name: {"value": value} for name, value in values.items()}
         project = await self._upsert(config, displayName=job.name, **self._changes(_Labels(), []))
-        path = "/".join(quote(one.name, safe="") for one in (project.entity, project))
+        path = "/".join(quote(part.name, safe="") for part in (project.entity, project))
         return Run(f"{path}/{run_id}", f"{site_of(self._server.url)}/{path}/runs/{run_id}")
 
     async def describe(self, progress: Progress) -> None:
-        """Whatever is sent replaces what people have set in W&B, so only changes of the labels are."""
+        """Send only the labels that changed, because any value sent overwrites what users have set in W&B."""
         entity, project, name = map(unquote, progress.run.split("/"))
         variables = {"entity": entity, "project": project, "name": name}
         body = {"operationName": "RunResumeStatus", "query": _READ, "variables": variables}
         model = (await self._server.post("/graphql", body, _ReadResponse)).data.model
-        if not (stored := model and model.bucket):  # W&B makes it again, or says that it is deleted
+        if not (stored := model and model.bucket):  # W&B recreates the run, or reports it deleted
             await self.create()
             return
         config = json.loads(stored.config or "{}")
@@ -133,7 +136,7 @@ class WandbSink:
             await self._upsert(config, **changes)
 
     async def write(self, progress: Progress, rows: Sequence[Row], reader: RowReader) -> int:
-        if not rows:  # without a sign of life, W&B shows the run as crashed
+        if not rows:  # without heartbeats, W&B shows the run as crashed
             await self._stream(progress, {})
             return progress.offset
         lines = [self._line(number, row) for number, row in enumerate(rows, progress.offset)]
@@ -159,8 +162,8 @@ class WandbSink:
 
     def _line(self, number: int, row: Row) -> dict[str, float]:
         ran_s = max(0.0, row.at - (self._job.started_at or row.at))
-        own = {STEP: row.step, "_step": number, "_timestamp": row.at, "_runtime": ran_s}
-        return row.values | own
+        metadata = {STEP: row.step, "_step": number, "_timestamp": row.at, "_runtime": ran_s}
+        return row.values | metadata
 
     def _labels(self) -> _Labels:
         labels = self._job.labels
@@ -172,7 +175,7 @@ class WandbSink:
     def _changes(self, sent: _Labels, present_tags: list[str]) -> dict[str, object]:
         now, before = self._labels(), msgspec.to_builtins(sent)
         changes = {
-            name: one for name, one in msgspec.to_builtins(now).items() if one != before[name]
+            name: value for name, value in msgspec.to_builtins(now).items() if value != before[name]
         }
         if "tags" in changes:
             kept = [tag for tag in present_tags if tag in now.tags or tag not in sent.tags]
@@ -196,5 +199,5 @@ class WandbSink:
 
 
 def site_of(api: str) -> str:
-    """Where people see the runs of the API at this URL."""
+    """Return the URL of the W&B web UI that belongs to an API URL."""
     return next((re.sub(old, new, api, count=1) for old, new in _SITES if re.search(old, api)), api)

@@ -1,3 +1,5 @@
-"""Sending notifications to webhooks: where they may go (``destinations``), what they say (``message``), one request
-(``posting``), and the leader's loop (``notifier``). Which ones there are is decided in ``consensus.handlers.webhooks``.
+"""Delivery of webhook notifications.
+
+``destinations`` checks URLs, ``message`` builds and signs bodies, ``posting`` sends one request, and ``notifier`` is
+the leader's loop. The notifications themselves are created in ``consensus.handlers.webhooks``.
 """

@@ -1,6 +1,7 @@
-"""Which chat is behind a webhook's URL, and the body that it accepts. Pure.
+"""Detection of the chat service behind a webhook URL, and the message format of each service.
 
-Where the URL does not identify the chat, its owner ends it with ``#chat=NAME``. A fragment is never sent, and fits wherever a URL does.
+If the URL does not identify the service, the user appends ``#chat=NAME``. A fragment is never sent to the server, and
+works wherever a URL is accepted.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ OPTION: Final = "chat="
 
 
 class Chat(StrEnum):
-    """Those whose incoming webhooks get a body of their own."""
+    """The chat services whose incoming webhooks need their own message format."""
 
     SLACK = "slack"
     DISCORD = "discord"
@@ -37,29 +38,38 @@ _POSSIBLE: Final = {
     Chat.MATTERMOST: r".*/hooks/[a-z0-9]{26}",
     Chat.TEAMS: r"[^/]+\.(logic\.azure|api\.powerplatform)\.com/.*",
 }
-"""Other programs have such URLs too, such as any flow of Power Automate, and may read the signed document."""
+"""URL patterns that only suggest a chat service.
+
+Other receivers, such as any Power Automate flow, have similar URLs and may expect the full signed notification.
+"""
 
 
 def named_in(url: URL) -> Chat | None:
-    """The chat that its owner has named. Raises ValueError for an unknown one."""
+    """Return the chat service named in the URL's ``#chat=`` fragment, if any. Raises ValueError if unknown."""
     return Chat(url.fragment.removeprefix(OPTION)) if url.fragment.startswith(OPTION) else None
 
 
 def chat_of(url: URL) -> Chat | None:
-    """None: the receiver gets the whole notification."""
+    """Return the chat service behind a URL, or None for a generic receiver, which gets the full notification."""
     return named_in(url) or _matching(url, _CERTAIN)
 
 
 def hint_for(url: URL) -> str:
-    """What to add to the result of an attempt. A workflow of Teams responds with 202 also to what it drops."""
+    """Return a hint to add ``#chat=`` if the URL may belong to a chat service, or an empty string.
+
+    The hint is shown even on success, since a Teams workflow responds with 202 to messages that it drops.
+    """
     chat = None if chat_of(url) else _matching(url, _POSSIBLE)
     return f"; if this is {chat.title()}, end its URL with #{OPTION}{chat}" if chat else ""
 
 
 def message_for(chat: Chat, text: str) -> dict[str, object]:
-    """Nothing but the text: Google Chat refuses other fields, and Mattermost has a ``type`` of its own."""
+    """Build a chat service's message body, containing only the text.
+
+    Google Chat rejects other fields, and Mattermost gives ``type`` its own meaning.
+    """
     match chat:
-        case Chat.SLACK:  # it takes <module> for a link, and <!channel> for a mention
+        case Chat.SLACK:  # Slack parses <module> as a link, and <!channel> as a mention
             return {"text": html.escape(text, quote=False)}
         case Chat.DISCORD:
             return {"content": text, "allowed_mentions": {"parse": []}}
@@ -73,5 +83,7 @@ def message_for(chat: Chat, text: str) -> dict[str, object]:
 
 
 def _matching(url: URL, patterns: dict[Chat, str]) -> Chat | None:
-    place = f"{url.raw_host}{url.path}".rstrip("/")
-    return next((chat for chat, one in patterns.items() if re.fullmatch(one, place)), None)
+    location = f"{url.raw_host}{url.path}".rstrip("/")
+    return next(
+        (chat for chat, pattern in patterns.items() if re.fullmatch(pattern, location)), None
+    )

@@ -1,11 +1,12 @@
-"""Where notifications may go. Pure.
+"""The allowlist of webhook destinations, which guards against server-side request forgery.
 
-A node sends them from inside the cluster's network, to URLs that users choose. So an administrator lists what is allowed:
+A node sends notifications from inside the cluster's network, to URLs that users choose. An administrator therefore
+lists what is allowed:
 
-- ``hooks.example.com``, ``*.example.com`` or ``*``: these names, as long as they lead to public addresses.
+- ``hooks.example.com``, ``*.example.com`` or ``*``: these names, as long as they resolve to public addresses.
 - ``10.0.0.7`` or ``10.0.0.0/24``: these addresses, in a URL or behind an allowed name.
 
-Each may end in ``:PORT``. No rule opens the addresses at which clouds hand out a host's credentials.
+Each rule may end in ``:PORT``. No rule can allow a cloud metadata address, which serves the host's credentials.
 """
 
 from __future__ import annotations
@@ -54,31 +55,33 @@ class Rule(NamedTuple):
 
 
 def parse_rule(text: str, field: str | None = None) -> Rule:
-    """Read a destination as an administrator writes it. Raises InvalidSpec where it is none, or can never be allowed."""
+    """Parse an allowlist entry. Raises InvalidSpec if it is malformed or can never be allowed."""
     hosts, port = text.strip().lower(), None
-    if (found := _WITH_PORT.fullmatch(hosts)) and 0 < int(found[3]) < 2**16:
-        hosts, port = found[1] or found[2], int(found[3])
+    if (match := _WITH_PORT.fullmatch(hosts)) and 0 < int(match[3]) < 2**16:
+        hosts, port = match[1] or match[2], int(match[3])
     if _NAME.fullmatch(name := hosts.removesuffix(".")):
         return Rule(name, port)
     try:
         network = ip_network(hosts)
     except ValueError:
-        given = "A URL" if "://" in text else repr(text)
+        subject = "A URL" if "://" in text else repr(text)
         raise InvalidSpec(
-            f"{given} is not a destination. Give a name (hooks.example.com, *.example.com), an address or a network "
+            f"{subject} is not a destination. Give a name (hooks.example.com, *.example.com), an address or a network "
             "(10.0.0.0/24), with :PORT if you like.",
             field=field,
         ) from None
-    if any(network[0] in one and network[-1] in one for one in _NEVER):
+    if any(network[0] in blocked and network[-1] in blocked for blocked in _NEVER):
         raise InvalidSpec(f"{hosts} {_NEVER_TEXT}", field=field)
     return Rule(network, port)
 
 
 def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> URL:
-    """The URL of a receiver, if its host is allowed. What a name leads to is checked with each connection.
+    """Parse a receiver's URL and check its host against the allowlist.
+
+    The address that a name resolves to is checked separately, for each connection.
 
     Raises:
-        InvalidSpec: it is not; the message has no more of the URL than its host, since the rest is often a secret.
+        InvalidSpec: the URL is malformed or not allowed. The message omits its path, which is often a secret.
     """
     url, host, port = _parts(text, field)
     try:
@@ -92,7 +95,7 @@ def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> 
         address = _plain(host)
     except ValueError:
         is_allowed = any(
-            _covers(one, host) for one in _hosts(allowed, port) if isinstance(one, str)
+            _covers(pattern, host) for pattern in _hosts(allowed, port) if isinstance(pattern, str)
         )
     else:
         if _is_never(address):
@@ -106,7 +109,7 @@ def checked_url(text: str, allowed: Iterable[str], field: str | None = None) -> 
 
 
 def address_refusal(host: str, port: int, allowed: Iterable[str]) -> str | None:
-    """Why the address that an allowed URL has led to must not be connected to; None: it may."""
+    """Return why connecting to a resolved IP address is forbidden, or None if it is allowed."""
     address = _plain(host)
     if _is_never(address):
         return f"{host} {_NEVER_TEXT}"
@@ -116,7 +119,7 @@ def address_refusal(host: str, port: int, allowed: Iterable[str]) -> str | None:
 
 
 def shown(text: str) -> str:
-    """A receiver's URL without its path and query, with which anybody could post to a chat."""
+    """Redact the path and query of a receiver's URL, which would let anybody post to a chat."""
     url = URL(text)
     return f"{url.origin()}/" + ("" if url.raw_path_qs in ("", "/") else "...")
 
@@ -143,7 +146,7 @@ def _parts(text: str, field: str | None) -> tuple[URL, str, int]:
 
 
 def _plain(host: str) -> IPv4Address | IPv6Address:
-    """An address; the IPv4 one where an IPv6 address only wraps it."""
+    """Parse an IP address, unwrapping an IPv4 address embedded in IPv6 (mapped, 6to4 or NAT64)."""
     address = ip_address(host)
     if isinstance(address, IPv4Address):
         return address
@@ -161,8 +164,10 @@ def _covers(pattern: str, name: str) -> bool:
 
 
 def _is_never(address: IPv4Address | IPv6Address) -> bool:
-    return any(address in one for one in _NEVER)
+    return any(address in network for network in _NEVER)
 
 
 def _is_listed(address: IPv4Address | IPv6Address, port: int, allowed: Iterable[str]) -> bool:
-    return any(address in one for one in _hosts(allowed, port) if not isinstance(one, str))
+    return any(
+        address in network for network in _hosts(allowed, port) if not isinstance(network, str)
+    )

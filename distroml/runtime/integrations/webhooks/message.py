@@ -1,4 +1,4 @@
-"""The body and the signature of a notification, as the Standard Webhooks specification has them.
+"""The body and signature of a notification, following the Standard Webhooks specification.
 
 Receivers can therefore check it with that project's libraries, as our tests do.
 """
@@ -21,12 +21,12 @@ SECRET_BYTES = 32
 
 
 def new_secret() -> str:
-    """A secret to sign with."""
+    """Generate a random webhook signing secret."""
     return SECRET_PREFIX + base64.b64encode(token_bytes(SECRET_BYTES)).decode()
 
 
 def body_of(delivery: Delivery, chat: Chat | None) -> bytes:
-    """The same bytes for every attempt."""
+    """Serialize a notification, in a chat service's format if given. Every attempt gets identical bytes."""
     if chat:
         return msgspec.json.encode(message_for(chat, _sentence(delivery)))
     return msgspec.json.encode(
@@ -40,7 +40,7 @@ def body_of(delivery: Delivery, chat: Chat | None) -> bytes:
 
 
 def headers_of(delivery_id: str, body: bytes, secrets: Iterable[str], now: float) -> dict[str, str]:
-    """The headers of one attempt, with a signature for each secret."""
+    """Return the HTTP headers for one delivery attempt, with a signature for each secret."""
     timestamp = str(int(now))
     signed = f"{delivery_id}.{timestamp}.".encode() + body
     keys = (base64.b64decode(secret.removeprefix(SECRET_PREFIX)) for secret in secrets)
@@ -50,7 +50,7 @@ def headers_of(delivery_id: str, body: bytes, secrets: Iterable[str], now: float
         "User-Agent": "distroml",
         "webhook-id": delivery_id,
         "webhook-timestamp": timestamp,
-        "webhook-signature": " ".join(f"v1,{one}" for one in signatures),
+        "webhook-signature": " ".join(f"v1,{signature}" for signature in signatures),
     }
 
 
@@ -58,9 +58,9 @@ def _sentence(delivery: Delivery) -> str:
     job = delivery.job
     if job is None:
         return "This is a test of a DistroML webhook."
-    told = {
+    phrases = {
         Occasion.RECOVERED.value: "has recovered from",
         Occasion.ANOMALY.value: "has an anomaly",
     }
-    what = told.get(delivery.event, f"is {job.outcome}")
-    return f"Job {job.name} ({job.job_id}) {what}: {job.reason}"
+    phrase = phrases.get(delivery.event, f"is {job.outcome}")
+    return f"Job {job.name} ({job.job_id}) {phrase}: {job.reason}"

@@ -1,7 +1,7 @@
-"""The leader's loop that sends the notifications which are due.
+"""The leader's loop that delivers pending webhook notifications.
 
-An attempt is in the log before it is made, and its result afterwards. So a change of leader repeats nothing. Only if
-the result of an attempt is lost does the notification go out again, under the same id.
+Each attempt is recorded in the Raft log before it starts, and its result afterwards, so a change of leader causes no
+duplicates. A delivered notification is sent again, with the same id, only if the result of its attempt is lost.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from distroml.runtime.integrations.webhooks.posting import post
 POLL_INTERVAL_S = 0.5
 MAX_SENDING = 64
 MAX_SENDING_PER_PROJECT = 8
-"""So that the unresponsive receivers of one project do not hold up the others."""
+"""The limit on concurrent deliveries per project, so that its unresponsive receivers block no others."""
 BEGIN_TIMEOUT_S = (LEASE_S - ANSWER_TIMEOUT_S) / 2
-"""An attempt that begins within this is over before its lease is."""
+"""The timeout for recording an attempt's start, short enough that the attempt finishes within its lease."""
 END_TIMEOUT_S = 60.0
 STOP_GRACE_S = 2.0
 
@@ -36,17 +36,21 @@ _log = logging.getLogger(__name__)
 
 
 def due(outbox: Outbox, sending: Collection[str], now: float) -> Iterator[Delivery]:
-    """What may be attempted now. A receiver hears what happened to a job in order."""
-    lines: set[tuple[str, str]] = set()
-    for one in outbox.pending.values():
-        line = (one.url, one.job.job_id if one.job else one.delivery_id)
-        if line not in lines and one.due_at <= now and one.delivery_id not in sending:
-            yield one
-        lines.add(line)
+    """Yield the deliveries that may be attempted now: only the oldest per receiver and job, to preserve order."""
+    seen_queues: set[tuple[str, str]] = set()
+    for delivery in outbox.pending.values():
+        queue = (delivery.url, delivery.job.job_id if delivery.job else delivery.delivery_id)
+        if (
+            queue not in seen_queues
+            and delivery.due_at <= now
+            and delivery.delivery_id not in sending
+        ):
+            yield delivery
+        seen_queues.add(queue)
 
 
 class Notifier:
-    """Runs on every node, and begins attempts while that node leads."""
+    """Delivers webhook notifications. It runs on every node but starts attempts only on the leader."""
 
     def __init__(
         self,
@@ -63,14 +67,14 @@ class Notifier:
         self._sending: dict[str, asyncio.Task[None]] = {}
         self.task: asyncio.Task[None] | None = None
         self.counts = Counter(delivered=0, failed=0)
-        """Attempts of this node."""
+        """The numbers of successful and failed attempts by this node."""
 
     def start(self) -> None:
-        """Start polling for what is due."""
+        """Start the background task that polls for due notifications."""
         self.task = asyncio.create_task(self._run(), name="notifier")
 
     async def stop(self) -> None:
-        """Begin no more attempts. Those in flight get a moment to record their result, which spares a repetition."""
+        """Stop polling, and give in-flight attempts ``STOP_GRACE_S`` to record their results and avoid a resend."""
         if self.task is not None:
             self.task.cancel()
         if attempts := set(self._sending.values()):
@@ -87,14 +91,14 @@ class Notifier:
                     self._begin_due(project, outbox)
 
     def _begin_due(self, project: str, outbox: Outbox) -> None:
-        own = sum(one in outbox.pending for one in self._sending)
-        room = min(MAX_SENDING_PER_PROJECT - own, MAX_SENDING - len(self._sending))
-        for one in islice(due(outbox, self._sending, self._clock()), room):
-            self._sending[one.delivery_id] = asyncio.create_task(self._send(project, one))
+        in_flight = sum(delivery_id in outbox.pending for delivery_id in self._sending)
+        capacity = min(MAX_SENDING_PER_PROJECT - in_flight, MAX_SENDING - len(self._sending))
+        for delivery in islice(due(outbox, self._sending, self._clock()), capacity):
+            self._sending[delivery.delivery_id] = asyncio.create_task(self._send(project, delivery))
 
     async def _send(self, project: str, delivery: Delivery) -> None:
         try:
-            # Without a quorum it stays pending until there is one again.
+            # Without a quorum, the delivery stays pending and is retried later.
             with contextlib.suppress(DistroMLError):
                 await self._attempt(project, delivery)
         finally:

@@ -1,4 +1,4 @@
-"""One attempt to hand a notification to its receiver."""
+"""The HTTP request of one webhook delivery attempt."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distroml.runtime.integrations.webhooks.message import body_of, headers_of
 
 
 class Attempt(NamedTuple):
-    """What came of it. Users read ``result``, so it has nothing of what a receiver wrote."""
+    """The outcome of a delivery attempt. Users can read ``result``, so it never quotes the receiver's response."""
 
     status: DeliveryStatus
     result: str
@@ -27,9 +27,9 @@ class Attempt(NamedTuple):
 
 
 class AllowedSockets:
-    """Makes sockets for allowed addresses only.
+    """An aiohttp socket factory that creates sockets only for allowed addresses.
 
-    The address is judged where it is used: a name that is looked up twice may give another one the second time.
+    The address is checked at connect time, because a name may resolve differently on each lookup.
     """
 
     def __init__(self, allowed: Sequence[str]) -> None:
@@ -52,7 +52,7 @@ async def post(
     allowed: Sequence[str],
     timeout_s: float = ANSWER_TIMEOUT_S,
 ) -> Attempt:
-    """Send it once: through no proxy and along no redirect, since those could lead anywhere."""
+    """Make one attempt to deliver a notification. Proxies and redirects are not used, as they could lead anywhere."""
     sockets = AllowedSockets(allowed)
     try:
         url = checked_url(delivery.url, allowed)
@@ -90,6 +90,7 @@ def _attempt_for(status: int, retry_after: str) -> Attempt:
 
 
 def cause_of(error: Exception) -> str:
+    """Describe a connection error for users, without quoting anything that the server sent."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return (
             "its certificate is not trusted; SSL_CERT_FILE of the nodes says which authorities are"
