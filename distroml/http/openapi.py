@@ -7,6 +7,7 @@ Parameters come from query Structs, bodies and responses from msgspec's JSON sch
 from __future__ import annotations
 
 import copy
+import inspect
 import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
@@ -73,6 +74,10 @@ def document(routes: Iterable[Route], version: str) -> bytes:
     routes = tuple(routes)
     bodies = _bodies(routes)
     schemas, components = msgspec.json.schema_components(bodies, ref_template=_REF)
+    # Before Python 3.13, docstrings keep their indentation, which Markdown renders as code.
+    for schema in components.values():
+        if "description" in schema:
+            schema["description"] = inspect.cleandoc(schema["description"])
     schema_of = dict(zip(map(_key, bodies), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -115,7 +120,7 @@ def _operation(
     operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": route.summary,
-        "description": (route.handler.__doc__ or "").strip(),
+        "description": inspect.getdoc(route.handler) or "",
         "tags": [route.tag],
         "parameters": _parameters(route),
         "responses": _responses(route, schema_of, refused),

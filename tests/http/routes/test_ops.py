@@ -255,6 +255,13 @@ async def test_a_body_is_required_where_an_empty_one_is_refused(api: Api) -> Non
             assert required or reply.status != 400, route.path
 
 
+async def test_openapi_descriptions_have_no_indented_paragraphs(api: Api) -> None:
+    document = (await api.get("/openapi.json")).json
+    operations = [operation for path in document["paths"].values() for operation in path.values()]
+    for item in (*operations, *document["components"]["schemas"].values()):
+        assert "\n\n    " not in item.get("description", "")
+
+
 async def test_openapi_references_resolve(api: Api) -> None:
     text = (await api.get("/openapi.json")).body.decode()
     known = msgspec.json.decode(text)["components"]["schemas"]
