@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.order.permutation import Schedule
-from distroml.runtime.datasets.reading.feed import Feed
-
-if TYPE_CHECKING:
-    from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.reading.feed import Feed, SampleSource
 
 Collate = Callable[[list[Any]], Any]
 
@@ -22,7 +19,7 @@ class Batches:
 
     def __init__(
         self,
-        dataset: Dataset,
+        dataset: SampleSource,
         schedule: Schedule,
         *,
         rank: int | None,

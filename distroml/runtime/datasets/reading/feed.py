@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from operator import getitem
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -18,11 +18,10 @@ from distroml.runtime.datasets.order.keyed import Numbers
 from distroml.runtime.datasets.order.mixing import MixedOrder
 from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
+from distroml.runtime.datasets.reading.member import Member
+from distroml.runtime.datasets.reading.transforms import Transforms
 from distroml.runtime.datasets.reading.typed_collate import TypedCollate
 from distroml.runtime.datasets.reading.waits import Check
-
-if TYPE_CHECKING:
-    from distroml.runtime.datasets.reading.dataset import Dataset
 
 AHEAD_STEPS = 32
 AHEAD_BYTES = 256 * 1024**2
@@ -30,6 +29,22 @@ AHEAD_BYTES = 256 * 1024**2
 PLANNED_STEPS, PLANNED_SAMPLES, PLANNED_POSITIONS = 64, 16_384, 2**17
 """Steps are worked out many at a time, within these limits: for few samples numpy's calls cost more than their work.
 Samples are the reader's own, positions those of all ranks."""
+
+
+class SampleSource(Protocol):
+    """The parts of a ``Dataset`` that a feed needs to locate and transform samples."""
+
+    @property
+    def members(self) -> Sequence[Member]:
+        """The opened datasets; a mix has several."""
+
+    @property
+    def first_ids(self) -> Numbers:
+        """The id of each member's first sample, followed by the end of the last member's ids."""
+
+    @property
+    def transforms(self) -> Transforms:
+        """The functions to apply to each decoded sample."""
 
 
 class Share(NamedTuple):
@@ -81,7 +96,7 @@ class Feed:
 
     def __init__(
         self,
-        dataset: Dataset,
+        dataset: SampleSource,
         schedule: Schedule,
         seed: int,
         *,

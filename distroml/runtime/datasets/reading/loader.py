@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import multiprocessing
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-if TYPE_CHECKING:
-    from distroml.runtime.datasets.reading.batches import Batches
+
+class BatchSource(Protocol):
+    """A sequence of batches that several processes can produce in round-robin order."""
+
+    def taken_by(self, worker: int, workers: int) -> Iterator[Any]:
+        """Yield every ``workers``-th batch, starting with batch number ``worker``."""
 
 
 class _InTurn(IterableDataset[Any]):  # type: ignore[misc]
-    def __init__(self, batches: Batches) -> None:
+    def __init__(self, batches: BatchSource) -> None:
         self._batches = batches
 
     def __iter__(self) -> Iterator[Any]:
@@ -22,7 +26,7 @@ class _InTurn(IterableDataset[Any]):  # type: ignore[misc]
         return self._batches.taken_by(worker.id, worker.num_workers)
 
 
-def loaded(batches: Batches, workers: int) -> Iterator[Any]:
+def loaded(batches: BatchSource, workers: int) -> Iterator[Any]:
     """The same batches in the same order as one process gives."""
     loader = DataLoader(
         _InTurn(batches),
