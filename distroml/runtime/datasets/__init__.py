@@ -1,5 +1,5 @@
-"""Datasets in files: their formats, their index, the stores that they lie in, and reading them.
+"""File-based datasets: formats, indexing, storage backends, caching and reading.
 
-A library without cluster or torch, used by workers, nodes and people's own processes alike. The order of samples is
-arithmetic and belongs to ``order``; what a node keeps for its workers to ``cache.server``.
+Workers, nodes and users' own processes all use this library, whose core needs neither a cluster nor torch. ``order``
+computes the order of samples, and ``cache.server`` caches data on a node for its workers.
 """

@@ -1,13 +1,13 @@
-"""The index of a dataset: its files, and the chunks that they are cut into.
+"""The index of a dataset: its files and the chunks that they are split into.
 
-A **chunk** is a run of whole samples of about a MiB: the unit of order, fetch, hash and cache. The index has a row for each
-chunk and none for a sample, whose place in its chunk is found when that is read. It says nothing of where the files lie,
-so the same files have the same digest, and the same order, on a disk and in a bucket.
+A **chunk** is about 1 MiB of consecutive whole samples, and is the unit of ordering, fetching, hashing and caching. The
+index has one row per chunk; samples are located when their chunk is read. It does not record where the files are
+stored, so the same files have the same digest and sample order on a disk and in a bucket.
 
-Samples are numbered from 0 through the files in the order of their names. That number is a sample's **id**.
+Samples are numbered from 0 across the files, sorted by name. That number is the sample's **id**.
 
-Ten million chunks take 500 MiB, so a reader maps a large table of them from a temporary file. Who goes through all of it
-uses ``paging.blocks``, and code that looks up rows calls ``Index.release_pages`` afterwards.
+Ten million chunks take 500 MiB, so readers memory-map large tables from a temporary file. Use ``paging.blocks`` to
+iterate over a whole table, and call ``Index.release_pages`` after looking up rows.
 """
 
 from __future__ import annotations
@@ -37,26 +37,26 @@ from distroml.runtime.datasets.spooling import spooled
 
 FORMAT: Final = 1
 WITH_QUERY: Final = 2
-"""The same with columns, casts or a filter, which a reader that knows only the first would ignore."""
+"""The format version of indexes with columns, casts or a filter, which a version 1 reader would silently ignore."""
 HASH_BYTES: Final = 16
 PREPARED: Final = "samples"
 """The format that only ``prepare`` writes and registers."""
 MAX_INDEX_BYTES = 2 * 1024**3
-"""Limit on an index once it is unpacked."""
+"""The maximum decompressed size of an index."""
 MAX_FINDINGS = 100
 MAX_WARNINGS = 20
 MAX_LONGEST = 20
-"""How many of each a summary keeps."""
+"""The maximum numbers of findings, warnings and largest samples in a summary."""
 
 _PIECE_BYTES: Final = 2**20
 _NAMES_AT_ONCE: Final = 4096
 _ALWAYS_UNPACKED_BYTES: Final = 2**27
 _MAX_RATIO: Final = 256
-"""Hashes do not shrink, so no large index packs so well."""
+"""The maximum compression ratio of a large index. Hashes do not compress, so a valid index never reaches it."""
 _MAX_SUM: Final = 2.0**62
 _FIXMAP: Final = 0x80
 _BINS: Final = ((0xC4, 1), (0xC5, 2), (0xC6, 4))
-"""MessagePack's markers of bytes, and how many bytes their length then has."""
+"""MessagePack's bin markers, each with the width of its length field."""
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _NO_PARTS: Final = frozenset({"", ".", ".."})
 
@@ -72,7 +72,10 @@ FILE_ROW: Final = np.dtype(
         ("shared_hash", f"V{HASH_BYTES}"),
     ]
 )
-"""``note`` is a place in ``Index.notes``. ``shared`` is what all chunks of the file need, such as Parquet's footer."""
+"""A row of the file table.
+
+``note`` indexes ``Index.notes``. The ``shared`` range is needed by all chunks of the file, like Parquet's footer.
+"""
 CHUNK_ROW: Final = np.dtype(
     [
         ("file", "<i4"),
@@ -83,11 +86,11 @@ CHUNK_ROW: Final = np.dtype(
         ("hash", f"V{HASH_BYTES}"),
     ]
 )
-"""``rows`` is at least 1. ``detail`` is the format's own, such as the number of a row group or of the first line."""
+"""A row of the chunk table. ``rows`` is at least 1; ``detail`` is format-specific, such as the first line number."""
 
 
 class Span(Struct, frozen=True, gc=False, array_like=True):
-    """Bytes of a file as they are stored, with all that is needed to fetch and verify them."""
+    """A byte range of a stored file, with everything needed to fetch and verify it."""
 
     file: str
     file_bytes: int
@@ -101,56 +104,56 @@ class Field(Struct, frozen=True, gc=False, omit_defaults=True):
 
     name: str
     type: str
-    """For people, such as ``int64``, ``string``, ``image`` or ``uint16[2049]``."""
+    """The human-readable type, such as ``int64``, ``string``, ``image`` or ``uint16[2049]``."""
     detail: ValueType | None = None
-    """The type with its parts, where ``type`` does not say all. Older versions lack it."""
+    """The structured type, if ``type`` does not describe it fully. Older dataset versions do not have it."""
     is_index: bool = False
-    """The files say that it numbers or names their rows. Like ``detail`` it follows from them, and is not in the digest."""
+    """Whether the files mark this field as their row index. Like ``detail``, this is not part of the digest."""
     classes: tuple[str, ...] = ()
-    """The name of each label, where the files say them. Not in the digest either."""
+    """The class name of each label, if the files declare them. This is not part of the digest."""
 
 
 class Finding(Struct, frozen=True, gc=False):
-    """Something that was left out of a dataset."""
+    """A file, line or sample that was left out of a dataset, with the reason."""
 
     file: str
     line: int
-    """From 1; the number of the sample where a format has no lines; 0: the whole file."""
+    """The 1-based line number, or sample number in formats without lines. 0 means the whole file."""
     reason: str
 
 
 class Summary(Struct, frozen=True, kw_only=True):
-    """What holds for a whole dataset."""
+    """The dataset-wide part of an index: format, fields, settings and the results of registration."""
 
     format: str
     fields: tuple[Field, ...] = ()
     settings: dict[str, Any] = {}
-    """What its format needs to decode any of its files, such as the types of columns or the names of classes."""
+    """The settings that the format needs to decode any file, such as column types or class names."""
     longest: tuple[int, ...] = ()
     """Ids of the largest samples, the largest first."""
     skipped: int = 0
     findings: tuple[Finding, ...] = ()
-    """The first of what was left out."""
+    """The first files, lines and samples that were left out."""
     warnings: tuple[str, ...] = ()
-    """Sentences about the registration, such as which files were skipped."""
+    """Warnings from the registration, such as which files were skipped."""
 
 
 @dataclass(frozen=True, eq=False)
 class Index:
-    """Files in the order of their names, and chunks in the order of files and offsets. A file may have no chunk."""
+    """A dataset's files, sorted by name, and its chunks, sorted by file and offset. A file may have no chunks."""
 
     summary: Summary
     names: list[str]
     files: NDArray[np.void]
     chunks: NDArray[np.void]
     notes: list[dict[str, Any]] = field(default_factory=list)
-    """What a format needs to decode one file, such as its encoding. Files with equal notes share one."""
+    """Per-file decoding settings, such as the encoding. Files with equal notes share one entry."""
 
     @cached_property
     def digest(self) -> str:
-        """Of the files and of how they are read. What is only shown to people is no part of it."""
+        """The hash of the files' contents and decoding settings, excluding purely informational data."""
         summary = self.summary
-        fields = tuple(Field(one.name, one.type) for one in summary.fields)
+        fields = tuple(Field(field.name, field.type) for field in summary.fields)
         content = Summary(format=summary.format, fields=fields, settings=summary.settings)
         hasher = blake3()
         for piece in _plain(self, content):
@@ -159,7 +162,7 @@ class Index:
 
     @cached_property
     def ids(self) -> PrefixSums:
-        """The id of each chunk's first sample, and then the number of samples."""
+        """The id of each chunk's first sample, followed by the total number of samples."""
         return PrefixSums(self.chunks["rows"])
 
     @cached_property
@@ -178,11 +181,11 @@ class Index:
         )
 
     def first_id(self, chunk: int) -> int:
-        """The id of a chunk's first sample."""
+        """Return the id of a chunk's first sample."""
         return int(self.ids.before(np.array([chunk]))[0])
 
     def chunks_of(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The chunk of each sample."""
+        """Return the number of the chunk that holds each sample id."""
         return self.ids.find(ids)
 
     def samples_by_file(self) -> NDArray[np.int64]:
@@ -190,7 +193,7 @@ class Index:
         return np.diff(self.ids.before(firsts))
 
     def place_of(self, sample: int) -> tuple[str, int]:
-        """The file of a sample, and its number there, from 0."""
+        """Return the name of a sample's file and the sample's 0-based position in it."""
         files = self.chunks["file"]
         file = files[self.ids.find(np.array([sample]))[0]]
         first = bisect_left(files, file)  # numpy would copy the column
@@ -198,7 +201,7 @@ class Index:
         return self.names[file], sample - self.first_id(first)
 
     def release_pages(self) -> None:
-        """Release the pages of mapped tables that were read."""
+        """Release the resident pages of the memory-mapped tables."""
         paging.release_pages(self.files)
         paging.release_pages(self.chunks)
 
@@ -216,7 +219,7 @@ def hash_of(data: bytes | bytearray | memoryview) -> bytes:
 
 
 def name_problem(name: str) -> str:
-    """Why no file of a dataset can be called so; empty if it can."""
+    """Return why ``name`` is not a valid name for a dataset file, or an empty string if it is valid."""
     if _SURROGATE.search(name):
         return "is not UTF-8"
     if "\0" in name or not _NO_PARTS.isdisjoint(name.split("/")):
@@ -235,7 +238,7 @@ class _Packed(Struct, frozen=True, kw_only=True):
     notes: list[dict[str, Any]]
     files: list[memoryview]
     chunks: list[memoryview]
-    """Column by column, which packs far better than row by row."""
+    """The chunk table, stored by column because that compresses far better than by row."""
 
 
 def encode(index: Index) -> bytes:
@@ -243,16 +246,16 @@ def encode(index: Index) -> bytes:
 
 
 def decode(data: bytes) -> Index:
-    """The index in these bytes, which need not be trusted.
+    """Decode and validate an index from untrusted bytes.
 
     Raises:
-        InvalidDataset: they are none that this version reads.
+        InvalidDataset: the data is not an index that this version can read.
     """
     return _decoded(data, len(data), _in_memory)
 
 
 def decode_stream(read: Callable[[int], bytes], size_bytes: int) -> Index:
-    """The same for a reader, from a stream of so many bytes. A large one is never in memory, and cannot be changed."""
+    """Decode and validate an index from a stream. A large index is mapped read-only from a temporary file."""
     join = partial(spooled, what="The index of a dataset")
     return _decoded(SimpleNamespace(read=read), size_bytes, join)
 
@@ -278,7 +281,7 @@ def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:
 
 
 def unpack(data: bytes, kind: type[T]) -> T:
-    """The index, or the part of one, in compressed bytes. Raises one of ``UNDECODABLE``."""
+    """Decompress and parse an index or partial index as ``kind``. Raise one of ``UNDECODABLE`` if it is invalid."""
     return _parsed(_in_memory(_unpacked(data, len(data))), kind)
 
 
@@ -303,9 +306,9 @@ def _in_memory(pieces: Iterable[bytes]) -> memoryview:
 
 
 def _parsed(plain: memoryview, kind: type[T]) -> T:
-    if (found := msgspec.msgpack.decode(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
+    if (version := msgspec.msgpack.decode(plain, type=_Version).format) not in (FORMAT, WITH_QUERY):
         raise ValueError(
-            f"its format is {found}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
+            f"its format is {version}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
         )
     parsed = msgspec.msgpack.decode(plain, type=kind)
     paging.release_pages(plain)
@@ -320,7 +323,7 @@ def from_columns(
     columns: Sequence[bytes | memoryview], row: np.dtype[np.void], join: _Join = _in_memory
 ) -> NDArray[np.void]:
     names = row.names or ()
-    values = [np.frombuffer(one, row[name]) for name, one in zip(names, columns, strict=True)]
+    values = [np.frombuffer(data, row[name]) for name, data in zip(names, columns, strict=True)]
     if len({len(column) for column in values}) > 1:
         raise ValueError("its columns are not of one length")
 
@@ -337,12 +340,14 @@ def from_columns(
 def check_tables(
     names: list[str], files: NDArray[np.void], chunks: NDArray[np.void], notes: list[dict[str, Any]]
 ) -> None:
-    """Raise ``ValueError`` unless the tables fit each other, and lead to nothing but bytes of the dataset's files."""
+    """Raise ``ValueError`` unless the tables are consistent and refer only to bytes within the dataset's files."""
     _check_plain(notes)
     for name in names:
         if problem := name_problem(name):
             raise ValueError(f"the name {name[:200]!r} {problem}")
-    if len(files) != len(names) or any(one >= other for one, other in pairwise(names)):
+    if len(files) != len(names) or any(
+        previous >= current for previous, current in pairwise(names)
+    ):
         raise ValueError("its files are not those of its names, once each and in order")
     sizes = files["size_bytes"]
     if not _within(files["note"], 0, len(notes) - 1):
@@ -381,26 +386,26 @@ def _in_file(offsets: NDArray[Any], lengths: NDArray[Any], sizes: NDArray[Any]) 
 
 
 def _plain(index: Index, summary: Summary) -> Iterator[bytes]:
-    """``_Packed`` in MessagePack, byte for byte as msgspec writes it, but in pieces."""
+    """Serialize an index incrementally, producing exactly the MessagePack that msgspec writes for ``_Packed``."""
     encoded = partial(msgspec.msgpack.encode, order="deterministic")
     yield bytes([_FIXMAP | len(_Packed.__struct_fields__)])
     format = WITH_QUERY if "query" in summary.settings else FORMAT
     yield from map(encoded, ("format", format, "summary", summary, "names"))
     yield _array_head(len(index.names))
     for first in range(0, len(index.names), _NAMES_AT_ONCE):
-        some = index.names[first : first + _NAMES_AT_ONCE]
-        yield encoded(some)[len(_array_head(len(some))) :]
+        batch = index.names[first : first + _NAMES_AT_ONCE]
+        yield encoded(batch)[len(_array_head(len(batch))) :]
     yield from map(encoded, ("notes", index.notes))
     for key, table in (("files", index.files), ("chunks", index.chunks)):
         names = table.dtype.names or ()
         yield encoded(key) + _array_head(len(names))
         for name in names:
             size_bytes = table[name].nbytes
-            marker, width = next(one for one in _BINS if size_bytes < 256 ** one[1])
+            marker, width = next(entry for entry in _BINS if size_bytes < 256 ** entry[1])
             yield bytes([marker]) + size_bytes.to_bytes(width, "big")
             yield from (block.copy().tobytes() for block in paging.blocks(table[name]))
 
 
 def _array_head(count: int) -> bytes:
-    """What MessagePack has before so many items."""
+    """Return the MessagePack header of an array with ``count`` items."""
     return msgspec.msgpack.encode([None] * count)[: -count or None]

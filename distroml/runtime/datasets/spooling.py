@@ -1,4 +1,4 @@
-"""Bytes that are too many for a process to hold: mapped from a nameless temporary file, which goes with the process."""
+"""Holds large byte strings in an anonymous, memory-mapped temporary file that disappears with the process."""
 
 from __future__ import annotations
 
@@ -10,24 +10,27 @@ from contextlib import ExitStack
 from typing import IO, Final
 
 IN_MEMORY_BYTES = 16 * 1024**2
-"""Up to here no file is made."""
+"""The size up to which data stays in memory."""
 WRITE_BYTES: Final = 2**16
-"""The kernel caches a file in pieces as large as its writes, and maps a whole piece for one value."""
+"""The size of each write. The kernel caches a file in units as large as its writes, and maps them whole."""
 
 
 def spooled(pieces: Iterable[bytes], what: str) -> memoryview:
-    """The pieces one after the other. If no file can be written they stay in memory, with a warning about ``what``."""
-    pieces, kept = iter(pieces), bytearray()
+    """Concatenate ``pieces`` into one buffer, backed by a temporary file if it is large.
+
+    If the file cannot be written, the data stays in memory, with a warning that names ``what``.
+    """
+    pieces, buffer = iter(pieces), bytearray()
     with ExitStack() as stack:
         file: IO[bytes] | None = None
         for piece in pieces:
-            kept += piece
-            if file is None and len(kept) <= IN_MEMORY_BYTES:
+            buffer += piece
+            if file is None and len(buffer) <= IN_MEMORY_BYTES:
                 continue
             try:
                 file = file or stack.enter_context(tempfile.TemporaryFile(buffering=0))
-                while kept:
-                    del kept[: file.write(kept[:WRITE_BYTES])]
+                while buffer:
+                    del buffer[: file.write(buffer[:WRITE_BYTES])]
             except OSError as error:
                 warnings.warn(
                     f"{what} cannot be written to a temporary file ({error.strerror}), so it stays in memory. Set TMPDIR "
@@ -36,11 +39,11 @@ def spooled(pieces: Iterable[bytes], what: str) -> memoryview:
                 )
                 if file is not None:
                     file.seek(0)
-                    kept[:0] = file.read()
+                    buffer[:0] = file.read()
                 break
         else:
             if file is not None:
                 return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     for piece in pieces:
-        kept += piece
-    return memoryview(kept)
+        buffer += piece
+    return memoryview(buffer)

@@ -1,4 +1,4 @@
-"""The variable from which any process of a job learns how to reach its node's datasets. Pure."""
+"""The environment variable that points a job's processes to their node's dataset socket. No I/O."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ VARIABLE: Final = "DISTROML_DATA_LINK"
 
 
 class Address(Struct, frozen=True):
-    """Its value, as JSON. It holds no secret: the node asks the kernel who is calling."""
+    """The location of a node's dataset socket and the calling job, stored as JSON in ``VARIABLE``.
+
+    The address holds no secret, because the node identifies the caller through the kernel.
+    """
 
     path: str
     job_id: str
     node: str
     run_dir: str = ""
-    """Empty from the workers of earlier releases, whose nodes may not know how to pin paths."""
+    """The run's directory. Workers of earlier releases, whose nodes may not support pinning paths, leave it empty."""
 
 
 def address_of(plan: WorkerPlan) -> Address:
@@ -28,4 +31,5 @@ def address_of(plan: WorkerPlan) -> Address:
 
 
 def variables_of(plan: WorkerPlan) -> dict[str, str]:
+    """Return the environment variables through which a worker's child processes reach the dataset socket."""
     return {VARIABLE: msgspec.json.encode(address_of(plan)).decode()}

@@ -1,7 +1,8 @@
-"""Maps of up to a million hashes, in parts so small that nothing they do keeps other threads waiting. Pure.
+"""Maps keyed by hash, split into small dicts so that no operation holds the GIL for long.
 
-A dict grows, is freed and is searched for garbage in one call, during which no other thread runs. For a million entries that
-takes longer than an election waits for a node's event loop. The garbage collector skips plain dicts of bytes, numbers and text.
+Resizing, freeing or garbage-collecting a dict is a single call during which no other thread runs. With a million
+entries, that would stall the node's event loop past the election timeout. The garbage collector skips plain dicts of
+bytes, numbers and strings.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ Entry = tuple[bytes, str]
 
 
 class ByHash(Generic[_V]):
-    """A map without an order."""
+    """An unordered map keyed by hash and sharded over ``PARTS`` dicts."""
 
     def __init__(self) -> None:
         self._parts: list[dict[bytes, _V]] = [{} for _ in range(PARTS)]
 
     def part(self, digest: bytes) -> dict[bytes, _V]:
-        """The dict in which a hash belongs."""
+        """Return the dict that holds, or would hold, ``digest``."""
         return self._parts[hash(digest) % PARTS]
 
     def __contains__(self, digest: bytes) -> bool:
@@ -36,11 +37,11 @@ class ByHash(Generic[_V]):
 
 
 class Row:
-    """Hashes in an order, each with a text."""
+    """An ordered map from hashes to strings, stored in pages of at most ``PAGE_ENTRIES`` entries."""
 
     def __init__(self) -> None:
         self._pages: OrderedDict[int, dict[bytes, str]] = OrderedDict()
-        """By their numbers; none is empty."""
+        """The pages by page number. No page is empty."""
         self._page_of = ByHash[int]()
         self._pages_made = 0
 
@@ -57,18 +58,18 @@ class Row:
         return next(reversed(next(reversed(self._pages.values())).items()))
 
     def pages(self) -> Iterator[list[Entry]]:
-        """All entries in their order, some at a time. Those that were given may be removed meanwhile."""
+        """Yield all entries in order, one page at a time. The caller may remove entries that were already yielded."""
         return (list(self._pages[number].items()) for number in list(self._pages))
 
     def append(self, digest: bytes, text: str) -> None:
-        """Add a hash that is not in the row."""
+        """Add an entry at the end. The hash must not be present yet."""
         number = next(reversed(self._pages), None)
         if number is None or len(self._pages[number]) >= PAGE_ENTRIES:
             number = self._new_page()
         self._put(number, digest, text)
 
     def prepend(self, entries: Sequence[Entry]) -> None:
-        """Put at most a page of new hashes at the front, one after the other: the last of them comes first."""
+        """Insert at most one page of new entries at the front, in reverse order like ``deque.extendleft``."""
         if entries:
             number = self._new_page()
             self._pages.move_to_end(number, last=False)
@@ -76,7 +77,7 @@ class Row:
                 self._put(number, digest, text)
 
     def remove(self, digest: bytes) -> bool:
-        """False if it is not in the row."""
+        """Remove a hash and return whether it was present."""
         if (number := self._page_of.part(digest).pop(digest, None)) is None:
             return False
         page = self._pages[number]

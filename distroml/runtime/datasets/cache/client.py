@@ -1,7 +1,7 @@
-"""How a process of a job gets datasets from its node.
+"""The client through which a job's processes read datasets from their node.
 
-Each request has its own connection, so any thread may send one. Objects hold an address and no connection: they may be
-pickled and used after a fork, and they find the next agent where the last one was.
+Each request has exclusive use of a connection, so the client is thread-safe. Client objects hold only an address: they
+can be pickled and used after a fork, and they reach a restarted agent at the same path.
 """
 
 from __future__ import annotations
@@ -40,23 +40,26 @@ if TYPE_CHECKING:
     from distroml.runtime.control.messages import WorkerPlan
 
 REPLY_TIMEOUT_S = 900
-"""Longer than the node takes to give up on a store."""
+"""The timeout for a response, longer than the node takes to give up on a store."""
 KEPT_CONNECTIONS = 64
 
 _KINDS = {kind.slug: kind for kind in all_kinds()}
 _idle: dict[str, deque[socket.socket]] = {}
-"""By path."""
+"""The pool of idle connections, by socket path."""
 
 
 @dataclass(frozen=True)
 class NodeLink:
-    """Methods raise ``DataAway`` while the node does not respond, and what the node raises."""
+    """A client of the local node's dataset socket.
+
+    Methods raise ``DataAway`` while the node does not respond, and re-raise the errors that the node reports.
+    """
 
     address: Address
 
     @classmethod
     def of_environment(cls, environ: Mapping[str, str] = os.environ) -> NodeLink | None:
-        """None outside of a job."""
+        """Create a client from the job's environment, or return None outside a job."""
         if not (text := environ.get(VARIABLE)):
             return None
         try:
@@ -69,6 +72,7 @@ class NodeLink:
         return cls(address_of(plan))
 
     def pinned(self) -> tuple[PinnedDataset, ...]:
+        """Return the dataset versions that the job trains on."""
         encoded = self.ask(wire.Pinned())[1]
         return msgspec.msgpack.decode(encoded, type=tuple[PinnedDataset, ...])
 
@@ -77,12 +81,15 @@ class NodeLink:
         return msgspec.msgpack.decode(encoded, type=tuple[tuple[DatasetVersion, ...], ...])
 
     def resolve(self, reference: str) -> DatasetVersion:
-        """In the job's project; without a version, the newest one from before the job was submitted. The job pins it."""
+        """Resolve a dataset reference in the job's project, and pin that version to the job.
+
+        A reference without a version resolves to the newest version that existed when the job was submitted.
+        """
         encoded = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
         return msgspec.msgpack.decode(encoded, type=DatasetVersion)
 
     def index(self, version: DatasetVersion) -> Index:
-        """It is decoded as it comes, since it may have hundreds of MiB."""
+        """Fetch the index of a dataset version, decoding it as a stream because it can take hundreds of MiB."""
         with self._reaching():
             connection, reply, size_bytes = self._first(wire.IndexOf(version.reference), b"")
             with connection:
@@ -90,27 +97,32 @@ class NodeLink:
                 return decode_stream(wire.reader(connection, size_bytes), size_bytes)
 
     def previous_scans(self) -> bytes:
-        """For a job that registers files; empty where none can be had."""
+        """Return the encoded file scans that a registration job can reuse, or empty bytes if there are none."""
         return self.ask(wire.PreviousScans())[1]
 
     def supply(self, version: DatasetVersion) -> Supply:
-        """Buckets through the node; a directory is read by this process, as its own user."""
+        """Return a source for the chunks of a dataset version.
+
+        Buckets are read through the node. This process reads a directory directly, with its own user's permissions.
+        """
         if place_of(version.url).scheme == "file":
             return DirectSupply(self.store(version.url))
         return _NodeSupply(self, version.reference)
 
     def store(self, url: str) -> DataStore:
-        """A directory, or the place in a bucket that the order of a dataset job names."""
+        """Open a local directory, or, through the node, the bucket location that a dataset task may access."""
         place = place_of(url)
         if place.scheme == "file":
             return LocalStore(place.place, self.address.node)
         return _NodeStore(self, data_url(place))
 
     def ask(self, request: Request, data: bytes = b"") -> tuple[Reply, bytes]:
+        """Send a request that has a single response, and return the response and its payload."""
         [reply] = self.replies(request, data)
         return reply
 
     def replies(self, request: Request, data: bytes = b"") -> Iterator[tuple[Reply, bytes]]:
+        """Send a request and yield each response with its payload."""
         with self._reaching(), contextlib.ExitStack() as stack:
             connection, reply, size_bytes = self._first(request, data)
             stack.enter_context(connection)
@@ -126,6 +138,7 @@ class NodeLink:
 
     @contextlib.contextmanager
     def _reaching(self) -> Iterator[None]:
+        """Convert socket errors to ``DataAway``."""
         try:
             yield
         except OSError as error:
@@ -139,6 +152,7 @@ class NodeLink:
             ) from None
 
     def _first(self, request: Request, data: bytes) -> tuple[socket.socket, Reply, int]:
+        """Send a request and return the connection, the first response and the size of its unread payload."""
         envelope = wire.Envelope(self.address.job_id, request)
         # The node closes idle connections, and one that was restarted has closed all.
         with contextlib.suppress(KeyError, IndexError, ConnectionError):
@@ -191,7 +205,10 @@ def _raise_problem(reply: Reply) -> None:
 def _exchange(
     connection: socket.socket, envelope: wire.Envelope, data: bytes, path: str = ""
 ) -> tuple[socket.socket, Reply, int]:
-    """Ask, after connecting to ``path`` if there is one; a failure closes the connection."""
+    """Send a request and read the header of its response, first connecting to ``path`` if it is set.
+
+    Any failure closes the connection.
+    """
     try:
         if path:
             connection.settimeout(None)  # whatever default the user's code has set
@@ -205,7 +222,7 @@ def _exchange(
 
 
 def _close_idle() -> None:
-    """A fork must not read its parent's replies."""
+    """Close all pooled connections, so that a forked child cannot read its parent's responses."""
     for idle in list(_idle.values()):
         while idle:
             idle.pop().close()

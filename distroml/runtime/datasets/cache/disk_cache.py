@@ -1,7 +1,8 @@
-"""Chunks on a disk, named by their hashes or by keys of the same length: ``DIRECTORY/ab/cdef…``.
+"""An on-disk chunk cache, with files named by hash or by a key of the same length: ``DIRECTORY/ab/cdef…``.
 
-A file is written aside and renamed, and verified whenever it is read. So nothing is synced, nothing is locked, and whatever
-a killed process leaves is either right or found out. No method raises for the disk's sake: a failure only costs the caching.
+Each file is written under a temporary name, renamed, and verified on every read. So the cache needs neither fsync nor
+file locks: whatever a killed process leaves is either valid or detected. Disk errors are never raised; the chunk just
+stays uncached.
 """
 
 from __future__ import annotations
@@ -25,19 +26,22 @@ from distroml.runtime.datasets.stores.direct import has_hash
 
 ASIDE = ".tmp"
 ABANDONED_S = 600.0
-"""Age at which a file that is being written belongs to a process that died."""
+"""The age at which a temporary file is assumed to belong to a dead process."""
 WARN_EVERY_S = 600.0
 
 _FOLDER, _FILE = re.compile("[0-9a-f]{2}"), re.compile("[0-9a-f]{30}")
 _log = logging.getLogger(__name__)
 
 Found = tuple[float, bytes, int]
-"""A chunk on the disk: when it was used, its hash, and its size."""
+"""The last access time, hash and size of a chunk on disk."""
 _FOUND = struct.Struct("d16sq")
 
 
 class DiskCache:
-    """Thread-safe; all methods but ``in`` block. A ``user`` is who reads, such as a job."""
+    """A thread-safe, size-limited cache of chunks in a directory.
+
+    All operations except ``in`` may block. A ``user`` argument identifies the reader, such as a job.
+    """
 
     def __init__(self, directory: Path, budget_bytes: int) -> None:
         self.directory, self.budget_bytes = directory, budget_bytes
@@ -54,7 +58,7 @@ class DiskCache:
         return self._ledger.size_bytes
 
     def count(self) -> None:
-        """Take over what an earlier process left; the cache may be in use meanwhile."""
+        """Scan the directory and adopt the chunks that an earlier process left. The cache stays usable meanwhile."""
         for _, digest, size_bytes in self._found(abandoned_s=0.0):
             with self._lock:
                 if digest not in self._ledger:
@@ -62,12 +66,15 @@ class DiskCache:
         self._evict_for(0, self.budget_bytes)
 
     def reconsider(self, is_needed: Callable[[bytes, str], bool], working_set_bytes: int) -> None:
-        """See ``Ledger.reconsider``."""
+        """Update eviction priorities after the set of jobs has changed. See ``Ledger.reconsider``."""
         with self._lock:
             self._ledger.reconsider(is_needed, working_set_bytes)
 
     def get(self, digest: bytes, user: str, content_hash: bytes = b"") -> bytes | None:
-        """Read and verify a chunk. One that was put under another key than its hash needs ``content_hash``."""
+        """Read and verify a chunk, or return None if it is missing or corrupt.
+
+        Pass ``content_hash`` if the chunk was stored under a key other than its hash.
+        """
         path = self._path(digest)
         try:
             data = path.read_bytes()
@@ -87,12 +94,13 @@ class DiskCache:
         return data
 
     def part(self, digest: bytes, offset: int, length: int) -> bytes | None:
-        """Some bytes of a chunk, for a reader that verifies the complete chunk."""
+        """Return an unverified byte range of a chunk, or None if unreadable. The reader must verify the whole chunk."""
         with contextlib.suppress(OSError), self._path(digest).open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
         return None
 
     def put(self, digest: bytes, data: bytes, user: str) -> None:
+        """Store a chunk, evicting others to make room. Skip it if it cannot fit or the write fails."""
         path = self._path(digest)
         aside = path.with_name(f"{os.getpid()}-{secrets.token_hex(8)}{ASIDE}")
         try:
@@ -137,6 +145,7 @@ class DiskCache:
             self.counts["damaged"] += 1
 
     def _not_written(self, why: str) -> None:
+        """Count a skipped write and log a rate-limited warning."""
         with self._lock:
             self.counts["not_written"] += 1
             if time.monotonic() - self._warned_s < WARN_EVERY_S:
@@ -145,14 +154,14 @@ class DiskCache:
         _log.warning("datasets are read without the cache in %s: %s", self.directory, why)
 
     def _found(self, abandoned_s: float) -> Iterator[Found]:
-        """All chunks, the least recently used first. Other files are ignored.
+        """Return all chunks on disk, least recently used first, ignoring other files.
 
-        They are sorted folder by folder and kept packed: sorting a million at once would keep all other threads waiting,
-        and so would the collector, over as many tuples.
+        Entries are sorted per folder and packed into bytes. Sorting a million at once, or garbage-collecting that many
+        tuples, would block all other threads.
         """
-        folders = [one for one in _entries(self.directory) if _FOLDER.fullmatch(one.name)]
+        folders = [entry for entry in _entries(self.directory) if _FOLDER.fullmatch(entry.name)]
         packed = [
-            b"".join(_FOUND.pack(*one) for one in sorted(_found_in(folder, abandoned_s)))
+            b"".join(_FOUND.pack(*chunk) for chunk in sorted(_found_in(folder, abandoned_s)))
             for folder in folders
         ]
         return heapq.merge(*map(_FOUND.iter_unpack, packed))
@@ -163,10 +172,10 @@ class DiskCache:
 
 
 class SharedCache(DiskCache):
-    """One that several processes use, none of which knows of the others.
+    """A disk cache that several processes share without coordination.
 
-    Each counts the files again when it has written a part of the budget, so together they exceed it by no more than that
-    part each. What was used since ``since`` (Unix seconds) counts as needed again.
+    Each process rescans the directory after writing ``1 / RECOUNT_PARTS`` of the budget, so each can overshoot the
+    budget by at most that amount. Chunks used after ``since`` (Unix seconds) are assumed to be needed again.
     """
 
     RECOUNT_PARTS = 32
@@ -185,7 +194,7 @@ class SharedCache(DiskCache):
         self._uncounted_bytes += len(data)
         if self._uncounted_bytes > self.budget_bytes // self.RECOUNT_PARTS:
             self.count()
-        elif is_first:  # the first batch does not wait for it, the end of the process does
+        elif is_first:  # delays the exit of the process, but not the first batch
             threading.Thread(target=self.count, name="cache-count", daemon=False).start()
         super().put(digest, data, user)
 
@@ -208,16 +217,16 @@ class SharedCache(DiskCache):
 
 
 def _found_in(folder: os.DirEntry[str], abandoned_s: float) -> Iterator[Found]:
-    """The chunks of a folder; removes what other processes began to write so long ago."""
-    own = f"{os.getpid()}-"
+    """Yield the chunks in a folder, and delete other processes' temporary files older than ``abandoned_s``."""
+    own_prefix = f"{os.getpid()}-"
     for entry in _entries(folder.path):
         with contextlib.suppress(OSError):
-            about = entry.stat()
+            stat = entry.stat()
             if _FILE.fullmatch(entry.name):
-                yield about.st_mtime, bytes.fromhex(folder.name + entry.name), about.st_size
+                yield stat.st_mtime, bytes.fromhex(folder.name + entry.name), stat.st_size
             elif entry.name.endswith(ASIDE):
-                age_s = ABANDONED_S if entry.name.startswith(own) else abandoned_s
-                if time.time() - about.st_mtime >= age_s:
+                age_s = ABANDONED_S if entry.name.startswith(own_prefix) else abandoned_s
+                if time.time() - stat.st_mtime >= age_s:
                     os.unlink(entry.path)
 
 

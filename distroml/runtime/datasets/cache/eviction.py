@@ -1,12 +1,12 @@
-"""What a cache of chunks holds, and which of them goes next. Pure.
+"""The eviction policy of the chunk cache. No I/O.
 
-A job reads each of its chunks once in an epoch, so the chunk that it has just finished with is the one that it needs last.
-Dropping the least recently used one would drop what is needed first, and a cache a little smaller than the data would hit
-hardly ever. So chunks go in this order:
+A job reads each chunk once per epoch, so the chunk it has just finished is the one it needs last. LRU would evict the
+chunk needed soonest, and a cache slightly smaller than the data would almost never hit. Chunks are therefore evicted in
+this order:
 
-1. those that no running job needs, the least recently used first;
-2. those that one needs again, the most recently used first;
-3. the working set, which other processes of the host, or the successor of a killed one, are about to ask for.
+1. Chunks that no running job needs, least recently used first.
+2. Chunks that a job will need again, most recently used first.
+3. The working set, which other processes on the host, or the replacement of a killed process, are about to request.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from itertools import chain
 from distroml.runtime.datasets.cache.by_hash import ByHash, Row
 
 NOBODY = ""
-"""The user of what is read for no job, and of what is found on the disk."""
+"""The user recorded for chunks that are read outside any job or discovered on disk."""
 MAX_ENTRIES = 1_000_000
-"""Each takes a file, and some 300 bytes of memory."""
+"""The maximum number of cached chunks. Each takes a file and about 300 bytes of memory."""
 
 
 class Ledger:
-    """Not thread-safe, but ``in`` may be asked at any time."""
+    """The sizes and eviction order of all cached chunks. Not thread-safe, except for ``in``."""
 
     def __init__(self) -> None:
         self.size_bytes = self._count = 0
         self._sizes = ByHash[int]()
         self._idle, self._needed, self._working_set = Row(), Row(), Row()
-        """Each with the last user of its chunks, in the order of use."""
+        """The three eviction queues. Each maps chunks to their last user, in order of use."""
         self._working_set_bytes = self._working_set_limit_bytes = 0
 
     def __contains__(self, digest: bytes) -> bool:
@@ -39,7 +39,7 @@ class Ledger:
         return self._count
 
     def used(self, digest: bytes, size_bytes: int, user: str) -> None:
-        """A chunk was read or written."""
+        """Record that ``user`` read or wrote a chunk."""
         if user == NOBODY and digest in self._sizes and digest not in self._idle:
             return
         self._unlist(digest)
@@ -53,9 +53,9 @@ class Ledger:
         self._working_set.append(digest, user)
         self._working_set_bytes += size_bytes
         while self._working_set_bytes > self._working_set_limit_bytes:
-            oldest, its_user = self._working_set.first()
+            oldest, last_user = self._working_set.first()
             self._unlist(oldest)
-            self._needed.append(oldest, its_user)
+            self._needed.append(oldest, last_user)
 
     def remove(self, digest: bytes) -> None:
         if digest in self._sizes:
@@ -64,7 +64,7 @@ class Ledger:
             self._count -= 1
 
     def evict_for(self, size_bytes: int, budget_bytes: int) -> list[bytes]:
-        """Evict as few chunks as it takes for so many more bytes to fit, and return them."""
+        """Evict just enough chunks for another ``size_bytes`` to fit in the budget, and return their hashes."""
         victims = []
         while self._count and (
             self.size_bytes + size_bytes > budget_bytes or self._count >= MAX_ENTRIES
@@ -74,17 +74,17 @@ class Ledger:
         return victims
 
     def reconsider(self, is_needed: Callable[[bytes, str], bool], working_set_bytes: int) -> None:
-        """Jobs have begun, ended or moved.
+        """Reclassify chunks as needed or idle after jobs have started, finished or moved.
 
         Args:
-            is_needed: of a chunk's hash and its last user.
+            is_needed: called with a chunk's hash and its last user.
         """
         self._working_set_limit_bytes = working_set_bytes
         for page in self._idle.pages():
             needed = [entry for entry in page if is_needed(*entry)]
             for digest, _ in needed:
                 self._idle.remove(digest)
-            self._needed.prepend(needed)  # their turn in this epoch is yet to come
+            self._needed.prepend(needed)  # evicted late, since this epoch has yet to read them
         for page in chain(self._needed.pages(), self._working_set.pages()):
             for digest, user in page:
                 if not is_needed(digest, user):

@@ -1,7 +1,7 @@
-"""The dataset protocol between the processes of a job and their node, on a blocking Unix socket.
+"""The dataset protocol between a job's processes and their node, over a blocking Unix socket.
 
-A frame is two lengths, a message, and raw bytes. Each request gets one reply, a listing several. Every request may be
-repeated.
+A frame consists of two lengths, a message and a raw payload. A listing gets several responses, and every other request
+gets one. All requests are idempotent.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class _Message(Struct, frozen=True, array_like=True):
 
 
 class Pinned(_Message, frozen=True, tag=1):
-    """Which datasets has the job pinned?"""
+    """A request for the datasets that the job has pinned."""
 
 
 class Resolve(_Message, frozen=True, tag=2):
@@ -45,7 +45,7 @@ class IndexOf(_Message, frozen=True, tag=3):
 
 
 class Fetch(_Message, frozen=True, tag=4):
-    """A span of a dataset. It only says what to look for in the node's own index."""
+    """A request for a chunk. The node uses its fields only to look the chunk up in its own index."""
 
     reference: str
     file: str
@@ -56,7 +56,8 @@ class Fetch(_Message, frozen=True, tag=4):
 class List(_Message, frozen=True, tag=5):
     url: str
     with_stamps: bool = False
-    """A process of an older version, which may outlive its node, cannot decode them."""
+    """Whether to include each file's change stamp. An older process, which may outlive its node, cannot decode stamps.
+    """
 
 
 class Read(_Message, frozen=True, tag=6):
@@ -67,34 +68,34 @@ class Read(_Message, frozen=True, tag=6):
 
 
 class Write(_Message, frozen=True, tag=7):
-    """The frame's bytes are the file's."""
+    """A request to write the frame's payload to a file."""
 
     url: str
     name: str
 
 
 class Lineage(_Message, frozen=True, tag=8):
-    """What did the jobs train on from which this one has its weights?"""
+    """A request for the training datasets of the earlier jobs that this job's weights come from."""
 
 
 class PreviousScans(_Message, frozen=True, tag=9):
-    """What was found in the files of the version that the job's order names as the previous one?"""
+    """A request for the file scans of the dataset version that this registration job builds on."""
 
 
 class PinOf(_Message, frozen=True, tag=10):
-    """Asks for the ``PinState`` of a path. The reply is None where paths cannot be pinned."""
+    """A request for the ``PinState`` of a path. The response is None if paths cannot be pinned."""
 
     key: _Hex
 
 
 class PinnedFiles(_Message, frozen=True, tag=11):
-    """Asks for the list of files that the job has pinned for a path."""
+    """A request for the list of files that the job has pinned for a path."""
 
     key: _Hex
 
 
 class PinFiles(_Message, frozen=True, tag=12):
-    """Reports what a process has found at a path, as in ``PathPin``. The frame's bytes are the list of files."""
+    """A request to pin the files found at a path. The fields match ``PathPin``, and the payload is the file list."""
 
     key: _Hex
     digest: _Hex
@@ -103,11 +104,11 @@ class PinFiles(_Message, frozen=True, tag=12):
 
 
 class PinState(Struct, frozen=True, kw_only=True):
-    """A path's pin, and the job's present generation."""
+    """A path's pin, together with the job's current generation."""
 
     pin: PathPin | None
     applies: bool
-    """Whether the process is to read the pinned files, rather than those that are there now."""
+    """Whether the process must read the pinned files instead of the path's current contents."""
     generation: int
     formed_at: float
 
@@ -134,11 +135,11 @@ class Envelope(_Message, frozen=True):
 
 
 class Reply(_Message, frozen=True):
-    """The frame's bytes are what was asked for."""
+    """The header of a response. The requested data follows as the frame's payload."""
 
     file_bytes: _Size = 0
     more: bool = False
-    """Another reply follows."""
+    """Whether another response follows."""
     problem: str = ""
     """The slug of an error."""
     detail: str = ""
@@ -152,7 +153,10 @@ def send(connection: socket.socket, message: Struct, data: bytes = b"") -> None:
 
 
 def receive(connection: socket.socket, kind: type[_M]) -> tuple[_M, int]:
-    """A message, and how many bytes follow it. Raises ``OSError``, also for what is no such message."""
+    """Receive a message, and return it with the size of its unread payload.
+
+    Raises ``OSError`` if the connection fails or the message is invalid.
+    """
     message_bytes, data_bytes = _LENGTHS.unpack(exactly(connection, _LENGTHS.size))
     if message_bytes > MAX_MESSAGE_BYTES:
         raise ConnectionAbortedError(f"a message has {message_bytes} bytes")
@@ -163,6 +167,7 @@ def receive(connection: socket.socket, kind: type[_M]) -> tuple[_M, int]:
 
 
 def exactly(connection: socket.socket, size_bytes: int) -> bytes:
+    """Receive exactly ``size_bytes`` bytes, or raise ``ConnectionResetError`` if the connection closes first."""
     pieces = []
     while size_bytes > 0:
         if not (piece := connection.recv(min(size_bytes, MAX_READ_BYTES), socket.MSG_WAITALL)):
@@ -173,7 +178,7 @@ def exactly(connection: socket.socket, size_bytes: int) -> bytes:
 
 
 def reader(connection: socket.socket, size_bytes: int) -> Callable[[int], bytes]:
-    """Reads the next so many bytes in parts, like a file that ends after them."""
+    """Return a file-like ``read`` function over the next ``size_bytes`` bytes of the connection."""
 
     def read(wanted_bytes: int) -> bytes:
         nonlocal size_bytes
@@ -185,6 +190,9 @@ def reader(connection: socket.socket, size_bytes: int) -> Callable[[int], bytes]
 
 
 def limit_waits(connection: socket.socket, limit_s: int) -> None:
-    """Have the kernel end a wait, with ``BlockingIOError``. Under Python's own timeout a chunk would take many calls."""
+    """Set kernel-level send and receive timeouts, which raise ``BlockingIOError``.
+
+    With Python's own socket timeout, transferring a chunk would take many system calls.
+    """
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
         connection.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", limit_s, 0))

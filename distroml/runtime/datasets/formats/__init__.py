@@ -1,1 +1,1 @@
-"""Files as people have them, cut into chunks of whole samples and decoded again."""
+"""File formats: splitting users' files into chunks of whole samples, and decoding those chunks."""

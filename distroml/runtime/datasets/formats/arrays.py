@@ -1,4 +1,4 @@
-"""NumPy's .npy files, read without ever unpickling. Pure."""
+"""Parses NumPy's .npy files without ever unpickling. No I/O."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class Header(NamedTuple):
 
 
 def header_of(data: bytes) -> Header:
-    """The header with which these bytes begin."""
+    """Parse the .npy header at the start of ``data``."""
     end = 10 if data[6:7] == b"\x01" else 12
     length = end + int.from_bytes(data[8:end], "little")
     return _parsed(data[: min(length, MAX_HEADER_BYTES)])
 
 
 def array_of(data: bytes) -> NDArray[Any]:
-    """A copy of the array in a whole file, in this machine's order of bytes, as torch needs it."""
+    """Decode a complete .npy file into a new array in native byte order, which torch requires."""
     length, shape, dtype, is_by_columns = header_of(data)
     if len(data) - length < math.prod(shape) * dtype.itemsize:
         raise Broken("the array is cut off")
@@ -47,20 +47,22 @@ def array_of(data: bytes) -> NDArray[Any]:
 
 
 def check_size(size_bytes: int, expected_bytes: int) -> None:
-    """Of a file, against what its header says."""
-    if more := size_bytes - expected_bytes:
+    """Raise ``Broken`` unless a file has the size that its header implies."""
+    if excess_bytes := size_bytes - expected_bytes:
         raise Broken(
-            "it is cut off" if more < 0 else f"it has {more:,} bytes more than its header says"
+            "it is cut off"
+            if excess_bytes < 0
+            else f"it has {excess_bytes:,} bytes more than its header says"
         )
 
 
 def of_each_kind(names: Sequence[str]) -> list[str]:
-    """The first of the names that differ only in their numbers, which are those of shards of one array."""
+    """Return the first file name of each group of shards, that is, of names that differ only in their numbers."""
     return sorted({re.sub(r"\d+", "0", name): name for name in reversed(names)}.values())
 
 
 def unlike_names(names: Sequence[str]) -> str:
-    """Some of them for a message; empty if all are of one kind."""
+    """List file names from different shard groups for a message, or return an empty string if there is one group."""
     kinds = of_each_kind(names)
     return first_of(kinds, _MOST_NAMED) if len(kinds) > 1 else ""
 
@@ -71,7 +73,7 @@ def _parsed(head: bytes) -> Header:
     stream = io.BytesIO(head)
     try:
         version = npy.read_magic(stream)
-        if version == (3, 0):  # it is version 2 in UTF-8, and numpy offers no reader of its header
+        if version == (3, 0):  # version 2 with a UTF-8 header, for which numpy has no public reader
             text = head[12:].decode().encode("ascii", "backslashreplace")
             stream = io.BytesIO(len(text).to_bytes(4, "little") + text)
         read = npy.read_array_header_1_0 if version == (1, 0) else npy.read_array_header_2_0

@@ -1,7 +1,7 @@
-"""Arrow's IPC formats, the stream and the file, which is also Feather v2.
+"""Arrow's IPC stream format and IPC file format (Feather v2).
 
-A chunk is some record batches. All chunks share what precedes them, the schema and the dictionaries; or, in a file as Polars
-writes it, what follows them, the dictionaries and the footer. With dictionaries between its batches a file is one chunk.
+A chunk consists of consecutive record batches. All chunks share the leading schema and dictionaries or, in files
+written by Polars, the trailing dictionaries and footer. A file with dictionaries between its batches is a single chunk.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _OPTIONS = pa.ipc.IpcReadOptions(use_threads=False)
 
 
 class _OtherLayout(Exception):
-    """The file cannot be cut in this way."""
+    """Raised when a file's layout does not fit one way of splitting it, so that the next is tried."""
 
 
 class Arrow:
@@ -74,14 +74,15 @@ class Arrow:
 
 
 def _table(data: bytes) -> pa.Table:
-    opened = pa.ipc.open_file if data.startswith(FILE_MAGIC) else pa.ipc.open_stream
+    open_reader = pa.ipc.open_file if data.startswith(FILE_MAGIC) else pa.ipc.open_stream
     try:
-        return opened(data, options=_OPTIONS).read_all()
+        return open_reader(data, options=_OPTIONS).read_all()
     except columns.UNREADABLE as error:
         raise Broken(f"its data are damaged ({error})") from None
 
 
 def _as_stream(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
+    """Split a file into chunks by reading its IPC messages in sequence."""
     head = read_exactly(stream, 0, min(size_bytes, _HEAD_BYTES))
     if head.startswith(_FEATHER_1_MAGIC):
         raise Broken("it is of Feather's first version; write it again with a pyarrow of today")
@@ -93,11 +94,12 @@ def _as_stream(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
     try:
         _cut_messages(messages(stream, start, end), tally)
     except Broken:
-        # In a file the footer counts, and not every writer makes a proper stream of what is before it.
+        # In the file format the footer is authoritative, and not every writer puts a valid stream before it.
         raise _OtherLayout from None
 
 
 def _by_footer(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
+    """Split a file into chunks using the batch offsets in its footer."""
     if read_exactly(stream, 0, len(FILE_MAGIC)) != FILE_MAGIC:
         raise _OtherLayout
     end = _footer_offset(stream, size_bytes)
@@ -116,8 +118,8 @@ def _by_footer(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
 
 
 def _runs(batches: list[range], end: int, chunk_bytes: int) -> Iterator[range]:
-    """The batches of each chunk, from the bytes that each has in a file whose data end at ``end``."""
-    borders = [0, *(border for one in batches for border in (one.start, one.stop)), end]
+    """Group record batches, given as byte ranges before ``end``, into chunks. Yield each chunk's batch numbers."""
+    borders = [0, *(border for batch in batches for border in (batch.start, batch.stop)), end]
     if borders != sorted(borders):
         raise Broken("its footer names batches that overlap or lie outside of the file")
     first = 0
@@ -141,10 +143,10 @@ def _footer_offset(stream: BinaryIO, size_bytes: int) -> int:
     return offset
 
 
-def _cut_messages(found: Iterator[Message], tally: Tally) -> None:
+def _cut_messages(ipc_messages: Iterator[Message], tally: Tally) -> None:
     shared, start, length = b"", 0, 0
     batches: list[Message] = []
-    for message in found:
+    for message in ipc_messages:
         if (message.kind == SCHEMA) == bool(shared):
             raise Broken("it is no Arrow file")
         if message.kind != BATCH:

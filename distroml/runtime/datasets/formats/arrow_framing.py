@@ -1,4 +1,4 @@
-"""Where the messages of Arrow's IPC formats lie. pyarrow decodes them, but does not expose their offsets. Pure."""
+"""Locates the messages in Arrow IPC data, since pyarrow does not expose their offsets."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from distroml.runtime.datasets.formats.tally import Broken, read_exactly
 
 FILE_MAGIC: Final = b"ARROW1"
 TAIL_BYTES: Final = 4 + len(FILE_MAGIC)
-"""After the footer of a file: its length, and the magic again."""
+"""The size of the trailer after a file's footer: the footer's length and the magic string."""
 SCHEMA, DICTIONARY, BATCH = 1, 2, 3
 _DICTIONARIES, _BATCHES = 2, 3
-"""Fields of the footer."""
+"""Field numbers in the footer's FlatBuffer table."""
 _CONTINUATION = b"\xff\xff\xff\xff"
 _BLOCK = struct.Struct("<QI4xQ")
 
@@ -27,7 +27,10 @@ class Message(NamedTuple):
 
 
 def messages(stream: BinaryIO, at: int, end: int) -> Iterator[Message]:
-    """Each has its length, a description that says how long its body is, and that body."""
+    """Yield the IPC messages between two byte offsets.
+
+    A message consists of a length prefix, metadata that includes the body's size, and the body.
+    """
     first = at
     while at < end:
         data = read_exactly(stream, at, 4)
@@ -40,9 +43,9 @@ def messages(stream: BinaryIO, at: int, end: int) -> Iterator[Message]:
         if at + len(data) + length > end:
             is_arrow = at > first or data.startswith(_CONTINUATION)
             raise Broken("it is cut off" if is_arrow else "it is no Arrow file")
-        described = read_exactly(stream, at + len(data), length)
-        kind, body_bytes = _kind_and_size(described, at)
-        data += described
+        metadata = read_exactly(stream, at + len(data), length)
+        kind, body_bytes = _kind_and_size(metadata, at)
+        data += metadata
         if at + len(data) + body_bytes > end:
             raise Broken("it is cut off")
         data += read_exactly(stream, at + len(data), body_bytes)
@@ -51,11 +54,11 @@ def messages(stream: BinaryIO, at: int, end: int) -> Iterator[Message]:
 
 
 def blocks_of(tail: bytes) -> tuple[list[range], list[range]]:
-    """The bytes of a file's dictionaries and of its record batches, from bytes with which it ends."""
+    """Return the byte ranges of a file's dictionaries and record batches, from the footer in ``tail``."""
 
     def blocks(field: int) -> list[range]:
-        found = (_BLOCK.unpack_from(tail, at) for at in _entries(tail, field))
-        return [range(begin, begin + head + body) for begin, head, body in found]
+        entries = (_BLOCK.unpack_from(tail, at) for at in _entries(tail, field))
+        return [range(begin, begin + head + body) for begin, head, body in entries]
 
     try:
         return blocks(_DICTIONARIES), blocks(_BATCHES)
@@ -64,7 +67,7 @@ def blocks_of(tail: bytes) -> tuple[list[range], list[range]]:
 
 
 def excerpt(file_bytes: int, tail: bytes, offset: int, data: bytes) -> bytes:
-    """A file of only the batches in ``data``, where ``tail`` has the dictionaries and the footer.
+    """Build an in-memory Arrow file from the batches in ``data`` and the dictionaries and footer in ``tail``.
 
     pyarrow would start threads to read a file that is not in memory.
     """
@@ -78,15 +81,15 @@ def excerpt(file_bytes: int, tail: bytes, offset: int, data: bytes) -> bytes:
         bisect_left(entries, border, key=partial(_number, tail, "Q"))
         for border in (offset, offset + len(data))
     )
-    here = [_BLOCK.unpack_from(tail, at) for at in entries[first:last]]
-    for at, (begin, *sizes) in zip(entries, here, strict=False):
+    blocks = [_BLOCK.unpack_from(tail, at) for at in entries[first:last]]
+    for at, (begin, *sizes) in zip(entries, blocks, strict=False):
         _BLOCK.pack_into(footer, at, begin - offset + len(head), *sizes)
-    struct.pack_into("<I", footer, entries.start - 4, len(here))
+    struct.pack_into("<I", footer, entries.start - 4, len(blocks))
     return b"".join((head, data, gap, footer))
 
 
 def _entries(tail: bytes, field: int) -> range:
-    """Where in ``tail`` the footer's list of dictionaries or batches has its entries. Their number precedes them."""
+    """Return the offsets in ``tail`` of the footer's dictionary or batch entries, which follow their count."""
     start = len(tail) - TAIL_BYTES - _number(tail, "I", len(tail) - TAIL_BYTES)
     if not (at := _field(tail, field, start)):
         return range(0)
@@ -94,23 +97,23 @@ def _entries(tail: bytes, field: int) -> range:
     return range(at + 4, at + 4 + _BLOCK.size * _number(tail, "I", at), _BLOCK.size)
 
 
-def _kind_and_size(described: bytes, at: int) -> tuple[int, int]:
+def _kind_and_size(metadata: bytes, at: int) -> tuple[int, int]:
     try:
-        kind_at, size_at = _field(described, 1), _field(described, 3)
-        kind = kind_at and _number(described, "B", kind_at)
+        kind_at, size_at = _field(metadata, 1), _field(metadata, 3)
+        kind = kind_at and _number(metadata, "B", kind_at)
         if kind in (SCHEMA, DICTIONARY, BATCH):
-            return kind, size_at and _number(described, "Q", size_at)
+            return kind, size_at and _number(metadata, "Q", size_at)
     except struct.error:
         pass
     raise Broken(f"it has no message of Arrow at byte {at:,}")
 
 
 def _field(data: bytes, place: int, start: int = 0) -> int:
-    """Where a field of the root table of a FlatBuffer is; 0 if it has its default."""
+    """Return the offset of a field in a FlatBuffer's root table, or 0 if the field has its default value."""
     table = start + _number(data, "I", start)
-    places = table - _number(data, "i", table)
-    is_listed = 4 + 2 * place < _number(data, "H", places)
-    offset = _number(data, "H", places + 4 + 2 * place) if is_listed else 0
+    vtable = table - _number(data, "i", table)
+    is_listed = 4 + 2 * place < _number(data, "H", vtable)
+    offset = _number(data, "H", vtable + 4 + 2 * place) if is_listed else 0
     return offset and table + offset
 
 

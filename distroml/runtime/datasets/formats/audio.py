@@ -1,4 +1,4 @@
-"""Folders of audio: a file is a sample, with its waveform as float32 [channels, frames] and its sampling rate."""
+"""Audio folders. Each file is a sample with a float32 waveform [channels, frames] and a sampling rate."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
 
 MAX_VALUES = 2**28
-"""Of a waveform: a small file can unpack to gigabytes."""
+"""The maximum number of values in a waveform, since a small file can decompress to gigabytes."""
 
 _BLOCK_VALUES: Final = 2**20
 _UNKNOWN_FRAMES: Final = 2**63 - 1
@@ -45,7 +45,7 @@ class Audio(Folder):
 
 class _Bytes(io.BytesIO):
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
-        # A damaged header leads anywhere, and an error in libsndfile's callback would only be printed.
+        # A corrupt header can cause a seek to any offset, and an error in libsndfile's callback would only be printed.
         with suppress(ValueError, OverflowError):
             super().seek(offset, whence)
         return self.tell()
@@ -53,7 +53,7 @@ class _Bytes(io.BytesIO):
 
 class _Stream(soundfile.SoundFile):  # type: ignore[misc]
     def seekable(self) -> bool:
-        # Or soundfile seeks after each read, which fails in a FLAC that does not say its length.
+        # Otherwise soundfile seeks after each read, which fails in a FLAC file of unknown length.
         return False
 
 
@@ -77,7 +77,7 @@ def _decoded(data: bytes) -> tuple[NDArray[np.float32], int]:
 
 
 def _blocks(stream: _Stream) -> list[NDArray[np.float32]]:
-    """Up to the end, since the length that a file claims may be a guess or a lie."""
+    """Read blocks until the stream ends, since the length that a file declares may be wrong."""
     blocks: list[NDArray[np.float32]] = []
     frames, values = min(stream.frames, _BLOCK_VALUES // stream.channels), 0
     while len(block := stream.read(frames, "float32", always_2d=True)):

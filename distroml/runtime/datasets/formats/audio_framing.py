@@ -1,4 +1,4 @@
-"""Whether an audio file is whole, by its framing. libsndfile reads what there is of a cut file, and says nothing. Pure."""
+"""Detects truncated audio files from their framing, since libsndfile silently decodes partial files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from distroml.runtime.datasets.formats.tally import Broken
 
 _CUT: Final = "the audio is cut off"
 _UNKNOWN_BYTES: Final = range(0x7F000000, 2**32)
-"""What programs that write to a pipe give as the length."""
+"""The placeholder lengths that encoders declare when they write to a pipe."""
 _NIST_COUNT: Final = re.compile(rb"\nsample_count -i (\d{1,18})")
 
 _OGG_HEAD_BYTES, _OGG_LAST = 27, 0x04
@@ -25,18 +25,18 @@ _MP3_COUNT: Final = re.compile(
 )
 _MP3_SEARCHED_BYTES: Final = 2**14
 _MP3_SILENT_FRAMES: Final = 4
-"""At most so many are no sound: the encoder's own, and its delay and padding."""
+"""The maximum number of MP3 frames without audio: the encoder's info frame, delay and padding."""
 
 
 class Framing(NamedTuple):
     start: int = 0
-    """Of what the decoder is given."""
+    """The byte offset at which decoding starts."""
     least_frames: int = 0
-    """That it must find."""
+    """The minimum number of audio frames that decoding must produce."""
 
 
 def framing_of(data: bytes) -> Framing:
-    """Raises ``Broken`` where the file is cut off or has holes."""
+    """Validate an audio file's framing and locate its data. Raise ``Broken`` if it is truncated or has gaps."""
     if data.startswith((b"RIFF", b"RF64")):
         _check_chunks(data, b"data", "little")
     elif data.startswith((b"FORM", b"RIFX")):
@@ -84,7 +84,7 @@ def _check_pages(data: bytes) -> None:
 
 
 def _ogg_checksum(page: bytes) -> bytes:
-    """Ogg has the polynomial of zlib, with the bits in the other order and nothing inverted."""
+    """Compute an Ogg page's CRC, which uses zlib's polynomial with reversed bit order and no inversion."""
     mirrored = zlib.crc32(page.translate(_MIRRORED), 0xFFFFFFFF) ^ 0xFFFFFFFF
     return mirrored.to_bytes(4, "big").translate(_MIRRORED)
 
@@ -97,10 +97,13 @@ def _after_tags(data: bytes) -> int:
 
 
 def _of_mp3(data: bytes, after: int) -> Framing:
-    """Taggers leave padding before the first frame, and libsndfile then does not know bytes for MP3."""
+    """Locate the first MP3 frame at or past offset ``after``, and check that no frames are missing.
+
+    Tag editors leave padding before the first frame, which stops libsndfile from recognizing the data as MP3.
+    """
     start = _next_run(data, after)
     if start is None:
-        return Framing()  # the decoder says what it is
+        return Framing()  # let the decoder identify the format
     at: int | None = start
     count = frames = 0
     while at is not None:
@@ -116,21 +119,21 @@ def _of_mp3(data: bytes, after: int) -> Framing:
 
 
 def _next_run(data: bytes, after: int) -> int | None:
-    """Where three frames follow each other. One or two are found in any bytes."""
-    for found in _MP3_SYNC.finditer(data, after, after + _MP3_SEARCHED_BYTES):
-        at, sizes = found.start(), []
+    """Return the offset of the next three consecutive MP3 frames, or None. One or two can occur by chance."""
+    for match in _MP3_SYNC.finditer(data, after, after + _MP3_SEARCHED_BYTES):
+        at, sizes = match.start(), []
         for _ in range(3):
             sizes.append(_mp3_frame(data, at).size_bytes)
             at += sizes[-1]
         if all(sizes):
-            return found.start()
+            return match.start()
     return None
 
 
 class _Mp3Frame(NamedTuple):
     size_bytes: int = 0
     frames: int = 0
-    """Of sound."""
+    """The number of audio frames (samples per channel) in this MP3 frame."""
 
 
 def _mp3_frame(data: bytes, at: int) -> _Mp3Frame:

@@ -1,4 +1,4 @@
-"""Rows that are stored by column, and a batch of them without a dict for each sample. Pure."""
+"""Columnar rows, which can be batched without building a dict for each sample."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any, final
 from distroml.runtime.datasets.formats.interface import Rows, Sample
 
 Getter = Callable[[int], Any]
-"""The value of one column in a row."""
+"""A function that returns a column's value for a row number."""
 
 
 @final
 class ByColumn:
-    """``Rows`` whose samples have nothing but what ``getters`` give."""
+    """``Rows`` that build each sample by calling one getter per column."""
 
     __slots__ = ("_pairs", "getters", "names", "size_bytes")
 
@@ -30,9 +30,10 @@ class ByColumn:
 
 
 def columns_of(chunks: Sequence[Rows], rows: Sequence[int]) -> dict[str, list[Any]] | None:
-    """The values of the samples ``chunks[i][rows[i]]``, field by field.
+    """Gather the samples ``chunks[i][rows[i]]`` into one list of values per field.
 
-    None unless all are ``ByColumn`` with the same fields. Whatever wraps one may change its samples, and so is asked for them.
+    Return None unless all chunks are ``ByColumn`` with the same fields. A wrapper may modify samples, so it has to be
+    read row by row.
     """
     if set(map(type, chunks)) != {ByColumn}:
         return None

@@ -1,4 +1,4 @@
-"""What binary formats have in common when they pick their files and compare their fields. Pure."""
+"""Helpers that binary formats share for selecting files and comparing schemas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def without(names: Sequence[str], *manifests: str) -> list[str]:
 
 
 def side_file(read: Callable[[str], bytes], name: str, type: type[_T]) -> _T:
-    """A JSON file that describes the others."""
+    """Read and parse a JSON sidecar file that describes the data files."""
     data = read(name).removeprefix(codecs.BOM_UTF8)
     try:
         return msgspec.json.decode(data, type=type)
@@ -34,32 +34,36 @@ def side_file(read: Callable[[str], bytes], name: str, type: type[_T]) -> _T:
 
 
 def same_fields(fields: dict[tuple[Field, ...], str]) -> tuple[Field, ...]:
-    """The fields of files that must all have the same, in any order, each with the type that holds all its values.
+    """Merge the schemas of files that must have the same field names, widening each type to hold all values.
 
-    Only an index of the rows may be missing or differ: pandas writes none where the rows are numbered from 0.
+    Field order is ignored. Only a row index may be missing or differ, because pandas writes none for rows numbered from
+    0.
     """
-    files = sorted(((name, found) for found, name in fields.items() if found), key=itemgetter(0))
-    indexes = {one.name for _, found in files for one in found if is_index(one)}
+    files = sorted(((name, schema) for schema, name in fields.items() if schema), key=itemgetter(0))
+    indexes = {field.name for _, schema in files for field in schema if is_index(field)}
     known: dict[str, tuple[Field, str]] = {}
-    for name, found in files:
-        if odd := ({one.name for one in found} ^ {one.name for one in files[0][1]}) - indexes:
+    for name, schema in files:
+        if (
+            odd := ({field.name for field in schema} ^ {field.name for field in files[0][1]})
+            - indexes
+        ):
             difference = f"only one of them has {', '.join(map(repr, sorted(odd)))}"
             raise _different(files[0][0], name, difference)
-        for one in found:
-            before, first = known.get(one.name, (one, name))
-            if (both := _joined(before, one, may_differ=one.name in indexes)) is None:
-                difference = f"{one.name!r} is {before.type} in one and {one.type} in the other"
+        for field in schema:
+            before, first = known.get(field.name, (field, name))
+            if (merged := _joined(before, field, may_differ=field.name in indexes)) is None:
+                difference = f"{field.name!r} is {before.type} in one and {field.type} in the other"
                 raise _different(first, name, difference)
-            known[one.name] = both, first if both.type == before.type else name
-    return tuple(one for one, _ in known.values())
+            known[field.name] = merged, first if merged.type == before.type else name
+    return tuple(field for field, _ in known.values())
 
 
-def _joined(one: Field, other: Field, *, may_differ: bool) -> Field | None:
-    if "json" in (one.type, other.type):
-        return all_fields([[one, other]])[0] if one.type == other.type else None
-    type = joined(type_of(one), type_of(other), is_strict=True)
+def _joined(field: Field, other: Field, *, may_differ: bool) -> Field | None:
+    if "json" in (field.type, other.type):
+        return all_fields([[field, other]])[0] if field.type == other.type else None
+    type = joined(type_of(field), type_of(other), is_strict=True)
     fits = may_differ or type.name != ANY
-    return field_of(one.name, type, is_index=one.is_index or other.is_index) if fits else None
+    return field_of(field.name, type, is_index=field.is_index or other.is_index) if fits else None
 
 
 def _different(first: str, second: str, difference: str) -> InvalidDataset:

@@ -1,4 +1,4 @@
-"""The rows of a table of pyarrow as samples. What is slow is done once for each column, and little for a row.
+"""Converts rows of a pyarrow table to samples, doing the slow work once per column.
 
 Nothing here starts threads, so a process may fork afterwards.
 """
@@ -37,13 +37,15 @@ from distroml.runtime.datasets.schema.value_types import (
 from distroml.runtime.datasets.spooling import WRITE_BYTES
 
 UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
-"""What pyarrow raises for broken bytes."""
+"""The exceptions that pyarrow raises for corrupt data."""
 
 _VARIABLE_TENSOR, _BOOL8 = "arrow.variable_shape_tensor", "arrow.bool8"
 
 _READ_BYTES: Final = 32
-"""From this mean size on, values in a temporary file are read from it: mapping a page for one takes four times as long.
-Smaller ones share their pages with many."""
+"""The mean value size from which spilled values are read from their temporary file, not through its mapping.
+
+Mapping a page for one value takes four times as long as a read. Smaller values share that cost with many others.
+"""
 
 Picture = Callable[[bytes], Any]
 
@@ -59,16 +61,16 @@ def rows_of(
     picture: Picture = pictures.pixels_of,
     file_of: Callable[[pa.Buffer], Sliced | None] = lambda buffer: None,
 ) -> Rows:
-    """The samples of a table.
+    """Wrap a table as ``Rows`` that decode samples on demand.
 
     Args:
-        constants: are added to each sample.
-        picture: is applied to the files in columns of images.
-        file_of: the part of a temporary file that a buffer maps, if it does.
+        constants: fields to add to every sample.
+        picture: decodes the encoded files in image columns.
+        file_of: returns the region of a temporary file that a buffer maps, or None.
     """
     features, how, batches = features_of(table.schema), _How(picture, file_of), batches_of(table)
     parts = [_rows(batch, features, constants, how) for batch in batches]
-    return parts[0] if len(parts) == 1 else Joined(parts, [one.num_rows for one in batches])
+    return parts[0] if len(parts) == 1 else Joined(parts, [batch.num_rows for batch in batches])
 
 
 def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
@@ -79,7 +81,7 @@ def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
 
 
 def features_of(schema: pa.Schema) -> dict[str, Any]:
-    """What Hugging Face says about the columns; only that distinguishes an image from other bytes."""
+    """Return the Hugging Face features in a schema's metadata. Only they distinguish images from other bytes."""
     try:
         features = json.loads((schema.metadata or {})[b"huggingface"])["info"]["features"]
     except (LookupError, ValueError, TypeError, RecursionError):
@@ -88,24 +90,24 @@ def features_of(schema: pa.Schema) -> dict[str, Any]:
 
 
 def fields_of(table: pa.Table, earlier: Sequence[Field] = ()) -> tuple[Field, ...]:
-    """``earlier``: those that the rows before these in the same file had."""
+    """Infer a table's fields, taking into account the fields ``earlier`` of preceding rows in the same file."""
     schema = table.schema
     _refuse_duplicates(schema.names, "columns")
     features, indexes = features_of(schema), _indexes_of(schema)
-    before = {one.name: type_of(one) for one in earlier}
+    before = {field.name: type_of(field) for field in earlier}
     fields = []
-    for one, column in zip(schema, table.columns, strict=True):
-        type = _typed(one.type, features.get(one.name))
+    for field, column in zip(schema, table.columns, strict=True):
+        type = _typed(field.type, features.get(field.name))
         if type.name == NO_FLOATS.name and column.null_count == len(column):
-            type = before.get(one.name, NO_FLOATS)
-        elif before.get(one.name, type).is_large or _is_large(column):
+            type = before.get(field.name, NO_FLOATS)
+        elif before.get(field.name, type).is_large or _is_large(column):
             type = msgspec.structs.replace(type, is_large=True)
-        fields.append(field_of(one.name, type, is_index=one.name in indexes))
+        fields.append(field_of(field.name, type, is_index=field.name in indexes))
     return tuple(fields)
 
 
 def _indexes_of(schema: pa.Schema) -> set[str]:
-    """The columns that pandas reads as the index of its rows."""
+    """Return the names of the columns that pandas uses as the row index."""
     try:
         listed = json.loads((schema.metadata or {})[b"pandas"])["index_columns"]
         return {name for name in listed if isinstance(name, str)}
@@ -114,16 +116,16 @@ def _indexes_of(schema: pa.Schema) -> set[str]:
 
 
 def _refuse_duplicates(names: list[str], what: str) -> None:
-    if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise Broken(f"it has several {what} of the name {min(twice)!r}")
+    if duplicates := [name for name, count in Counter(names).items() if count > 1]:
+        raise Broken(f"it has several {what} of the name {min(duplicates)!r}")
 
 
 def _is_large(column: pa.ChunkedArray) -> bool:
-    """Whether it has single integers that int64 cannot hold. Those in lists keep their type anyway."""
+    """Return whether a column has scalar integers too large for int64. Integers in lists always keep their type."""
     if types.is_struct(column.type):
         return any(map(_is_large, column.flatten()))
     if types.is_dictionary(column.type):
-        return any(_is_large(pa.chunked_array([one.dictionary])) for one in column.chunks)
+        return any(_is_large(pa.chunked_array([chunk.dictionary])) for chunk in column.chunks)
     if not types.is_uint64(column.type):
         return False
     from pyarrow import compute  # takes a tenth of a second, and reading does not need it
@@ -153,39 +155,39 @@ def _getter(column: pa.Array, feature: Any, how: _How) -> Getter:
 
 
 def _present(column: pa.Array, feature: Any, how: _How) -> Getter:
-    """For the rows that are not null."""
-    kind = column.type
-    if _is_number(kind):
+    """Create a getter for the non-null values of a column."""
+    data_type = column.type
+    if _is_number(data_type):
         return _items(numbers_of(column))
-    if is_text(kind) or is_bytes(kind):
+    if is_text(data_type) or is_bytes(data_type):
         return _strings(column, how)
-    if isinstance(kind, pa.BaseExtensionType):
-        return _extended(kind, _getter(column.storage, feature, how))
-    if types.is_dictionary(kind):
+    if isinstance(data_type, pa.BaseExtensionType):
+        return _extended(data_type, _getter(column.storage, feature, how))
+    if types.is_dictionary(data_type):
         value, place = _getter(column.dictionary, feature, how), numbers_of(column.indices).item
         return lambda row: value(place(row))
-    if types.is_struct(kind):
+    if types.is_struct(data_type):
         return _structs(column, feature, how)
-    if is_list(kind) or types.is_map(kind):
+    if is_list(data_type) or types.is_map(data_type):
         return _lists(column, feature, how)
     return _others(column, how)
 
 
 def _extended(kind: pa.BaseExtensionType, stored: Getter) -> Getter:
-    """Of Arrow's canonical extension types, some mean something else than what they store."""
+    """Wrap the getter of an extension type's storage so that it returns tensors and booleans as such."""
     if isinstance(kind, pa.FixedShapeTensorType):
         shape, axes = kind.shape, kind.permutation
         return lambda row: _tensor(stored(row), shape, axes)
     if kind.extension_name == _VARIABLE_TENSOR:
-        # pyarrow has no class for it, and exposes the permutation only in its text.
+        # pyarrow has no class for this type, and exposes the permutation only in its string form.
         match = re.search(r"permutation=(\[[\d,]+])", str(kind))
         order = json.loads(match[1]) if match else None
-        return lambda row: _tensor((one := stored(row))["data"], one["shape"], order)
+        return lambda row: _tensor((value := stored(row))["data"], value["shape"], order)
     return (lambda row: bool(stored(row))) if kind.extension_name == _BOOL8 else stored
 
 
 def _tensor(flat: Any, shape: Sequence[int], axes: list[int] | None) -> Any:
-    """``shape`` is as it is stored. One that holds a null is lists."""
+    """Reshape flat values to their stored ``shape`` and permute the axes. A tensor with nulls becomes nested lists."""
     if flat is None or shape is None or None in list(shape):
         raise Broken("its tensor lacks its values or its shape")
     tensor = np.reshape(flat, shape)
@@ -194,7 +196,7 @@ def _tensor(flat: Any, shape: Sequence[int], axes: list[int] | None) -> Any:
 
 
 def _strings(column: pa.Array, how: _How) -> Getter:
-    """Text or bytes, made when they are asked for: making all at once would touch their memory twice."""
+    """Create a getter that builds strings or bytes on demand, since converting all up front touches memory twice."""
     if types.is_fixed_size_binary(column.type):
         column = column.cast(pa.large_binary())
     column = without_views(column)
@@ -220,17 +222,17 @@ def _file_of(values: pa.Buffer | None, rows: int, how: _How) -> Sliced | None:
 
 
 def _items(numbers: NDArray[Any]) -> Getter:
-    """A memoryview gives Python's numbers in half the time of numpy, but knows no float16."""
+    """Create a getter for Python numbers. It uses a memoryview, twice as fast as numpy, except for float16."""
     return numbers.item if numbers.dtype == np.float16 else _aligned(numbers).data.__getitem__
 
 
 def _aligned(numbers: NDArray[Any]) -> NDArray[Any]:
-    """A memoryview cannot read others."""
+    """Return the array, copied if it is unaligned, because a memoryview cannot read unaligned arrays."""
     return numbers if numbers.flags.aligned else numbers.copy()
 
 
 def without_views(column: pa.Array) -> pa.Array:
-    """Polars writes strings as views, with which pyarrow can do little."""
+    """Cast string and binary views, which Polars writes and pyarrow barely supports, to regular arrays."""
     if types.is_string_view(column.type):
         return column.cast(pa.large_string())
     return column.cast(pa.large_binary()) if types.is_binary_view(column.type) else column
@@ -239,8 +241,8 @@ def without_views(column: pa.Array) -> pa.Array:
 def _structs(column: pa.Array, feature: Any, how: _How) -> Getter:
     inner = feature if isinstance(feature, dict) else {}
     parts = [
-        (one.name, _getter(column.field(at), inner.get(one.name), how))
-        for at, one in enumerate(column.type)
+        (field.name, _getter(column.field(at), inner.get(field.name), how))
+        for at, field in enumerate(column.type)
     ]
     if not _is_image(column.type, feature):
         return lambda row: {name: get(row) for name, get in parts}
@@ -278,12 +280,12 @@ def _lists(column: pa.Array, feature: Any, how: _How) -> Getter:
         return lambda row: _mapping([tuple(entry.values()) for entry in listed(row)])
     if _is_number(values.type):
         dtype = numbers_of(values).dtype
-        return lambda row: found if None in (found := listed(row)) else np.array(found, dtype)
+        return lambda row: items if None in (items := listed(row)) else np.array(items, dtype)
     return (lambda row: _stacked(listed(row))) if is_list(values.type) else listed
 
 
 def list_bounds(column: pa.Array) -> NDArray[np.int64]:
-    """Where each row begins in ``column.values``, and where the last one ends."""
+    """Return the start offset of each row in ``column.values``, followed by the end of the last row."""
     if types.is_fixed_size_list(column.type):
         rows = np.arange(column.offset, column.offset + len(column) + 1)
         return rows * int(column.type.list_size)
@@ -291,38 +293,41 @@ def list_bounds(column: pa.Array) -> NDArray[np.int64]:
 
 
 def _stacked(parts: list[Any]) -> Any:
-    is_regular = all(type(one) is np.ndarray and one.shape == parts[0].shape for one in parts)
+    is_regular = all(type(part) is np.ndarray and part.shape == parts[0].shape for part in parts)
     return np.array(parts) if parts and is_regular else parts
 
 
 def _mapping(pairs: list[tuple[Any, ...]]) -> Any:
     try:
-        return found if len(found := dict(pairs)) == len(pairs) else pairs
+        return mapping if len(mapping := dict(pairs)) == len(pairs) else pairs
     except TypeError:  # keys that are lists or structs
         return pairs
 
 
 def _others(column: pa.Array, how: _How) -> Getter:
-    """Times and decimals become what batches can hold: ISO 8601, seconds, numbers."""
-    kind = column.type
-    if types.is_timestamp(kind) or types.is_date(kind):
+    """Create a getter for the remaining types, converting values to types that a batch can hold.
+
+    Dates and times become ISO 8601 strings, durations become seconds, and decimals become numbers.
+    """
+    data_type = column.type
+    if types.is_timestamp(data_type) or types.is_date(data_type):
         times = column.to_numpy(zero_copy_only=False)
-        times = times.astype("datetime64[D]") if types.is_date(kind) else times
-        zone = "Z" if getattr(kind, "tz", None) else ""
+        times = times.astype("datetime64[D]") if types.is_date(data_type) else times
+        zone = "Z" if getattr(data_type, "tz", None) else ""
         return lambda row: f"{times[row]}{zone}"
-    if types.is_duration(kind):
+    if types.is_duration(data_type):
         seconds: NDArray[Any] = column.to_numpy(zero_copy_only=False) / np.timedelta64(1, "s")
         return seconds.item
-    if types.is_time(kind):
+    if types.is_time(data_type):
         return _strings(column.cast(pa.string()), how)
-    if types.is_decimal(kind):
-        number = int if is_whole_decimal(str(kind)) else float
+    if types.is_decimal(data_type):
+        number = int if is_whole_decimal(str(data_type)) else float
         return lambda row: number(column[row].as_py())
     return lambda row: column[row].as_py()
 
 
 def numbers_of(column: pa.Array) -> NDArray[Any]:
-    """Without a copy, and with anything in the place of nulls."""
+    """Return a numeric column as a numpy array, with arbitrary values for nulls. Only booleans are copied."""
     bare = pa.Array.from_buffers(
         column.type, len(column), [None, column.buffers()[1]], offset=column.offset
     )
@@ -340,7 +345,7 @@ def _validity(column: pa.Array) -> NDArray[np.uint8]:
 
 
 def _typed(kind: pa.DataType, feature: Any) -> ValueType:
-    """The type as samples have it: how a writer chose to store strings or lists makes no difference."""
+    """Map an Arrow type to the type of the decoded values, ignoring how strings and lists are stored."""
     if isinstance(kind, pa.FixedShapeTensorType):
         shape = [kind.shape[axis] for axis in kind.permutation or range(len(kind.shape))]
         return ValueType(f"{_typed(kind.value_type, None)}{shape}")
@@ -353,9 +358,9 @@ def _typed(kind: pa.DataType, feature: Any) -> ValueType:
     if _is_image(kind, feature):
         return ValueType("image")
     if types.is_struct(kind):
-        _refuse_duplicates([one.name for one in kind], "members of a struct")
+        _refuse_duplicates([field.name for field in kind], "members of a struct")
         inner = feature if isinstance(feature, dict) else {}
-        parts = tuple((one.name, _typed(one.type, inner.get(one.name))) for one in kind)
+        parts = tuple((field.name, _typed(field.type, inner.get(field.name))) for field in kind)
         return ValueType(STRUCT, parts)
     if types.is_map(kind):
         key, value = _typed(kind.key_type, None), _typed(kind.item_type, None)
@@ -368,7 +373,7 @@ def _typed(kind: pa.DataType, feature: Any) -> ValueType:
 
 
 def _inner(feature: Any) -> Any:
-    """The feature of a list's values."""
+    """Return the Hugging Face feature of a list's elements."""
     if isinstance(feature, list):
         return feature[0] if feature else None
     return feature.get("feature") if isinstance(feature, dict) else None

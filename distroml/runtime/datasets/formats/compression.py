@@ -1,4 +1,4 @@
-"""Files that are compressed as a whole. Their first bytes identify the codec; their names need not."""
+"""Decompression of whole files. The codec is detected from the first bytes, not from the file name."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ import zstandard
 
 SUFFIXES: Final = (".gz", ".gzip", ".zst", ".zstd", ".bz2", ".xz")
 MAX_UNPACKED_BYTES = 4 * 1024**3
-"""Of one file. It is one chunk, which a worker holds in memory."""
+"""The maximum decompressed size of a file, since a worker holds a compressed file as a single chunk."""
 
 _PIECE_BYTES: Final = 2**20
 _ZSTD_FIRST_STEP_BYTES, _ZSTD_STEP_BYTES = 2**7, 2**12
-"""zstandard gives all that its input holds, and so many bytes hold at most 4 and 128 MiB. Steps grow while they give little."""
+"""The initial and maximum input size per zstd call, which expand to at most 4 and 128 MiB.
+
+zstandard cannot limit its output, so the input size grows only while the output stays small.
+"""
 _MAX_WINDOW_BYTES: Final = 2**31
-"""What ``zstd --long=31`` needs, with which large public dumps are made."""
+"""The window size needed for ``zstd --long=31``, which large public dumps use."""
 _MAGIC: Final = {
     "gzip": re.compile(rb"\x1f\x8b\x08[\x00-\x1f]"),
     "zstd": re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18"),
@@ -29,11 +32,11 @@ _MAGIC: Final = {
 
 
 class Damaged(ValueError):
-    """Compressed bytes cannot be unpacked. Its text continues a sentence about the file."""
+    """Raised when data cannot be decompressed. The message is a clause to append to the file's name."""
 
 
 class _Member(Protocol):
-    """Unpacks one of the streams that follow each other in a file."""
+    """A decompressor for one of the concatenated streams in a file."""
 
     @property
     def eof(self) -> bool: ...
@@ -57,7 +60,7 @@ class _Gzip:
 
 
 class _Zstd:
-    """zstandard's own reader takes a file that is cut short for a whole one."""
+    """A zstd decompressor that detects truncation, which zstandard's own stream reader does not."""
 
     def __init__(self) -> None:
         self._zstd = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES).decompressobj()
@@ -85,20 +88,20 @@ _MEMBERS: Final[dict[str, Callable[[], _Member]]] = {
 
 
 def plain_name(name: str) -> str:
-    """A file's name without the suffix of its compression."""
+    """Return a file name without its compression suffix."""
     return name[: name.rindex(".")] if name.lower().endswith(SUFFIXES) else name
 
 
 def codec_of(head: bytes) -> str:
-    """How a file that begins like this is compressed; empty if it is not."""
+    """Detect the codec from a file's first bytes, or return an empty string if it is uncompressed."""
     return next((codec for codec, magic in _MAGIC.items() if magic.match(head)), "")
 
 
 def unpacked(codec: str, read: Callable[[int], bytes]) -> Iterator[bytes]:
-    """The contents of a compressed file, piece by piece. ``read`` gives its next bytes, as a stream's does.
+    """Decompress a file incrementally, taking its input from the stream-like function ``read``.
 
     Raises:
-        Damaged: also where it is cut short, or has more than ``MAX_UNPACKED_BYTES``.
+        Damaged: the file is corrupt, is truncated, or expands to more than ``MAX_UNPACKED_BYTES``.
     """
     size_bytes, data = 0, read(_PIECE_BYTES)
     while data:

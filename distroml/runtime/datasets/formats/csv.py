@@ -1,7 +1,7 @@
-"""Tables as text, with commas, semicolons, tabs or bars between their values: a sample for each row.
+"""The CSV format, delimited by commas, semicolons, tabs or pipes, with one sample per row.
 
-Python's ``csv`` reads the rows, ``csv_layout`` finds delimiter and header, ``csv_dialects`` what quotes and backslashes
-mean, and ``csv_values`` the types.
+Python's ``csv`` parses the rows. ``csv_layout`` detects the delimiter and header, ``csv_dialects`` the quoting and
+escaping, and ``csv_values`` the column types.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from distroml.runtime.datasets.queries.query import query_in, query_of
 from distroml.runtime.datasets.schema.value_types import NUMBERS
 
 MAX_SWALLOWED_LINES = 5_000_000
-"""Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""
+"""The limit on lines per file that are parsed again after unclosed quotes, which could take quadratic time."""
 
 _PROBE_LINES: Final = 50
 _NO_HARM: Final = (0, 0, 0)
@@ -56,9 +56,14 @@ class Csv(LineFormat):
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         settled, decimal = csv_values.settled(fields)
-        indexes = {one.name for found in fields for one in found if one.is_index}
-        settled = tuple(Field(one.name, one.type, is_index=one.name in indexes) for one in settled)
-        return settled, {"columns": [[one.name, one.type] for one in settled], "decimal": decimal}
+        indexes = {field.name for schema in fields for field in schema if field.is_index}
+        settled = tuple(
+            Field(field.name, field.type, is_index=field.name in indexes) for field in settled
+        )
+        return settled, {
+            "columns": [[field.name, field.type] for field in settled],
+            "decimal": decimal,
+        }
 
     def decode(self, chunk: Chunk) -> Rows:
         return _Table(chunk)
@@ -90,7 +95,7 @@ class _Table(Records):
 
 
 def _converters(chunk: Chunk) -> list[tuple[str, int, Callable[[str], Any]]]:
-    """Name, place and converter of each column that is wanted."""
+    """Return the name, position and converter of each requested column."""
     places = {name: place for place, name in enumerate(chunk.note["columns"])}
     decimals = chunk.note["decimals"].replace("?", chunk.settings.get("decimal", "."))
     query = query_in(chunk.settings)
@@ -111,12 +116,14 @@ def _converters(chunk: Chunk) -> list[tuple[str, int, Callable[[str], Any]]]:
 
 
 def _joined(lines: list[bytes], dialect: Dialect, rows: int) -> list[bytes]:
-    """The records in lines that hold nothing else, but for empty ones."""
+    """Group lines into CSV records, dropping blank ones. The lines must contain no header or invalid rows."""
     records = [line for line in lines if line.strip(BLANK)]
     if len(records) == rows:
         return records
-    found = csv_layout.records(_texts(lines), dialect)
-    records = [b"".join(lines[one.first : one.first + one.lines]) for one in found]
+    parsed_records = csv_layout.records(_texts(lines), dialect)
+    records = [
+        b"".join(lines[record.first : record.first + record.lines]) for record in parsed_records
+    ]
     return [record for record in records if record.strip(BLANK)]
 
 
@@ -128,6 +135,7 @@ def _texts(lines: list[bytes]) -> list[str]:
 
 
 def _scan(cutter: Cutter) -> Scanned:
+    """Scan a file with the detected dialect, trying other dialects if rows are invalid or wrongly joined."""
     layout = _layout(cutter)
     if layout is None:
         return Scanned()
@@ -140,7 +148,7 @@ def _scan(cutter: Cutter) -> Scanned:
             break
         cutter.rewind()
         other = _Scan(cutter, layout._replace(dialect=dialect)).attempt()
-        best = min(best, other, key=lambda one: one.harm)
+        best = min(best, other, key=lambda attempt: attempt.harm)
     if isinstance(best.outcome, BrokenSample):
         raise best.outcome
     return best.outcome
@@ -149,7 +157,7 @@ def _scan(cutter: Cutter) -> Scanned:
 class _Attempt(NamedTuple):
     outcome: Scanned | BrokenSample
     harm: tuple[int, int, int]
-    """The lesser is the better: whether it has failed, how early or with how many broken rows, and whether rows seem joined."""
+    """A sort key, lower being better: (failed, negated failing line or invalid row count, rows appear joined)."""
 
 
 def _layout(cutter: Cutter) -> Layout | None:
@@ -170,14 +178,14 @@ class _Scan:
         self._columns = csv_values.columns_named(layout.columns, cutter.parsing)
         self._width = len(layout.columns)
         self._needed = filled(layout.header) or self._width
-        """A row may lack the cells below empty ones at the header's end."""
+        """The minimum number of cells in a row. Cells under trailing empty header cells are optional."""
         self.signs = csv_dialects.Signs()
         self._swallowed = 0
         self._has_delimiter = False
         self._first: tuple[int, list[str]] | None = None
-        """Line and cells of the first sample."""
+        """The line number and cells of the first sample."""
         self._last = (0, "")
-        """Line and first cell of the last sample so far."""
+        """The line number and first cell of the latest sample."""
 
     def attempt(self) -> _Attempt:
         try:
@@ -198,12 +206,12 @@ class _Scan:
         return self._scanned()
 
     def _cut(self, lines: list[bytes], may_grow: bool) -> bool:
-        """Make a chunk of the whole records in these lines; False if the first extends beyond them."""
+        """Create a chunk from the complete records in ``lines``. Return False if the first record is incomplete."""
         cutter = self._cutter
         top = min(max(self._layout.top + 1 - cutter.line, 0), len(lines))
         cutter.skip(0, top)
         whole = b"".join(lines)
-        is_sound = b"\0" not in whole and is_utf8(whole)
+        is_valid_text = b"\0" not in whole and is_utf8(whole)
         self.signs.see(whole, self._layout.dialect)
         rows, numbers, sizes, end = [], [], [], len(lines)
         for record in self._records(lines, top):
@@ -215,7 +223,7 @@ class _Scan:
                 if record.lines == 1
                 else b"".join(lines[record.first : record.first + record.lines])
             )
-            if self._is_sample(record, data, is_sound):
+            if self._is_sample(record, data, is_valid_text):
                 rows.append(record.cells + [""] * (self._width - len(record.cells)))
                 numbers.append(cutter.line + record.first)
                 sizes.append(len(data))
@@ -232,7 +240,11 @@ class _Scan:
         return end > 0
 
     def _records(self, lines: list[bytes], first: int) -> Iterator[Record]:
-        """A quote that is left open swallows lines up to the next one. Where that gives no row, they are read again."""
+        """Yield the records from line ``first`` on, recovering from stray quotes.
+
+        An unclosed quote consumes lines up to the next quote. If the result is not a valid row, those lines are parsed
+        again.
+        """
         texts = _texts(lines)
         while first < len(lines):
             for record in csv_layout.records(texts, self._layout.dialect, first):
@@ -247,13 +259,16 @@ class _Scan:
                 return
 
     def _is_cut_off(self, record: Record, texts: list[str]) -> bool:
-        """Whether the lines end with an escaped line end, after which the record continues."""
+        """Return whether the record continues past the last line because that ends with an escaped newline."""
         is_last = record.first + record.lines == len(texts) and not self._cutter.at_end
         is_escaped = self._layout.dialect.escape == "all"
         return is_last and is_escaped and texts[-1].endswith(("\\\n", "\\\r"))
 
     def _are_rows(self, data: bytes) -> bool:
-        """Whether each of a record's lines has the delimiters of a whole row. With one column, that is evidence only for tabs."""
+        """Return whether every line of a multi-line record has the delimiter count of a complete row.
+
+        For a single column, this counts as evidence only in tab-separated files.
+        """
         dialect = self._layout.dialect
         if dialect.escape == "all" or (self._width == 1 and dialect.delimiter != "\t"):
             return False
@@ -265,15 +280,15 @@ class _Scan:
             len(cells) >= self._needed and filled(cells) <= self._width
         )
 
-    def _is_sample(self, record: Record, data: bytes, is_sound: bool) -> bool:
+    def _is_sample(self, record: Record, data: bytes, is_valid_text: bool) -> bool:
         cutter, cells = self._cutter, record.cells
         if not data.strip(BLANK):
             return False
-        # So spreadsheets save an empty row. But "" is how programs write an empty text in a single column.
+        # Spreadsheets save an empty row as bare delimiters. In a single column, however, "" is an empty string.
         if not record.problem and not filled(cells) and not (self._width == 1 and cells == [""]):
             cutter.skip(record.first, record.lines)
             return False
-        reason = (not is_sound and cutter.why_no_text(data)) or record.problem
+        reason = (not is_valid_text and cutter.why_no_text(data)) or record.problem
         if reason and reason == record.problem:
             if record.is_open and not cutter.at_end:
                 reason += f" within {csv_layout.MAX_RECORD_BYTES:,} bytes"
@@ -302,7 +317,7 @@ class _Scan:
         # pandas and R write the index of the rows first, and leave its name out.
         unnamed = next((at for at, cell in enumerate(layout.header) if cell.strip()), 0)
         scanned.fields = tuple(
-            Field(one.name, one.type, is_index=at < unnamed) for at, one in enumerate(fields)
+            Field(field.name, field.type, is_index=at < unnamed) for at, field in enumerate(fields)
         )
         scanned.note |= {
             "dialect": layout.dialect.noted(),
@@ -311,16 +326,18 @@ class _Scan:
         }
         if (query := query_of(cutter.parsing)) and query.judged:
             scanned.note["types"] = [
-                [one.name, csv_values.type_alone(one, cutter.name)]
-                for one in fields
-                if one.name in query.judged
+                [field.name, csv_values.type_alone(field, cutter.name)]
+                for field in fields
+                if field.name in query.judged
             ]
         guesses = csv_dialects.guesses(layout.dialect, self.signs, cutter.parsing)
         scanned.warnings += [f"{cutter.name}: {text}" for text in guesses]
-        has_one = (
-            len(columns) == 1 if layout.header else not any(one.has_values for one in columns[1:])
+        is_single_column = (
+            len(columns) == 1
+            if layout.header
+            else not any(column.has_values for column in columns[1:])
         )
-        if has_one and self._has_delimiter and not cutter.parsing.delimiter:
+        if is_single_column and self._has_delimiter and not cutter.parsing.delimiter:
             scanned.warnings.append(
                 f"{cutter.name} has one column, and {layout.dialect.delimiter!r} at the end of a line is taken for a "
                 "delimiter. If it is a part of the text, give another --delimiter."
@@ -340,13 +357,22 @@ class _Scan:
                 f"{cutter.name}, line {self._last[0]}: the last row looks like a total, and is a sample like the "
                 "others. Remove it if it is none."
             )
-        read = [one for one in columns if not (query and query.needed) or one.name in query.needed]
-        scanned.warnings += [f"{cutter.name}, {text}" for one in read for text in one.warnings]
+        used_columns = [
+            column
+            for column in columns
+            if not (query and query.needed) or column.name in query.needed
+        ]
+        scanned.warnings += [
+            f"{cutter.name}, {text}" for column in used_columns for text in column.warnings
+        ]
         return scanned
 
 
 def _are_units(cells: list[str], columns: list[csv_values.Column]) -> bool:
-    """Units in words make text of their columns, which is warned of. Dashes pass for numbers that are missing."""
+    """Return whether a row looks like a row of units, with dashes and no numbers in the numeric columns.
+
+    Units written as words turn a column into strings, which has its own warning. Dashes would pass as missing values.
+    """
     in_numbers = {
         cell.strip()
         for cell, column in zip(cells, columns, strict=False)

@@ -1,4 +1,4 @@
-"""Signs that a table's quotes and backslashes mean something else than usual, and the warnings about them. Pure."""
+"""Detects unusual quoting and escaping in CSV files, and words the warnings about them."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ _NEEDLESS_QUOTES: Final = re.compile(rb'(?<![^\t\r\n])"[^"\t\r\n]+"(?![^\t\r\n])
 
 @dataclass
 class Signs:
-    """What a pass over a file has met."""
+    """Evidence about quoting and escaping, collected during one pass over a file."""
 
     escaped_quotes: bool = False
     escapes: bool = False
     other_backslashes: bool = False
-    """Such as no program leaves that escapes."""
+    """Whether the file has backslashes that an escaping writer would not produce."""
     needless_quotes: bool = False
-    """Around a value between tabs, where they may as well be a quotation."""
+    """Whether a tab-separated value has unnecessary quotes, which may be part of its text."""
     joined_line: int = 0
-    """Where quotes first make one row of lines that could each be a row."""
+    """The first line at which quotes join lines that could each be a row, or 0."""
 
     def see(self, data: bytes, dialect: Dialect) -> None:
         if b"\\" in data:
@@ -41,23 +41,24 @@ class Signs:
 
 
 def others(usual: Dialect, signs: Signs, parsing: Parsing) -> list[Dialect]:
-    """What is worth trying where the usual dialect leaves rows broken or joined; the likeliest first."""
-    found = []
+    """Return the dialects to try, most likely first, when the default one yields invalid or joined rows."""
+    candidates = []
     if parsing.escape is None and usual.has_quotes and signs.escaped_quotes:
-        found.append(usual._replace(escape="quoted"))
+        candidates.append(usual._replace(escape="quoted"))
     # Between tabs, some programs put values into quotes, and to others a quote is a character like any other.
     if parsing.quote is None and usual.delimiter == "\t" and usual.escape != "quoted":
         usual = usual._replace(has_quotes=False)
-        found.append(usual)
-    # As MySQL writes. Where broken rows are expected, a text that ends with a backslash could swallow one instead.
+        candidates.append(usual)
+    # MySQL dumps escape all values. Do not guess this if invalid rows are expected, because a value that ends with a
+    # backslash could then absorb one.
     is_dump = usual.delimiter == "\t" and parsing.on_error == "refuse" and signs.only_escapes
     if parsing.escape is None and is_dump:
-        found.append(usual._replace(escape="all"))
-    return found
+        candidates.append(usual._replace(escape="all"))
+    return candidates
 
 
 def guesses(dialect: Dialect, signs: Signs, parsing: Parsing) -> list[str]:
-    """Sentences about what no option has decided, and could be otherwise."""
+    """Return warnings about quoting and escaping rules that were guessed instead of set by an option."""
     warnings = []
     if parsing.quote is None and (guess := _of_quotes(dialect, signs)):
         warnings.append(guess)

@@ -1,4 +1,4 @@
-"""How a table is laid out in its file: its delimiter, the titles above it and its header. Pure."""
+"""Detects the layout of a CSV file: its delimiter, leading title lines and header."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from distroml.runtime.datasets.formats.csv_values import MISSING
 from distroml.runtime.datasets.formats.lines import MAX_LINE_BYTES
 
 MAX_RECORD_BYTES = 2**24
-"""A quote that is not closed within so many bytes never is."""
+"""The size after which an open quote is considered unclosed."""
 MAX_COLUMNS = 100_000
 
 _DELIMITERS: Final = "\t;,|"
-"""Of two that fit equally the first wins: values have commas more often than semicolons."""
+"""The candidate delimiters. On a tie the earlier wins, since values contain commas more often than semicolons."""
 _PROBE_RECORDS: Final = 200
 _DECLARATION: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _SINGLE_QUOTED: Final = re.compile(r"'[^']*'(?:[\t;,|] ?'[^']*')+\s*")
@@ -31,44 +31,44 @@ _YEAR: Final = re.compile(r"(?:1[89]|2[01])[0-9]{2}")
 class Dialect(NamedTuple):
     delimiter: str
     is_spaced: bool = False
-    """A space follows each delimiter, and is no part of the value."""
+    """Whether each delimiter is followed by a space that is not part of the value."""
     has_quotes: bool = True
     quote: str = '"'
     escape: str = "none"
-    """As ``Parsing.escape``."""
+    """The escape mode, with the same values as ``Parsing.escape``."""
 
     def noted(self) -> list[str | bool]:
-        """For a file's note. The last two are left out where they are as usual, which keeps the digests of such files."""
+        """Serialize the dialect for the index, omitting a default quote and escape so that digests stay stable."""
         return list(self[:3] if self == Dialect(*self[:3]) else self)
 
 
 class Record(NamedTuple):
-    """A row, which quoted line ends spread over several lines."""
+    """A parsed CSV row, which spans several lines if it has quoted newlines."""
 
     first: int
-    """The place of its first line among those that were given."""
+    """The index of the record's first line in the parsed lines."""
     lines: int
     cells: list[str]
     problem: str = ""
     is_open: bool = False
-    """The lines ended within its quotes."""
+    """Whether the input ended inside a quoted value."""
     swallowed: int = 0
-    """Lines that were read as a part of it, until it turned out to be broken."""
+    """The number of additional lines consumed before the record turned out to be invalid."""
 
 
 class Layout(NamedTuple):
     dialect: Dialect
     columns: list[str]
     header: list[str]
-    """As it is written; empty if there is none."""
+    """The header's cells as written, or an empty list if there is no header."""
     titles: int
-    """How many lines are above the header."""
+    """The number of title lines above the header."""
     top: int
-    """How many lines are above the first row."""
+    """The number of lines above the first data row."""
 
 
 def reader(lines: Iterable[str], dialect: Dialect) -> Iterator[list[str]]:
-    # The limit is the whole process's, and 128 KiB are too few for a document in a cell.
+    # The limit is process-wide, and the default of 128 KiB is too small for a document in a cell.
     if csv.field_size_limit() < MAX_LINE_BYTES:
         csv.field_size_limit(MAX_LINE_BYTES)
     if dialect.escape == "all":
@@ -87,7 +87,7 @@ def reader(lines: Iterable[str], dialect: Dialect) -> Iterator[list[str]]:
 
 
 def records(lines: list[str], dialect: Dialect, first: int = 0) -> Iterator[Record]:
-    """The records from a line on. One whose quotes are wrong is its first line alone, and the next line begins another."""
+    """Parse records starting at line ``first``. After a quoting error, resume at the failed record's second line."""
     place = first
 
     def rest() -> Iterator[str]:
@@ -113,7 +113,7 @@ def records(lines: list[str], dialect: Dialect, first: int = 0) -> Iterator[Reco
 
 
 def filled(cells: list[str]) -> int:
-    """How many cells there are, without the empty ones at the end."""
+    """Return the number of cells, excluding trailing empty ones."""
     count = len(cells)
     while count and not cells[count - 1].strip(" \t\0\x1a"):
         count -= 1
@@ -121,10 +121,10 @@ def filled(cells: list[str]) -> int:
 
 
 def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
-    """The layout of a file that begins with these lines; None if they have no table.
+    """Detect a file's layout from its first lines, or return None if they contain no table.
 
     Raises:
-        InvalidDataset: it is not clear, or not as ``parsing`` says.
+        InvalidDataset: the layout is ambiguous or contradicts ``parsing``.
     """
     declaration = _DECLARATION.fullmatch(lines[0]) if lines else None
     first = parsing.header_line - 1 if parsing.header_line else int(bool(declaration))
@@ -157,7 +157,7 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
         raise InvalidDataset(
             f"{name} has more than {MAX_COLUMNS:,} columns. Store such rows as Parquet or Arrow."
         )
-    titles = head.first if any(filled(one.cells) for one in top[: top.index(head)]) else 0
+    titles = head.first if any(filled(record.cells) for record in top[: top.index(head)]) else 0
     if len(head.cells) > 1 and all(cell.startswith(" ") for cell in head.cells[1:]):
         dialect = dialect._replace(is_spaced=True)
         head = next(records(lines, dialect, head.first))
@@ -183,17 +183,19 @@ def _asked_for(parsing: Parsing) -> Dialect:
 
 
 def _delimiter(name: str, lines: list[str], first: int, dialect: Dialect) -> str:
-    """The one that gives the most records one number of cells, above 1."""
+    """Detect the delimiter that splits the most records into the same number of cells, at least two."""
 
     def fit(delimiter: str) -> int:
-        found = records(lines, dialect._replace(delimiter=delimiter, is_spaced=True), first)
-        rows = [one.cells for one in islice(found, _PROBE_RECORDS) if filled(one.cells)]
+        candidates = records(lines, dialect._replace(delimiter=delimiter, is_spaced=True), first)
+        rows = [
+            record.cells for record in islice(candidates, _PROBE_RECORDS) if filled(record.cells)
+        ]
         if _only_ends_texts(rows):
             return 0
         top = [len(cells) for cells in rows]
         widths = Counter(top)
         count = max((count for width, count in widths.items() if width > 1), default=0)
-        # Lines without any are titles if they are few, and otherwise the rows of a single column.
+        # A few lines without the delimiter are titles. Many suggest a table with a single column.
         is_table = widths[1] <= count or (count > 1 and 1 not in top[widths[1] :])
         return count if is_table else 0
 
@@ -203,21 +205,29 @@ def _delimiter(name: str, lines: list[str], first: int, dialect: Dialect) -> str
 
 
 def _only_ends_texts(rows: list[list[str]]) -> bool:
-    """Whether the first row lacks a delimiter, and most of those that have it, their first too, merely end with it."""
+    """Return whether a candidate delimiter appears to be mere trailing punctuation.
+
+    That is so if the first row does not contain it, and it only trails in most rows that do, including the first such
+    row.
+    """
     ended = [filled(cells) == 1 for cells in rows if len(cells) > 1]
     return bool(ended) and len(rows[0]) == 1 and ended[0] and 2 * sum(ended) > len(ended)
 
 
 def _below_titles(top: list[Record]) -> Record:
-    """The first record of the table itself. A title is much shorter than a row, or set off by an empty line or a ``#``."""
+    """Return the first record below any title lines.
+
+    A title is much shorter than a row, is followed by an empty line, or starts with ``#``.
+    """
     rows = [record for record in top if filled(record.cells) or record.problem]
     widths = Counter(len(record.cells) for record in rows)
-    width = max(widths, key=lambda one: (widths[one], one))
+    width = max(widths, key=lambda candidate: (widths[candidate], candidate))
     full = max(filled(record.cells) for record in rows if len(record.cells) == width)
     start = next(record for record in rows if filled(record.cells) == full)
     is_header = not _number_in(start.cells)
     gap = max(
-        (one.first for one in top if one.first < start.first and not filled(one.cells)), default=-1
+        (record.first for record in top if record.first < start.first and not filled(record.cells)),
+        default=-1,
     )
     for place, (record, following) in enumerate(pairwise(rows)):
         count = filled(record.cells)
@@ -234,18 +244,21 @@ def _below_titles(top: list[Record]) -> Record:
 
 
 def _names_groups(record: Record, following: Record, third: list[Record]) -> bool:
-    """Whether a record is the upper row of a header, in which one cell stands above several columns."""
+    """Return whether a record is the upper row of a two-row header, whose cells span several columns."""
     return (
         "" in record.cells[1:]
         and len(record.cells) == len(following.cells)
         and MISSING.isdisjoint(following.cells)
         and not _number_in(following.cells)
-        and any(_number_in(one.cells) for one in third)
+        and any(_number_in(row.cells) for row in third)
     )
 
 
 def _number_in(header: list[str]) -> str:
-    """A cell that makes this a row of values. Years name columns, and so do pandas' 0, 1, 2, 3."""
+    """Return a numeric cell which suggests that the row is data and not a header, or an empty string.
+
+    Sequences of years, and pandas' default names 0, 1, 2, 3, are accepted as column names.
+    """
     numbers = [cell for cell in map(str.strip, header) if _NUMBER.fullmatch(cell)]
     is_counted = numbers == [str(place) for place in range(len(numbers))]
     if is_counted and (len(numbers) > 3 or (len(numbers) > 1 and not header[0])):

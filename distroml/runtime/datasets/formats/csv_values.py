@@ -1,8 +1,8 @@
-"""The types of a table's columns, and its values in them. Pure.
+"""Infers the types of CSV columns and converts their cells.
 
-A column has one type in the whole dataset: the narrowest that all its values fit. Numbers are read in both ways of
-writing them, with a decimal point and with a decimal comma, and values rule out the wrong one. Where they leave both
-(``1.234``), the file's other columns decide, then the other files, and otherwise a person has to.
+A column has one type across the dataset: the narrowest that fits all its values. Numbers are parsed with both a decimal
+point and a decimal comma until a value rules one out. If both remain possible (``1.234``), the file's other columns
+decide, then the other files, and finally the user.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ MISSING: Final = frozenset(
     {"", "NA", "N/A", "n/a", "NULL", "null", "None", "\\N", "-", "?"}
     | {"#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "#NAME?", "#NULL!"}
 )
-"""In a column of numbers or of true and false, these are None. In one of text they are text."""
+"""The cells that are read as None in numeric and boolean columns. String columns keep them unchanged."""
 
 _TRUTHS: Final = {"true": True, "false": False}
 _SPACES: Final = "\u00a0\u202f'’"
-"""What sets off thousands in either way of writing. A plain space parts the numbers of a list as often."""
+"""Thousands separators valid with either decimal separator. A plain space is excluded, as it also separates lists."""
 _OTHER: Final = {".": ",", ",": "."}
 _PLAIN_INTEGER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,17})")
 _LEADING_ZERO: Final = re.compile(r"[-+0][0-9]+|[0-9]{19,}")
@@ -37,7 +37,7 @@ _MOSTLY: Final = 0.75
 
 
 def _patterns(decimal: str) -> tuple[re.Pattern[str], re.Pattern[str]]:
-    # Leading zeros, a telephone number's plus and an IP address make a name of digits, not a number.
+    # Digits with leading zeros, phone numbers with a plus, and IP addresses are identifiers, not numbers.
     digits = rf"(?:0|[1-9][0-9]*|[1-9][0-9]{{0,2}}(?:[{_OTHER[decimal]}{_SPACES}][0-9]{{3}})+)"
     sign = r"(?!\+[0-9]{7,}$|[0-9]{1,3}(?:\.[12][0-9]{2}){3}$)[-+−]?"
     exponent = r"[eE][-+]?[0-9]{1,3}"
@@ -64,38 +64,40 @@ def _type_of(value: str, decimal: str) -> str:
 
 
 def _widest(*types: str) -> str:
-    found = set(types) - {"null"}
-    if len(found) < 2:
-        return found.pop() if found else "null"
-    return "float64" if found == {"int64", "float64"} else "string"
+    distinct = set(types) - {"null"}
+    if len(distinct) < 2:
+        return distinct.pop() if distinct else "null"
+    return "float64" if distinct == {"int64", "float64"} else "string"
 
 
 class _Evidence(Struct, frozen=True, array_like=True):
-    """What one file shows about a column. It travels as the ``type`` of the file's field."""
+    """One file's evidence about a column's type, stored as JSON in the ``type`` of the file's field."""
 
     types: dict[str, str]
-    """For each decimal sign that is not ruled out."""
+    """The column's type under each decimal separator that is still possible."""
     delimiter: str = ""
-    """Of the file, if the column has points or commas. Files with different ones are no evidence for each other."""
+    """The file's delimiter, if the column has points or commas. Only files with the same delimiter share evidence."""
     doubt: str = ""
-    """Line and value that the two read differently."""
+    """The line number and value of a cell whose meaning depends on the decimal separator."""
 
 
 @dataclass
 class Column:
-    """What the values of a column in one file have shown so far."""
+    """The running state of type inference for one column of one file."""
 
     name: str
     types: dict[str, str]
-    """With each decimal sign that may be the file's."""
+    """The inferred type under each candidate decimal separator."""
     is_cast: bool = False
-    """To a number, so what is none makes a broken sample, and not text of the column."""
+    """Whether the column is cast to a number. A non-numeric cell then invalidates its sample and not the column's type.
+    """
     example: str = ""
-    """Line and value of the first number with a point or a comma."""
+    """The line number and value of the first number that contains a point or a comma."""
     has_values: bool = False
     warnings: list[str] = field(default_factory=list)
 
     def see(self, values: Sequence[str], lines: Sequence[int]) -> None:
+        """Update the inferred types with more cells, whose line numbers are ``lines``."""
         self.has_values = self.has_values or any(map(str.strip, values))
         if set(self.types.values()) == {"string"}:
             return
@@ -119,17 +121,17 @@ class Column:
         return any(_type_of(value, decimal) in ("int64", "float64") for decimal in self.types)
 
     def _note_why_text(self, values: Sequence[str], lines: Sequence[int], was_number: bool) -> None:
-        """One stray value makes text of a column of numbers, which nobody would notice until training fails."""
-        given = [(line, value.strip()) for line, value in zip(lines, values, strict=True)]
-        given = [(line, value) for line, value in given if value not in MISSING]
+        """Warn if stray values turn a numeric column into strings, which would otherwise surface only in training."""
+        cells = [(line, value.strip()) for line, value in zip(lines, values, strict=True)]
+        cells = [(line, value) for line, value in cells if value not in MISSING]
         strays = min(
             (
-                [one for one in given if _type_of(one[1], decimal) not in ("int64", "float64")]
+                [cell for cell in cells if _type_of(cell[1], decimal) not in ("int64", "float64")]
                 for decimal in self.types
             ),
             key=len,
         )
-        is_odd = was_number or len(strays) <= (1 - _MOSTLY) * len(given)
+        is_odd = was_number or len(strays) <= (1 - _MOSTLY) * len(cells)
         if strays and is_odd and not _LEADING_ZERO.fullmatch(strays[0][1]):
             line, value = strays[0]
             self.warnings.append(
@@ -138,7 +140,7 @@ class Column:
 
     @property
     def decimal(self) -> str:
-        """The sign that its values prove; empty if they do not."""
+        """The decimal separator that the column's values prove, or an empty string if they prove none."""
         possible = [decimal for decimal, type in self.types.items() if type != "string"]
         return possible[0] if len(possible) == 1 and self.example else ""
 
@@ -147,8 +149,8 @@ def _widened(type: str, values: list[str], decimal: str) -> str:
     for value in values:
         if type == "string":
             break
-        if (own := _type_of(value, decimal)) != type:
-            type = _widest(type, own)
+        if (value_type := _type_of(value, decimal)) != type:
+            type = _widest(type, value_type)
     return type
 
 
@@ -161,14 +163,14 @@ def columns_named(names: list[str], parsing: Parsing) -> list[Column]:
 
 
 def type_alone(field: Field, file: str) -> str:
-    """The type of a column by one file's values. Raises ``InvalidDataset`` where they leave a number ambiguous."""
+    """Return a column's type based on one file only. Raise ``InvalidDataset`` if a number is ambiguous."""
     evidence = msgspec.json.decode(field.type, type=_Evidence)
     is_null = set(evidence.types.values()) == {"null"}
     return "null" if is_null else _field(field.name, [(file, evidence)], "").type
 
 
 def concluded(columns: list[Column], delimiter: str, parsing: Parsing) -> tuple[list[Field], str]:
-    """The fields of a file, and the decimal sign of each: ``?`` where other files have to decide."""
+    """Return a file's fields and each column's decimal separator, with ``?`` where other files must decide."""
     if delimiter == "," and not parsing.decimal:
         for column in columns:
             _between_commas(column)
@@ -189,7 +191,7 @@ def concluded(columns: list[Column], delimiter: str, parsing: Parsing) -> tuple[
 
 
 def _between_commas(column: Column) -> None:
-    """Where commas part the values, a point is the decimal one, and ``"1,2"`` is as often a list as a number."""
+    """Prefer the decimal point in a comma-delimited file, where ``"1,2"`` is as likely a list as a number."""
     if column.decimal == ",":
         column.warnings.append(
             f"{column.example} is kept as text, with all of the column {column.name!r}. If these are numbers, give --decimal ,"
@@ -199,7 +201,7 @@ def _between_commas(column: Column) -> None:
 
 
 def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str]:
-    """The fields of a dataset from those of its files, and the decimal sign of the files that left theirs open.
+    """Merge the files' fields into the dataset's, and choose the decimal separator for files that left it open.
 
     Raises:
         InvalidDataset: files have different columns, or a number stays ambiguous.
@@ -207,34 +209,38 @@ def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str
     columns: dict[str, list[tuple[str, _Evidence]]] = {}
     check_columns(files)
     for fields, file in files.items():
-        for one in fields:
+        for column in fields:
             try:
-                evidence = msgspec.json.decode(one.type, type=_Evidence)
+                evidence = msgspec.json.decode(column.type, type=_Evidence)
             except ValueError:
                 raise InvalidDataset(
                     f"{file} was not scanned as CSV. Register the files again."
                 ) from None
-            columns.setdefault(one.name, []).append((file, evidence))
-    marked = [evidence for some in columns.values() for _, evidence in some if evidence.delimiter]
+            columns.setdefault(column.name, []).append((file, evidence))
+    marked = [
+        evidence for per_file in columns.values() for _, evidence in per_file if evidence.delimiter
+    ]
     proven = {decimal for evidence in marked if not evidence.doubt for decimal in evidence.types}
-    are_alike = len({evidence.delimiter for evidence in marked}) == 1
-    decimal = proven.pop() if len(proven) == 1 and are_alike else ""
-    return tuple(_field(name, some, decimal) for name, some in columns.items()), decimal or "."
+    same_delimiter = len({evidence.delimiter for evidence in marked}) == 1
+    decimal = proven.pop() if len(proven) == 1 and same_delimiter else ""
+    return tuple(
+        _field(name, per_file, decimal) for name, per_file in columns.items()
+    ), decimal or "."
 
 
 def check_columns(files: dict[tuple[Field, ...], str]) -> None:
     """Raise ``InvalidDataset`` unless all files have the columns of the first."""
-    named = [([one.name for one in fields], file) for fields, file in files.items()]
+    named = [([column.name for column in fields], file) for fields, file in files.items()]
     for other in named[1:]:
         _check_same(*named[0], *other)
 
 
 def _check_same(names: list[str], file: str, others: list[str], other: str) -> None:
     if names and set(names) != set(others):
-        lacking, more = sorted(set(names) - set(others)), sorted(set(others) - set(names))
+        missing, extra = sorted(set(names) - set(others)), sorted(set(others) - set(names))
         differences = [
             f"{what} {', '.join(repr(name[:40]) for name in some[:5])}"
-            for what, some in (("lacks", lacking), ("has also", more))
+            for what, some in (("lacks", missing), ("has also", extra))
             if some
         ]
         raise InvalidDataset(
@@ -257,13 +263,13 @@ def _field(name: str, files: list[tuple[str, _Evidence]], decimal: str) -> Field
 
 
 def judged_converter(type: str, decimal: str) -> Callable[[str], Any]:
-    """The same for a filter, with ``type_alone``. An empty cell is null there, whatever the type."""
+    """Create a cell converter for filters, given a type from ``type_alone``. An empty cell is always null."""
     convert = Placeholder if type == "null" else converter(type, decimal)
     return lambda cell: convert(cell) if cell else None
 
 
 def cast_converter(decimal: str) -> Callable[[str], Any]:
-    """For a column that is cast to a number: each cell in Python's spelling, so that no digit is lost before the cast."""
+    """Create a converter that rewrites cells in Python's number syntax, so that no digits are lost before a cast."""
     table = _TO_PYTHON[decimal]
 
     def convert(cell: str) -> Any:
@@ -273,14 +279,14 @@ def cast_converter(decimal: str) -> Callable[[str], Any]:
             return _TRUTHS[cell.lower()]
         if type != "string":
             return cell.translate(table)
-        # With a decimal comma, 1.5 is no number, although the cast would take it for one.
+        # With a decimal comma, 1.5 is not a number, but the cast would accept it.
         return cell if decimal == "." or "." not in cell else f"{cell} (with a decimal comma)"
 
     return convert
 
 
 def converter(type: str, decimal: str) -> Callable[[str], Any]:
-    """What makes a value of a cell that is known to fit the type."""
+    """Return a function that parses cells which are known to fit ``type``."""
     if type == "string":
         return str
     if type == "bool":

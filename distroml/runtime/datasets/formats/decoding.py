@@ -1,7 +1,7 @@
-"""From the stored bytes of a chunk to its samples.
+"""Decodes the stored bytes of a chunk into samples.
 
-A compressed file is one chunk of the index. Its format has cut the unpacked bytes like those of any file, and the file's
-note keeps these **inner cuts**, so no format needs to know of compression.
+A compressed file is a single chunk in the index. Its format splits the decompressed bytes like any other file, and
+these **inner cuts** are recorded in the file's note, so formats need not handle compression.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from distroml.runtime.datasets.index import Index
 from distroml.runtime.datasets.queries.query import query_in
 
 _PACKED: Final = "packed"
-"""The key in a note under which all is kept that the compression of the file needs."""
+"""The key in a file's note that holds its codec and inner cuts."""
 
 
 def rows_of(
     index: Index, chunk: int, data: bytes, shared: bytes = b"", keeper: Keeper | None = None
 ) -> Rows:
-    """The samples of a chunk, from the verified bytes of its span and of its file's shared span.
+    """Decode a chunk into rows, given its verified bytes and those of its file's shared section.
 
     Raises:
-        InvalidDataset: they are not what the index says.
+        InvalidDataset: the data does not match the index.
     """
     file, offset, _, rows, detail, _ = index.chunks[chunk].item()
     file_bytes, note, *_ = index.files[file].item()
@@ -62,26 +62,26 @@ def rows_of(
         query = query_in(summary.settings)
         decode = partial(querying.decode, query, format) if query else format.decode
         decoded = _unpacked_rows(decode, whole) if _PACKED in whole.note else decode(whole)
-        found = widened(decoded, summary.fields)
-        found = found if query else partitions.added(found, format.name, whole)
+        samples = widened(decoded, summary.fields)
+        samples = samples if query else partitions.added(samples, format.name, whole)
     except compression.Damaged as error:
         raise InvalidDataset(f"{whole.file}: {error}.") from None
-    # An index need not be trusted, and only the format knows what its notes mean.
+    # The index is untrusted, and its notes cannot be validated earlier because only the format understands them.
     except (LookupError, TypeError, ValueError) as error:
         raise InvalidDataset(
             f"{whole.file} cannot be read as its index says ({error!r}). Register the files again."
         ) from error
-    how = summary.settings.get(pictures.SETTING)
-    return _with_images(found, how) if how else found
+    image_mode = summary.settings.get(pictures.SETTING)
+    return _with_images(samples, image_mode) if image_mode else samples
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
-    """What was found in the unpacked bytes of a file, expressed for the file as it is stored."""
+    """Convert the scan of a file's decompressed bytes into a scan with the compressed file as its only chunk."""
     if not inner.cuts:
         return replace(inner, shared=None)
     packed: dict[str, Any] = {"codec": codec}
     first = inner.cuts[0]
-    # Left out where they say nothing, so that many small files share one note.
+    # Trivial cuts are omitted so that many small files can share one note.
     if len(inner.cuts) > 1 or first.length != unpacked_bytes:
         cuts = [(cut.offset, cut.length, cut.rows, cut.detail) for cut in inner.cuts]
         packed["cuts"] = np.array(cuts, "<i8").tobytes()
@@ -114,7 +114,7 @@ def _unpacked_rows(decode: Callable[[Chunk], Rows], chunk: Chunk) -> Rows:
 
 
 def _cut_out(pieces: Iterator[bytes], cuts: list[list[int]]) -> Iterator[bytes]:
-    """The bytes of cuts that follow each other, from the pieces of a file."""
+    """Yield the bytes of each cut from a stream of decompressed pieces. The cuts must be in file order."""
     piece, start = memoryview(b""), 0
     for at, size, _, _ in cuts:
         parts = [piece[at - start : at + size - start]]
@@ -128,5 +128,5 @@ def _cut_out(pieces: Iterator[bytes], cuts: list[list[int]]) -> Iterator[bytes]:
 
 
 def _with_images(rows: Rows, how: str) -> Rows:
-    """Rows whose images are not taken as RGB."""
+    """Wrap rows so that their images are decoded in mode ``how`` instead of RGB."""
     return View(rows, lambda row: replace(pictures.taking(), how=how).run(rows.__getitem__, row))

@@ -1,4 +1,4 @@
-"""Which format a file has, by its name and by its first bytes. Pure, and without the formats' libraries."""
+"""Detects a file's format from its name and first bytes, without importing the formats' libraries."""
 
 from __future__ import annotations
 
@@ -40,22 +40,24 @@ SUFFIXES: Final = {
     "npy": (),  # the name of a file does not distinguish it from tokens
 }
 PROSE: Final = (".md", ".markdown", ".mdx", ".rst", ".adoc", ".org", ".tex")
-"""Suffixes of text that lies beside all kinds of data, and so is read only when it is asked for."""
+"""Suffixes of documentation files, which accompany all sorts of data and so are read only on request."""
 MANIFESTS: Final = {
     "arrow": ("state.json", "dataset_info.json", "dataset_dict.json"),
     "mds": ("index.json",),
     "tokens": ("tokens.json", ".idx"),
     "parquet": ("00000000000000000000.json", "_last_checkpoint"),  # of a Delta table
 }
-"""Names or suffixes of files that hold no samples, and that a format reads to learn about those that do."""
+"""The names or suffixes of each format's manifest files, which describe the data files but hold no samples."""
 METADATA: Final = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
-"""Names of the tables that say more of the images or audio beside them, in rows with a ``FILE_NAME``."""
+"""The names of metadata tables, whose rows refer to nearby image or audio files by ``FILE_NAME``."""
 FILE_NAME: Final = "file_name"
 OF_LINES: Final = ("jsonl", "text", "csv")
 OF_FOLDERS: Final = ("images", "audio")
 """The formats in which a file is a sample."""
 
-_FORMAT_OF_SUFFIX: Final = {one: name for name, some in SUFFIXES.items() for one in some}
+_FORMAT_OF_SUFFIX: Final = {
+    suffix: name for name, suffixes in SUFFIXES.items() for suffix in suffixes
+}
 _MAGIC: Final = {
     "parquet": re.compile(rb"PAR1[\x00-\x1f]"),
     "arrow": re.compile(rb"ARROW1\0\0|\xff\xff\xff\xff..\0\0\x10\0\0\0", re.DOTALL),
@@ -94,29 +96,29 @@ _PROBE_LINES: Final = 20
 
 
 def suffix_of(name: str) -> str:
-    """In lower case, and the one before that of a compression."""
+    """Return a file's lowercase suffix, ignoring any compression suffix."""
     return posixpath.splitext(compression.plain_name(name))[1].lower()
 
 
 def by_name(name: str) -> str:
-    """The format that a file's suffix claims; empty if none."""
+    """Return the format that a file's suffix indicates, or an empty string."""
     return _FORMAT_OF_SUFFIX.get(suffix_of(name), "")
 
 
 def by_content(head: bytes) -> str:
-    """The format that a file's first stored bytes show; empty where they are inconclusive."""
+    """Return the format that a file's first bytes, possibly compressed, indicate, or an empty string."""
     head = unpacked_head(head)
     return _by_magic(head) or ("jsonl" if _has_objects(head) else "")
 
 
 def problem_of(head: bytes, format: str) -> str:
-    """Why a file whose unpacked bytes begin like this is not of that format; empty if it may be."""
+    """Return why a file with these first decompressed bytes cannot have ``format``, or an empty string if it can."""
     for magic, reason in _UNREADABLE:
         if magic.match(head):
             return reason
-    found = _by_magic(head)
-    if found and found != format and (found, format) != ("tokens", "npy"):
-        return f"its contents are of the format {found}, and the dataset is read as {format} (see --format)"
+    detected = _by_magic(head)
+    if detected and detected != format and (detected, format) != ("tokens", "npy"):
+        return f"its contents are of the format {detected}, and the dataset is read as {format} (see --format)"
     if format != "text" and _WEB_PAGE.match(head):
         return "it is HTML or XML, as a download that went wrong leaves it"
     if format == "csv" and _has_objects(head):
@@ -129,7 +131,7 @@ def is_metadata(name: str) -> bool:
 
 
 def may_name_files(head: bytes, encoding: str | None) -> bool:
-    """False where the first stored bytes of a table show that it has no column that names files."""
+    """Return whether a table may have a ``file_name`` column, judging by its first stored bytes."""
     head = unpacked_head(head)
     text = encodings.as_utf8(head, encodings.of_head(head, encoding) or encodings.UTF8)
     return FILE_NAME.encode() in text or bool(problem_of(head, "text"))
@@ -140,7 +142,7 @@ def _by_magic(head: bytes) -> str:
 
 
 def unpacked_head(head: bytes) -> bytes:
-    """What a file begins with, from its first stored bytes."""
+    """Return a file's first bytes, decompressed if necessary."""
     codec = compression.codec_of(head)
     if not codec:
         return head
@@ -151,12 +153,12 @@ def unpacked_head(head: bytes) -> bytes:
             if len(plain) >= lines.HEAD_BYTES:
                 break
     except compression.Damaged:
-        pass  # a head is cut short, and what came before that is enough
+        pass  # the head is truncated by design, and the output so far is enough
     return plain
 
 
 def _has_objects(head: bytes) -> bool:
-    """Whether most of the first lines are JSON objects."""
+    """Return whether most of a file's first lines are JSON objects."""
     text = encodings.as_utf8(head, encodings.of_head(head) or encodings.UTF8)
     top = [line for line in lines.split(text) if line.strip(lines.BLANK)][:_PROBE_LINES]
     if len(head) >= lines.HEAD_BYTES and len(top) < _PROBE_LINES:

@@ -1,7 +1,7 @@
-"""Which encoding a file of text has, and its bytes as UTF-8.
+"""Detects the encoding of text files and converts them to UTF-8.
 
-The rules are fixed, and no library's statistics: they decide the samples, which must be the same on every host and in
-every later version.
+Detection uses fixed rules instead of a statistical library, because it determines the samples, which must be identical
+on every host and in every later version.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ UTF8: Final = "utf-8"
 WESTERN: Final = "cp1252"
 """Latin-1 as Windows and browsers understand it, with the euro sign and typographic quotes."""
 UNITS: Final = {"utf-16-le": "<u2", "utf-16-be": ">u2", "utf-32-le": "<u4", "utf-32-be": ">u4"}
-"""The code units of the encodings in which a line does not end with one byte."""
+"""The numpy dtype of a code unit, for the encodings in which a newline takes more than one byte."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, UTF8),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins like the next
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # starts with the UTF-16 LE mark, so it must come first
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -30,9 +30,9 @@ _STATEFUL: Final = ("iso2022", "utf-7", "hz", "unicode-escape", "raw-unicode-esc
 _ERRORS: Final = "distroml-damage"
 _ASCII: Final = bytes(range(128))
 _BYTES_PER_SEQUENCE: Final = 20
-"""Western text has a valid sequence of UTF-8 by chance, as in “CAFÉ”, once in at least so many of its other high bytes."""
+"""The minimum number of other high bytes per accidentally valid UTF-8 sequence (as in “CAFÉ”) in cp1252 text."""
 _SHARP_S: Final = re.compile(rb"[a-z]\xdf[\x80-\xbf]")
-"""Such a sequence that is too common to count, as in „weiß“."""
+"""An accidentally valid UTF-8 sequence that is too common in cp1252 text to count, as in „weiß“."""
 _BYTES_PER_ODDITY: Final = 10
 _ODD_IN_WESTERN: Final = re.compile(
     rb"[\x81\x83\x86-\x89\x8d\x8f\x90\x98\x9d\xa4\xa6\xa8\xac\xaf\xb8\xff]"  # hardly ever meant
@@ -53,15 +53,16 @@ codecs.register_error(_ERRORS, _marked)
 
 
 def declared(name: str) -> str:
-    """Python's name for an encoding that the user has named.
+    """Return Python's canonical name for a user-specified encoding.
 
     Raises:
-        InvalidDataset: there is none, or lines in it cannot be found without reading from the file's start.
+        InvalidDataset: the encoding is unknown, or its lines cannot be found without reading from the start of the
+            file.
     """
     try:
-        known = codecs.lookup(name).name.removesuffix("-sig")
-        usable = known.startswith(("utf-16", "utf-32")) or (
-            b"\r\n,a".decode(known) == "\r\n,a" and not known.startswith(_STATEFUL)
+        codec = codecs.lookup(name).name.removesuffix("-sig")
+        usable = codec.startswith(("utf-16", "utf-32")) or (
+            b"\r\n,a".decode(codec) == "\r\n,a" and not codec.startswith(_STATEFUL)
         )
     except (LookupError, ValueError):
         usable = False
@@ -70,22 +71,22 @@ def declared(name: str) -> str:
             f"Files in the encoding {name!r} cannot be read. Name one such as utf-8, utf-16, latin-1, cp1251 or shift_jis.",
             field="parsing.encoding",
         )
-    return known
+    return codec
 
 
 def of_head(head: bytes, named: str | None = None) -> str:
-    """The encoding that a file's byte-order mark gives, or else its declaration, or its zero bytes; empty if none does."""
+    """Detect the encoding from the byte-order mark, else ``named``, else zero bytes. Return "" if none applies."""
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding
-    known, by_zeros = declared(named) if named else "", _by_zeros(head)
-    if known in ("utf-16", "utf-32"):
-        return by_zeros if by_zeros.startswith(known) else f"{known}-le"
-    return known or by_zeros
+    codec, by_zeros = declared(named) if named else "", _by_zeros(head)
+    if codec in ("utf-16", "utf-32"):
+        return by_zeros if by_zeros.startswith(codec) else f"{codec}-le"
+    return codec or by_zeros
 
 
 def _by_zeros(head: bytes) -> str:
-    """Spaces, digits and line ends have zeros in the same places, whatever the language."""
+    """Detect UTF-16 or UTF-32 from the zero bytes that spaces, digits and newlines have in any language."""
     zeros = [head[place::4].count(0) for place in range(4)]
     units = len(head) // 4
     if units and min(zeros[2], zeros[3]) >= 0.9 * units > 2 * zeros[0]:
@@ -99,7 +100,7 @@ def _by_zeros(head: bytes) -> str:
 
 
 def of_contents(blocks: Iterable[bytes]) -> str:
-    """The encoding of a file that is not all UTF-8: Western if it reads well so, or else UTF-8 with damage."""
+    """Decide whether a file that is not valid UTF-8 is cp1252 text or corrupt UTF-8, and return that encoding."""
     sequences = strays = oddities = 0
     for block in blocks:
         valid = block.decode(errors="ignore").encode()
@@ -113,7 +114,7 @@ def of_contents(blocks: Iterable[bytes]) -> str:
 
 
 def as_utf8(data: bytes, encoding: str) -> bytes:
-    """The same lines in UTF-8. What is damaged is not valid there either."""
+    """Transcode ``data`` to UTF-8. Invalid input stays invalid in the output."""
     if encoding == UTF8:
         return data
     return data.decode(encoding, _ERRORS).encode(UTF8, "surrogatepass")

@@ -1,4 +1,4 @@
-"""What folders of images and of audio share: a file is a sample, and the folder that it is in is its class."""
+"""Common code for image and audio folders, where each file is a sample and its folder is its class."""
 
 from __future__ import annotations
 
@@ -32,16 +32,18 @@ from distroml.runtime.datasets.queries.query import SETTING as QUERY
 MAX_FILE_BYTES = 2**30
 LABEL: Final = "label"
 SAMPLING_RATE, CHANNELS = "sampling_rate", "channels"
-"""In the notes of audio files."""
+"""Keys in the index notes of audio files."""
 
 _MOST_SPLITS = 4
 _MOST_NAMED = 3
 
 
 class Folder(ABC):
+    """The base class of formats in which each file is a sample, labeled by its folder."""
+
     name: str
     field: str
-    """That holds the contents of a file."""
+    """The name of the sample field that holds a file's contents."""
     options: tuple[str, ...] = metadata.OPTIONS
 
     def settings_of(self, parsing: Parsing) -> dict[str, Any]:
@@ -49,11 +51,11 @@ class Folder(ABC):
 
     @abstractmethod
     def fields_of(self, settings: dict[str, Any]) -> tuple[Field, ...]:
-        """Those of ``sample_of``."""
+        """Return the fields of the samples that ``sample_of`` produces."""
 
     @abstractmethod
     def checked(self, data: bytes) -> dict[str, Any]:
-        """The note of a file. Raises ``Broken``."""
+        """Validate a file's contents and return its index note. Raise ``Broken`` if they are invalid."""
 
     @abstractmethod
     def sample_of(self, chunk: Chunk) -> Sample: ...
@@ -73,17 +75,20 @@ class Folder(ABC):
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
     ) -> Scanned:
-        found = scan_with(partial(self._walk, stream), name, stream, parsing)
-        found.fields, own = self.fields_of(settings), self.settings_for(name, settings)
-        if LABEL in own:
-            found.note[LABEL] = own[LABEL]
-        return found
+        scanned = scan_with(partial(self._walk, stream), name, stream, parsing)
+        scanned.fields, file_settings = self.fields_of(settings), self.settings_for(name, settings)
+        if LABEL in file_settings:
+            scanned.note[LABEL] = file_settings[LABEL]
+        return scanned
 
     def settings_for(self, name: str, settings: dict[str, Any]) -> dict[str, Any]:
-        """A new class matters only to the files whose label it changes, and metadata matter to none."""
+        """Return the settings that the scan of one file depends on.
+
+        A new class affects only the files whose label it changes, and the contents of metadata tables affect none.
+        """
         others = _plain(settings)
         classes, level = others.pop("classes"), others.pop("class_level")
-        # A filter may name any class, and with metadata the scan leaves it to the plan.
+        # A filter may name any class. With metadata tables, the filter runs during planning instead of the scan.
         if QUERY in settings:
             others |= {"classes": classes, metadata.SETTING: metadata.SETTING in settings}
         return others | ({LABEL: bisect_left(classes, name.split("/")[level])} if classes else {})
@@ -91,13 +96,15 @@ class Folder(ABC):
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        kept = {key: one for key, one in _plain(settings).items() if key != "class_level"}
-        label = (Field(LABEL, "int64"),) if kept["classes"] else ()
-        return (*self.fields_of(settings), *label), kept
+        final_settings = {
+            key: value for key, value in _plain(settings).items() if key != "class_level"
+        }
+        label = (Field(LABEL, "int64"),) if final_settings["classes"] else ()
+        return (*self.fields_of(settings), *label), final_settings
 
     def decode(self, chunk: Chunk) -> Rows:
-        own = (one.name for one in self.fields_of(chunk.settings))
-        is_wanted = chunk.wanted is None or not chunk.wanted.isdisjoint(own)
+        file_fields = (field.name for field in self.fields_of(chunk.settings))
+        is_wanted = chunk.wanted is None or not chunk.wanted.isdisjoint(file_fields)
         return _File(chunk, self.sample_of if is_wanted else lambda chunk: {})
 
     def _walk(self, stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
@@ -110,7 +117,7 @@ class Folder(ABC):
 
 
 class _File:
-    """A sample for each of its rows of metadata, or else one."""
+    """The samples of one image or audio file: one per metadata row, or a single one without metadata."""
 
     def __init__(self, chunk: Chunk, sample_of: Callable[[Chunk], Sample]) -> None:
         self._chunk, self._sample_of = chunk, sample_of
@@ -123,17 +130,21 @@ class _File:
 
 
 def with_metadata(classes: list[str], level: int) -> dict[str, Any]:
-    """The settings of a plan. They lie apart so that a node that knows no metadata fails, and makes no version without them."""
+    """Return the plan settings for a folder that has metadata tables.
+
+    They are nested so that an older node without metadata support fails instead of creating a version without the
+    metadata.
+    """
     return {metadata.SETTING: {"classes": classes, "class_level": level}}
 
 
 def _plain(settings: dict[str, Any]) -> dict[str, Any]:
-    others = {key: one for key, one in settings.items() if key != metadata.SETTING}
+    others = {key: value for key, value in settings.items() if key != metadata.SETTING}
     return {**settings.get(metadata.SETTING, {}), **others}
 
 
 def completed(index: Index, rows: metadata.Metadata | None) -> Index:
-    """The index of any format, with what no scan of a single image or audio file knows."""
+    """Add to an index what single-file scans cannot know: metadata rows and warnings about inconsistent audio."""
     if index.summary.format == "audio":
         warnings = (*_unlike_audio(index), *index.summary.warnings)
         index = replace(index, summary=msgspec.structs.replace(index.summary, warnings=warnings))
@@ -141,7 +152,7 @@ def completed(index: Index, rows: metadata.Metadata | None) -> Index:
 
 
 def _unlike_audio(index: Index) -> list[str]:
-    """The warnings about files that differ in what models take for granted."""
+    """Return warnings if the audio files differ in sampling rate or number of channels."""
     warnings = []
     files = np.unique(index.chunks["file"])
     for key, what, unit in (
@@ -149,21 +160,21 @@ def _unlike_audio(index: Index) -> list[str]:
         (CHANNELS, "numbers of channels", ""),
     ):
         values = np.array([note.get(key, 0) for note in index.notes])[index.files["note"][files]]
-        found = [
+        variants = [
             f"{value}{unit} ({counted(int(number), 'file')}, first {index.names[files[first]]})"
             for value, first, number in zip(
                 *np.unique(values, return_index=True, return_counts=True), strict=True
             )
         ]
-        if len(found) > 1:
+        if len(variants) > 1:
             warnings.append(
-                f"The files have different {what}: {first_of(found, _MOST_NAMED)}. Samples keep theirs; a transform can make them alike."
+                f"The files have different {what}: {first_of(variants, _MOST_NAMED)}. Samples keep theirs; a transform can make them alike."
             )
     return warnings
 
 
 def classes_in(names: Sequence[str], parsing: Parsing) -> tuple[list[str], int, str]:
-    """The classes, how many folders lie above theirs, and a file that is in none of them, if there is one."""
+    """Return the class names, the depth of the class folders, and a file without a class (or an empty string)."""
     folders = {tuple(name.split("/")[:-1]): name for name in reversed(names)}
     level = _level_of_classes(list(folders), parsing)
     loose = [name for folder, name in folders.items() if len(folder) <= level]
@@ -172,7 +183,7 @@ def classes_in(names: Sequence[str], parsing: Parsing) -> tuple[list[str], int, 
 
 
 def _level_of_classes(folders: list[tuple[str, ...]], parsing: Parsing) -> int:
-    """How many folders lie above those that name classes: those that all files share, and those of splits."""
+    """Return the depth of the class folders, which lie below the common parent folders and any split folders."""
     if len(folders) <= 1:
         only = folders[0] if folders else ()
         is_class = (
@@ -188,7 +199,10 @@ def _level_of_classes(folders: list[tuple[str, ...]], parsing: Parsing) -> int:
     if refuse_mixed_splits(_paths(named), parsing) > 1:
         return level + 1
     below = {
-        one[: at + 1] for one in folders for at in range(level + 1, len(one)) if is_split(one[at])
+        folder[: at + 1]
+        for folder in folders
+        for at in range(level + 1, len(folder))
+        if is_split(folder[at])
     }
     refuse_mixed_splits(_paths(below), parsing)
     return level

@@ -1,4 +1,4 @@
-"""Parquet's timestamps of 96 bits. They have nanoseconds in any year, and pyarrow reads only one of the two. Pure."""
+"""Support for Parquet's INT96 timestamps, of which pyarrow preserves either the nanoseconds or the range of years."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pyarrow import types
 from distroml.runtime.datasets.formats.columns import numbers_of
 
 _MAX_MICROSECONDS = 2**63 // 1000
-"""From here on, before 1677 and after 2262, nanoseconds wrap around."""
+"""The magnitude at which int64 nanoseconds overflow, which happens before 1677 and after 2262."""
 
 
 def repaired(fine: pa.Table, coarse: pa.Table) -> pa.Table:
-    """A table that was read in nanoseconds, where ``coarse`` has those columns in microseconds.
+    """Replace the timestamp columns that overflowed with correct ISO 8601 strings, the form that samples use.
 
-    Times that have wrapped around are replaced by the text that samples have.
+    ``fine`` is the table read in nanoseconds, and ``coarse`` holds its INT96 columns read in microseconds.
     """
     for name, column in zip(coarse.column_names, coarse.columns, strict=True):
         if any(map(_wraps, column.chunks)):
@@ -42,7 +42,7 @@ def _as_text(fine: pa.Array, coarse: pa.Array) -> pa.Array:
     nulls = fine.is_null()
     if types.is_struct(kind):
         parts = [_as_text(fine.field(at), coarse.field(at)) for at in range(kind.num_fields)]
-        return pa.StructArray.from_arrays(parts, [one.name for one in kind], mask=nulls)
+        return pa.StructArray.from_arrays(parts, [field.name for field in kind], mask=nulls)
     if types.is_nested(kind):
         values = _as_text(fine.values, coarse.values)
         if types.is_map(kind):
@@ -50,8 +50,8 @@ def _as_text(fine: pa.Array, coarse: pa.Array) -> pa.Array:
         if types.is_fixed_size_list(kind):
             return pa.FixedSizeListArray.from_arrays(values, kind.list_size, mask=nulls)
         return type(fine).from_arrays(fine.offsets, values, mask=nulls)
-    nanoseconds, microseconds = (numbers_of(one.view(pa.int64())) for one in (fine, coarse))
-    rests = nanoseconds - microseconds * 1000  # both wrap around alike
+    nanoseconds, microseconds = (numbers_of(column.view(pa.int64())) for column in (fine, coarse))
+    rests = nanoseconds - microseconds * 1000  # the overflows cancel out
     times = zip(microseconds.astype("datetime64[us]"), rests, strict=True)
     texts = [f"{time}{rest:03}" for time, rest in times]
     return pa.array(texts, pa.string(), mask=nulls.to_numpy(zero_copy_only=False))

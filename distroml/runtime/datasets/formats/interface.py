@@ -1,4 +1,4 @@
-"""What a format of files can do: be cut into chunks, and give the samples of a chunk."""
+"""The interface of a file format: splitting files into chunks, and decoding chunks into samples."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from distroml.runtime.datasets.formats.spilling import Keeper
 from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding
 
 Sample = dict[str, Any]
-"""Values are plain Python values, bytes or numpy arrays. A decoded image is an array, by default uint8 [height, width, 3]."""
+"""A dict of Python values, bytes or numpy arrays. A decoded image is an array, by default uint8 [height, width, 3]."""
 
 
 class BrokenFile(InvalidDataset):
@@ -41,43 +41,44 @@ class BrokenSample(InvalidDataset):
 
 
 class Cut(NamedTuple):
-    """Bytes of a file that hold whole samples."""
+    """A byte range of a file that holds whole samples."""
 
     offset: int
     length: int
     rows: int
     hash: bytes
-    """``index.hash_of`` the bytes."""
+    """The hash of the bytes, from ``index.hash_of``."""
     detail: int = 0
 
 
 @dataclass
 class Scanned:
-    """What was found in one file."""
+    """The result of scanning one file."""
 
     cuts: list[Cut] = field(default_factory=list)
     shared: Cut | None = None
-    """What decoding any of its chunks needs; ``rows`` is 0."""
+    """The byte range that every chunk of the file needs for decoding. Its ``rows`` is 0."""
     note: dict[str, Any] = field(default_factory=dict)
-    """Plain values that decoding needs. They are in the index, so what differs from file to file belongs into ``shared``."""
+    """Plain values needed for decoding. They are stored in the index, so data unique to a file belongs in ``shared``.
+    """
     fields: tuple[Field, ...] = ()
     longest: list[tuple[int, int]] = field(default_factory=list)
-    """Size and number, within the file, of its largest samples."""
+    """The size and position within the file of each of the largest samples."""
     sizes: array[int] = field(default_factory=lambda: array("q"))
-    """Of all its samples, where a filter or a cast may leave out the largest. Formats of lines need not report them."""
+    """The sizes of all samples, if a filter or cast may drop the largest. Line-based formats need not report them."""
     unpacked_bytes: int = 0
-    """The most that one of its chunks unpacks to; 0 where they are not compressed."""
+    """The largest decompressed chunk size, or 0 if the chunks are not compressed."""
     skipped: int = 0
     findings: list[Finding] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    """Sentences for whoever registers the file, such as what was detected and could be otherwise."""
+    """Warnings for the user who registers the file, such as settings that were guessed."""
     image_losses: set[str] = field(default_factory=set)
-    """What RGB does not keep of its images."""
+    """The properties of the file's images that conversion to RGB loses."""
 
     def leave_out(
         self, name: str, line: int, reason: str, parsing: Parsing, unit: str = "line"
     ) -> None:
-        """Count a broken line or sample, or raise ``BrokenSample``, as ``on_error`` says."""
+        """Record an invalid line or sample as skipped, or raise ``BrokenSample`` if ``on_error`` is ``refuse``."""
         finding = Finding(name, line, reason)
         if parsing.on_error == "refuse":
             raise BrokenSample(finding, unit)
@@ -88,7 +89,7 @@ class Scanned:
 
 @dataclass(frozen=True)
 class Chunk:
-    """A chunk as it is decoded; its bytes are verified, and no longer compressed as a file."""
+    """The input to ``Format.decode``: a chunk's verified bytes, without file-level compression, and their context."""
 
     data: bytes
     file: str
@@ -100,16 +101,16 @@ class Chunk:
     note: dict[str, Any]
     settings: dict[str, Any]
     keeper: Keeper = field(default_factory=Keeper)
-    """What rows hold on to goes through it."""
+    """Stores the buffers that the decoded rows retain, in memory or in a temporary file."""
     wanted: frozenset[str] | None = None
-    """The fields that are asked for; None: all. A format need not decode the others."""
+    """The requested fields, or None for all. A format need not decode the others."""
     is_judged: bool = False
-    """Its samples are for the filter and the casts, so their values must not depend on other files."""
+    """Whether the samples are decoded to evaluate filters and casts, and so must not depend on other files."""
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The files that are samples, and what the others declare about them."""
+    """The files that hold samples, and the settings that their manifests declare."""
 
     names: list[str]
     settings: dict[str, Any] = field(default_factory=dict)
@@ -117,20 +118,20 @@ class Selection:
 
 
 class Rows(Protocol):
-    """The samples of a chunk. Each is decoded when it is asked for, and is the caller's to change."""
+    """The samples of a chunk. Each is decoded on access, and the caller may modify it."""
 
     @property
     def size_bytes(self) -> int:
-        """About how much memory they take."""
+        """The approximate memory use of the rows."""
         ...
 
     def __getitem__(self, row: int, /) -> Sample: ...
 
 
 class View:
-    """Samples that ``get`` makes of those of other rows."""
+    """``Rows`` whose samples are computed from other rows by the function ``get``."""
 
-    # As a slot, ``get`` is called with no method in between.
+    # Storing ``get`` in the ``__getitem__`` slot saves a method call per sample.
     __slots__ = ("__getitem__", "_rows")
 
     def __init__(self, rows: Rows, get: Callable[[int], Sample]) -> None:
@@ -143,7 +144,7 @@ class View:
 
 
 class Joined:
-    """The samples of several parts, each with so many ``rows``, one after the other."""
+    """The concatenation of several ``Rows``, whose lengths are given by ``rows``."""
 
     def __init__(self, parts: Sequence[Rows], rows: Sequence[int]) -> None:
         self._parts = parts
@@ -159,35 +160,37 @@ class Joined:
 
 
 class Format(Protocol):
-    """Each method raises ``InvalidDataset`` for what it cannot read, with file, place and what to do.
+    """A file format that can select data files, split them into chunks, and decode the chunks.
 
-    A new version scans all files again if its settings differ. A format whose settings grow with its files therefore also has
-    ``settings_for(name, settings)``, which gives all of them that the scan of this one file depends on.
+    For unreadable input, every method raises ``InvalidDataset`` with the file, the position and a remedy.
+
+    A new dataset version rescans all files if its settings differ. A format whose settings grow with its files
+    therefore also defines ``settings_for(name, settings)``, which returns the settings that one file's scan depends on.
     """
 
     name: str
     options: tuple[str, ...]
-    """The fields of ``Parsing`` that only some formats have, and this one reads."""
+    """The format-specific fields of ``Parsing`` that this format supports."""
 
     def select(
         self, names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
     ) -> Selection:
-        """Which files hold samples, among those of this format and its manifests (``detection.MANIFESTS``).
+        """Select the files that hold samples from this format's files and manifests (``detection.MANIFESTS``).
 
-        ``read`` gives a whole small file, such as MDS's ``index.json``.
+        ``read`` returns the contents of a small file, such as MDS's ``index.json``.
         """
         ...
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
     ) -> Scanned:
-        """Cut a file into chunks of about ``parsing.chunk_bytes``. The stream can seek, and is no longer compressed."""
+        """Split a file into chunks of about ``parsing.chunk_bytes``. The stream is seekable and already decompressed."""
         ...
 
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        """The fields and settings of the whole dataset, from the fields that files have, each with the first such file."""
+        """Return the final fields and settings of the dataset. ``fields`` maps each distinct schema to its first file."""
         ...
 
     def decode(self, chunk: Chunk) -> Rows: ...

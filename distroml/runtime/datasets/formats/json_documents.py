@@ -1,4 +1,4 @@
-"""A file that is one JSON document with many samples, such as pandas' ``to_json`` writes. Pure."""
+"""Extracts samples from a single JSON document, such as the output of pandas' ``to_json``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _WHOLE_NUMBER: Final = re.compile(r"-?[0-9]+")
 
 
 def orient_of(document: dict[str, Any]) -> str:
-    """The orientation that an object shows beyond doubt; empty if it may as well be one sample."""
+    """Detect the pandas orientation of a JSON object, or return an empty string if it could be a single sample."""
     if document.keys() == {"schema", "data"} and type(document["schema"]) is dict:
         return "table" if "fields" in document["schema"] else ""
     if document.keys() - {"index"} == {"columns", "data"} and _are(list, document.values()):
@@ -23,14 +23,14 @@ def orient_of(document: dict[str, Any]) -> str:
     if (
         first
         and _are_numbers(first)
-        and all(one.keys() == first.keys() for one in document.values())
+        and all(column.keys() == first.keys() for column in document.values())
     ):
         return "columns"
     return "index" if _are_numbers(document) else ""
 
 
 def advice_on(document: dict[str, Any]) -> str:
-    """The option that would make several samples of an object; empty if it does not look so."""
+    """Suggest the option that would split a JSON object into samples, or return an empty string if none fits."""
     if orient := orient_of(document):
         return f"--orient {orient}"
     for key, value in document.items():
@@ -45,7 +45,7 @@ def advice_on(document: dict[str, Any]) -> str:
 
 
 def samples_in(document: Any, orient: str, key: str) -> list[Any]:
-    """The samples of a document, or of what it has under ``key``. Raises ``ValueError`` if it is not laid out so."""
+    """Return the samples in a document, or under its ``key``. Raise ``ValueError`` if the layout is not ``orient``."""
     if key:
         if type(document) is not dict or key not in document:
             raise ValueError(f"it has no key {key!r}")
@@ -57,7 +57,7 @@ def samples_in(document: Any, orient: str, key: str) -> list[Any]:
 
 
 def _are(kind: type, values: Iterable[Any]) -> bool:
-    return all(type(one) is kind for one in values)
+    return all(type(value) is kind for value in values)
 
 
 def _are_numbers(labels: Iterable[Any]) -> bool:
@@ -71,7 +71,10 @@ def _list(value: Any) -> list[Any]:
 
 
 def _labelled(labels: list[Any], rows: list[dict[str, Any]]) -> list[Any]:
-    """Integers are pandas' count of rows, from which a model could learn their order. Other labels are data."""
+    """Add each row's label as the field ``index``, unless all labels are integers.
+
+    Integer labels are pandas' row numbers, from which a model could learn the order of the rows.
+    """
     if _are_numbers(labels):
         return rows
     return [{"index": label, **row} for label, row in zip(labels, rows, strict=True)]
@@ -108,7 +111,7 @@ def _table(document: Any) -> list[Any]:
 
 
 def _values(document: Any) -> list[Any]:
-    return [{unnamed(at): one for at, one in enumerate(_list(row))} for row in _list(document)]
+    return [{unnamed(at): value for at, value in enumerate(_list(row))} for row in _list(document)]
 
 
 _READERS: Final = {

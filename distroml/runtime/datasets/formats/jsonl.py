@@ -37,7 +37,7 @@ from distroml.runtime.datasets.schema.fields import field_of, type_of
 from distroml.runtime.datasets.schema.value_types import NULL, Seen, ValueType, joined
 
 MAX_FIELDS = 1000
-"""How many are listed; samples keep all of theirs."""
+"""The maximum number of fields listed in the schema. Samples keep all their fields regardless."""
 MAX_DOCUMENT_BYTES = 2**30
 
 _TYPES: Final = {
@@ -50,19 +50,19 @@ _TYPES: Final = {
     type(None): "null",
 }
 _ARRAY: Final = ("records", "")
-"""Orientation and key of a document that is an array of samples."""
+"""The orientation and key of a document that is a plain array of samples."""
 _MAX_SHAPES: Final = 4096
 _NAMED_AS_LINES: Final = re.compile(r"\.(?:jsonl|ndjson|ldjson)[^/]*$", re.IGNORECASE)
 _fast: Final = msgspec.json.Decoder().decode
 
 
 def _lenient(data: bytes) -> Any:
-    """Python's own parser, which reads what Python writes and JSON lacks: NaN, Infinity and half surrogate pairs."""
+    """Parse JSON with the standard library, which also accepts NaN, Infinity and lone surrogates."""
     return json.loads(data.strip(BLANK).decode())
 
 
 def parsed(data: bytes) -> Any:
-    """The value in a line. Raises one of ``UNDECODABLE``."""
+    """Parse a JSON value, falling back to the lenient parser. Raise one of ``UNDECODABLE`` on failure."""
     try:
         return _fast(data)
     except UNDECODABLE:
@@ -80,7 +80,7 @@ class _Objects(Records):
 
 
 class _Schema:
-    """The fields of objects in the order in which they first appear, each with a type that fits all its values."""
+    """Infers the fields of JSON objects, in order of first appearance, each with a type that fits all its values."""
 
     def __init__(self, query: Query | None = None) -> None:
         self._types: dict[str, str] = {}
@@ -111,8 +111,8 @@ class _Schema:
         return tuple(field_of(name, details[name], text=type) for name, type in self._types.items())
 
 
-def _either(one: str, other: str) -> str:
-    types = {one, other} - {"null"}
+def _either(first: str, second: str) -> str:
+    types = {first, second} - {"null"}
     if len(types) < 2:
         return types.pop() if types else "null"
     return "float64" if types == {"int64", "float64"} else "mixed"
@@ -131,16 +131,16 @@ class JsonLines(LineFormat):
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
         schema, query = _Schema(), query_in(settings)
-        is_whole = not (query and query.columns)  # they may share what was not chosen
-        for found, file in fields.items():
+        is_whole = not (query and query.columns)  # files may share only unselected columns
+        for file_fields, file in fields.items():
             known = {field.name for field in schema.fields() if is_whole}
-            if known and found and known.isdisjoint(field.name for field in found):
+            if known and file_fields and known.isdisjoint(field.name for field in file_fields):
                 first = next(name for some, name in fields.items() if some)
                 raise InvalidDataset(
-                    f"{file} has no field in common with {first}: it has {_listed(found)}, and not "
+                    f"{file} has no field in common with {first}: it has {_listed(file_fields)}, and not "
                     f"{_listed(schema.fields())}. Leave one of them out with --exclude."
                 )
-            schema.add(found)
+            schema.add(file_fields)
         return schema.fields(), settings
 
     def decode(self, chunk: Chunk) -> Rows:
@@ -164,8 +164,8 @@ def _scan(cutter: Cutter) -> Scanned:
                 field="parsing.records_key",
             )
         return _scan_lines(cutter)
-    # Not by whole lines: a document on one line may be longer than a line of JSON Lines.
-    top = [kept for line in split(cutter.head()) if (kept := line.strip(BLANK))][:2]
+    # Read a fixed-size head, because a single-line document may exceed the line length limit.
+    top = [stripped for line in split(cutter.head()) if (stripped := line.strip(BLANK))][:2]
     if orient or key or _is_array(top):
         return _scan_document(cutter, orient or "records", key)
     if _is_indented(top):
@@ -189,7 +189,7 @@ def _scan(cutter: Cutter) -> Scanned:
 
 
 def _scan_object(cutter: Cutter, as_lines: Scanned | BrokenFile) -> Scanned:
-    """A file that may be one object: the rows of the table that it clearly is, or else what came of its lines."""
+    """Scan a file as a pandas table if it clearly is one. Otherwise return or raise ``as_lines``."""
     try:
         document = parsed(cutter.as_utf8(_whole(cutter)).removeprefix(codecs.BOM_UTF8))
     except (BrokenFile, *UNDECODABLE):
@@ -233,14 +233,14 @@ def _scan_lines(cutter: Cutter) -> Scanned:
 
 
 def _is_array(top: list[bytes]) -> bool:
-    """Whether a file with these first lines is one array, and not lines of which the first is no object."""
+    """Return whether a file's first lines start one JSON array, as opposed to JSON Lines with an array first."""
     if not top or not top[0].startswith(b"["):
         return False
     return top[0][1:].lstrip()[:1] in (b"", b"{", b"]") and (len(top) == 1 or top[0][-1:] != b"]")
 
 
 def _is_indented(top: list[bytes]) -> bool:
-    """Whether a file with these first lines has objects that span several."""
+    """Return whether a file's first lines start a JSON object that spans several lines."""
     if len(top) < 2 or not top[0].startswith(b"{"):
         return False
     return (
@@ -300,15 +300,16 @@ def _scan_document(cutter: Cutter, orient: str, key: str) -> Scanned:
 
 
 def _items(data: bytes, orient: str, key: str) -> list[bytes]:
-    """Each sample of a document, as JSON."""
+    """Split a JSON document into its samples, each serialized as JSON."""
     data = data.removeprefix(codecs.BOM_UTF8)
     try:
         if (orient, key) == _ARRAY and encodings.is_utf8(data):
             return [bytes(item) for item in msgspec.json.decode(data, type=list[msgspec.Raw])]
     except UNDECODABLE:
-        pass  # the other parser reads more, and reports the line
+        pass  # the lenient parser accepts more, and reports the line of an error
     return [
-        json.dumps(one).encode() for one in json_documents.samples_in(_lenient(data), orient, key)
+        json.dumps(sample).encode()
+        for sample in json_documents.samples_in(_lenient(data), orient, key)
     ]
 
 

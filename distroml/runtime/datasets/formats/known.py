@@ -1,4 +1,4 @@
-"""The formats by their names. Each is imported when it is first needed, and its library with it."""
+"""Looks up formats by name, importing each format and its library on first use."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _LIBRARIES: Final = {"pyarrow": "pyarrow", "PIL": "pillow", "soundfile": "soundf
 
 @functools.cache
 def format_named(name: str) -> Format:
-    """Raises ``InvalidDataset`` where there is no such format, or its library is not installed."""
+    """Return the format called ``name``. Raise ``InvalidDataset`` if it is unknown or its library is missing."""
     if name not in (*NAMES, PREPARED):
         raise InvalidDataset(f"There is no format {name!r}. These are known: {', '.join(NAMES)}.")
     try:
-        found: Format = importlib.import_module(f"{__package__}.{name}").FORMAT
+        file_format: Format = importlib.import_module(f"{__package__}.{name}").FORMAT
     except ModuleNotFoundError as error:
         library = _LIBRARIES.get((error.name or "").partition(".")[0])
         if library is None:
@@ -33,4 +33,4 @@ def format_named(name: str) -> Format:
         raise InvalidDataset(
             f"The format {name} needs a library of the system: {error}. Install it on all nodes."
         ) from None
-    return found
+    return file_format

@@ -1,8 +1,8 @@
-"""What the formats of lines share: cutting a file between its lines, and finding them again in a chunk.
+"""Common code for line-based formats: splitting a file at line boundaries, and locating the lines in a chunk.
 
-A line ends with LF, CRLF or CR. A cut's ``detail`` is the number of its first line. The file's note lists the lines that
-are neither empty nor samples, such as broken ones and headers. Decoding drops these by their numbers and judges nothing
-again, so it has the samples that were counted, with any version of any library.
+A line ends with LF, CRLF or CR. A cut's ``detail`` is the number of its first line. The file's note lists the non-empty
+lines that are not samples, such as headers and invalid lines. Decoding drops these by number without validating again,
+so it yields exactly the indexed samples with any version of any library.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
 
 MAX_LINE_BYTES = 2**28
 MAX_LEFT_OUT = 1_000_000
-"""Lines within the chunks of one file; each takes space in the index."""
+"""The maximum number of skipped lines within one file's chunks, since each takes space in the index."""
 HEAD_BYTES: Final = 2**16
 """How much of a file is read to detect its layout."""
 BLANK: Final = b" \t\r\n\f\v\0\x1a"
-"""A line of nothing else is empty. Buffers and old editors leave the last two at a file's end."""
+"""The bytes that a blank line may contain. Buffers and old editors leave NUL and Ctrl-Z at the end of a file."""
 
 _LF, _CR = 10, 13
 _SURVEY_BYTES: Final = 2**22
 
 
 class _NotUtf8(Exception):
-    """A file without a known encoding has turned out to be no plain UTF-8."""
+    """Raised when a file that was assumed to be UTF-8 turns out not to be."""
 
 
 class Cutter:
-    """Goes through a file: ``window`` shows the next lines, and ``cut`` makes a chunk of the first of them.
+    """Splits a text file into chunks: ``window`` peeks at the next lines, and ``cut`` consumes some as a chunk.
 
     Args:
-        encoding: empty: UTF-8, until a byte says otherwise.
+        encoding: the file's encoding, or an empty string to assume UTF-8 and raise ``_NotUtf8`` if that is wrong.
     """
 
     def __init__(self, name: str, stream: BinaryIO, parsing: Parsing, encoding: str) -> None:
@@ -55,7 +55,7 @@ class Cutter:
         self.rewind()
 
     def rewind(self) -> None:
-        """Discard what was found, and begin again."""
+        """Discard all results and restart from the start of the file."""
         self.stream.seek(0)
         self.line = 1
         """The number of the window's first line."""
@@ -67,7 +67,11 @@ class Cutter:
         self._scanned = Scanned()
 
     def window(self, size_bytes: int = 0) -> list[bytes]:
-        """The lines in the next ``size_bytes``, or in a chunk's size, and at least one; in UTF-8, with their ends."""
+        """Return the complete lines in the next ``size_bytes`` (default: the chunk size) without consuming them.
+
+        Lines are in UTF-8 and keep their line endings. The window grows to hold at least one line, unless the file has
+        ended.
+        """
         size_bytes = size_bytes or self.parsing.chunk_bytes
         while not self._find_lines(size_bytes):
             if size_bytes >= MAX_LINE_BYTES:
@@ -78,12 +82,12 @@ class Cutter:
         return split(self.as_utf8(self._buffer[: self._ends[-1]])) if len(self._ends) else []
 
     def head(self) -> bytes:
-        """The first bytes of the file in UTF-8, whether or not a line ends in them. Only before anything is cut."""
+        """Return the file's first bytes in UTF-8, regardless of line boundaries. Call this before the first ``cut``."""
         self._find_lines(HEAD_BYTES)
         return encodings.as_utf8(self._buffer[:HEAD_BYTES], self.encoding)
 
     def as_utf8(self, data: bytes) -> bytes:
-        """Whole lines of the file, in UTF-8."""
+        """Transcode complete lines of the file to UTF-8."""
         if not self._is_sure and not encodings.is_utf8(data):
             raise _NotUtf8
         return encodings.as_utf8(data, self.encoding)
@@ -99,24 +103,24 @@ class Cutter:
         return self.at_end or len(self._ends) > 0
 
     def skip(self, first: int, lines: int = 1) -> None:
-        """These lines of the window are no samples, though nothing is wrong with them."""
+        """Exclude lines of the window from the samples, without counting them as errors."""
         self._left_out.extend(range(self.line + first, self.line + first + lines))
         if len(self._left_out) > MAX_LEFT_OUT:
             raise BrokenFile(self.name, f"more than {MAX_LEFT_OUT:,} of its lines are no samples")
 
     def leave_out(self, first: int, reason: str, lines: int = 1) -> None:
-        """These lines of the window are broken."""
+        """Record lines of the window as invalid, or raise ``BrokenSample`` if errors are not to be skipped."""
         self._scanned.leave_out(self.name, self.line + first, reason, self.parsing)
         self.skip(first, lines)
 
     def why_no_text(self, line: bytes) -> str:
-        """What keeps a line from being text; empty if nothing does."""
+        """Return why a line is not valid text, or an empty string if it is valid."""
         if not encodings.is_utf8(line):
             return f"it is not {self.encoding.upper()} text (for a file in another encoding, give --encoding)"
         return "it has zero bytes, which text has not" if b"\0" in line else ""
 
     def cut(self, lines: int, sizes: Sequence[int]) -> None:
-        """Move on by so many lines, which hold samples of these sizes."""
+        """Consume the window's first ``lines`` lines as a chunk whose samples have the given ``sizes``."""
         length = int(self._ends[lines - 1])
         if sizes:
             digest = hash_of(memoryview(self._buffer)[:length])
@@ -138,7 +142,7 @@ class Cutter:
 
 
 class LineFormat:
-    """What a format of lines has without more ado."""
+    """The base class of line-based formats, with their default options and file selection."""
 
     options: tuple[str, ...] = ("encoding",)
 
@@ -152,7 +156,7 @@ class LineFormat:
 def scan_text(
     name: str, stream: BinaryIO, parsing: Parsing, scan: Callable[[Cutter], Scanned]
 ) -> Scanned:
-    """What ``scan`` finds in a file, in the encoding that it has. Only a file that is not UTF-8 is read twice."""
+    """Detect a text file's encoding and run ``scan`` on it. Only a file that is not UTF-8 is read more than once."""
     stream.seek(0)
     encoding = encodings.of_head(stream.read(HEAD_BYTES), parsing.encoding)
     try:
@@ -172,14 +176,16 @@ def scan_text(
 def longest(
     known: list[tuple[int, int]], sizes: Sequence[int], first: int
 ) -> list[tuple[int, int]]:
-    """Size and number of the largest samples, among those known and those from the number ``first`` on."""
+    """Merge samples numbered from ``first`` into ``known``, the (size, number) pairs of the largest samples."""
     if len(known) == MAX_LONGEST and max(sizes) <= known[-1][0]:
         return known
-    return heapq.nlargest(MAX_LONGEST, [*known, *zip(sizes, count(first))], key=lambda one: one[0])
+    return heapq.nlargest(
+        MAX_LONGEST, [*known, *zip(sizes, count(first))], key=lambda entry: entry[0]
+    )
 
 
 def split(data: bytes) -> list[bytes]:
-    """The lines of UTF-8, with their ends. Files that were joined have byte-order marks before any of them."""
+    """Split UTF-8 into lines with their endings, dropping the byte-order marks that concatenated files leave."""
     lines = data.splitlines(keepends=True)
     if not data.isascii() and codecs.BOM_UTF8 in data:
         return [line.removeprefix(codecs.BOM_UTF8) for line in lines]
@@ -187,7 +193,7 @@ def split(data: bytes) -> list[bytes]:
 
 
 def line_ends(data: bytes, encoding: str = encodings.UTF8) -> NDArray[np.int64]:
-    """The offset after each line. The last one need not have an end."""
+    """Return the end offset of each line, including a last line without a newline."""
     unit = np.dtype(encodings.UNITS.get(encoding, "u1"))
     units = np.frombuffer(data, unit, len(data) // unit.itemsize)
     is_end = units == _LF
@@ -202,7 +208,7 @@ def line_ends(data: bytes, encoding: str = encodings.UTF8) -> NDArray[np.int64]:
 
 
 def kept_lines(chunk: Chunk) -> list[bytes]:
-    """The lines of a chunk, with their ends, but for those that the file's note lists."""
+    """Return a chunk's lines with their endings, except those that the file's note lists as skipped."""
     lines: list[Any] = split(_utf8(chunk))
     numbers = np.frombuffer(chunk.note.get("left_out", b""), "<i8")
     first, last = np.searchsorted(numbers, [chunk.detail, chunk.detail + len(lines)])
@@ -218,20 +224,23 @@ def _utf8(chunk: Chunk) -> bytes:
 
 
 class Records:
-    """The bytes of a chunk's samples in UTF-8: sample ``n`` is ``data[borders[n] : borders[n + 1]]``.
+    """A chunk's samples as one UTF-8 buffer, in which sample ``n`` is ``data[borders[n] : borders[n + 1]]``.
 
-    An object for each would take longer to make than most are used, and several times the memory of short ones.
+    Creating an object per sample would dominate the read time, and multiply the memory use of short samples.
     """
 
     def __init__(self, chunk: Chunk, records: list[bytes] | None = None) -> None:
-        """Without ``records``, each line that is kept and not empty is one."""
+        """Store ``records``, which default to the chunk's lines that are neither blank nor skipped."""
         if records is None:
             data = _utf8(chunk)
             ends = line_ends(data)
             if len(ends) != chunk.rows or (b"\xef" in data and codecs.BOM_UTF8 in data):
                 records = [line for line in kept_lines(chunk) if line.strip(BLANK)]
         if records is not None:
-            data, ends = b"".join(records), np.cumsum([len(one) for one in records], dtype=np.int64)
+            data, ends = (
+                b"".join(records),
+                np.cumsum([len(record) for record in records], dtype=np.int64),
+            )
         if len(ends) != chunk.rows:
             raise InvalidDataset(
                 f"{chunk.file} has {len(ends)} samples in the chunk from line {chunk.detail} on, and its index says "

@@ -1,4 +1,4 @@
-"""MosaicML's MDS. A shard has the number of its samples, their offsets, its columns as JSON, and the samples."""
+"""MosaicML's MDS format. A shard holds a sample count, sample offsets, a JSON schema, and the samples."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class Mds:
 
 
 def _listed(names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing) -> list[str]:
-    """The shards that the indexes name. Others are left from an earlier or unfinished writing."""
+    """Return the shards listed in ``index.json`` files. Unlisted shards remain from earlier or unfinished writes."""
     present = set(names)
     indexes = [name for name in names if posixpath.basename(name) == INDEX]
     chosen: set[str] = set()
@@ -107,34 +107,34 @@ def _listed(names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
                     f"{index!r} lists shards of the format {shard.format!r}. Register them with --format jsonl or csv."
                 )
             copies = [
-                posixpath.normpath(posixpath.join(posixpath.dirname(index), one.basename))
-                for one in (shard.raw_data, shard.zip_data)
-                if one
+                posixpath.normpath(posixpath.join(posixpath.dirname(index), file.basename))
+                for file in (shard.raw_data, shard.zip_data)
+                if file
             ]
-            here = [name for name in copies if name in present]
-            if not (here or parsing.include or parsing.exclude):
+            available = [name for name in copies if name in present]
+            if not (available or parsing.include or parsing.exclude):
                 raise InvalidDataset(
                     f"{index!r} lists the shard {copies[-1]!r}, which is not there. Copy it there, or leave it out: "
                     f"--exclude '{copies[-1]}'."
                 )
-            chosen.update(here[:1])
+            chosen.update(available[:1])
     return sorted(chosen)
 
 
 def _without_duplicates(names: list[str]) -> list[str]:
-    """Who reads a compressed shard with MosaicML's library leaves a plain copy beside it."""
+    """Drop compressed shards that have an uncompressed copy, which MosaicML's reader leaves beside them."""
     present = set(names)
     return [name for name in names if posixpath.splitext(name)[0] not in present]
 
 
 class _Layout:
-    """How the samples of a shard are decoded: the sizes that vary, and then the values."""
+    """The decoder for a shard's samples, each stored as the sizes of its variable-length columns and then the values."""
 
     def __init__(self, described: bytes, wanted: frozenset[str] | None) -> None:
         try:
-            found = msgspec.json.decode(described, type=_Columns)
+            schema = msgspec.json.decode(described, type=_Columns)
             columns = list(
-                zip(found.column_names, found.column_encodings, found.column_sizes, strict=True)
+                zip(schema.column_names, schema.column_encodings, schema.column_sizes, strict=True)
             )
         except UNDECODABLE:
             raise Broken("it is no shard of MDS") from None
@@ -150,7 +150,7 @@ class _Layout:
     def read(
         self, data: bytes, at: int, columns: list[tuple[str, Callable[[bytes], Any], int | None]]
     ) -> tuple[Sample, int]:
-        """The sample that begins there, and where it ends."""
+        """Decode the sample at offset ``at``, and return it with its end offset."""
         sizes = iter(self._sizes.unpack_from(data, at))
         at += self._sizes.size
         sample = {}
@@ -183,7 +183,7 @@ class _Samples:
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
     offsets, layout = _head(stream, tally, size_bytes)
     first, seen = 0, SeenFields()
-    watched = [one for one in layout.fields if one.type in seen.TYPES]
+    watched = [field for field in layout.fields if field.type in seen.TYPES]
     while first < len(offsets) - 1:
         start = int(offsets[first])
         last = min(int(np.searchsorted(offsets, start + tally.chunk_bytes)), len(offsets) - 1)
@@ -198,11 +198,11 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
                 tally.reject(error)
             else:
                 tally.keep([end - begin])
-                for one in watched:
-                    seen.see(one.name, one.type, sample[one.name])
+                for field in watched:
+                    seen.see(field.name, field.type, sample[field.name])
         tally.cut(start, data)
         first = last
-    tally.found.fields = tuple(seen.field(one.name, one.type) for one in layout.fields)
+    tally.found.fields = tuple(seen.field(field.name, field.type) for field in layout.fields)
 
 
 def _head(stream: BinaryIO, tally: Tally, size_bytes: int) -> tuple[Any, _Layout]:
@@ -216,9 +216,9 @@ def _head(stream: BinaryIO, tally: Tally, size_bytes: int) -> tuple[Any, _Layout
         raise Broken("it is no shard of MDS")
     if offsets[-1] > size_bytes:
         raise Broken("it is cut off")
-    described = read_exactly(stream, len(head), int(offsets[0]) - len(head))
-    tally.share(0, head + described)
-    return offsets, _layout_of(described, tally.wanted)
+    schema_json = read_exactly(stream, len(head), int(offsets[0]) - len(head))
+    tally.share(0, head + schema_json)
+    return offsets, _layout_of(schema_json, tally.wanted)
 
 
 FORMAT: Format = Mds()

@@ -1,4 +1,4 @@
-"""The encodings of values in MosaicML's MDS. Pure."""
+"""Decoders for the value encodings of MosaicML's MDS format."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SCALARS: Final = {
 _DTYPES: Final = {
     np.dtype(name).itemsize * 8 + "uif".index(name[0]): np.dtype(name) for name in _SCALARS
 }
-"""By the byte with which an array of any type begins."""
+"""The dtype for each type code, which is the first byte of an array whose column has no fixed dtype."""
 
 
 def codec_of(encoding: str) -> Codec:

@@ -1,4 +1,4 @@
-"""Values that are stored as files of their own, such as the members of a tar: decoded by their extensions. Pure."""
+"""Decodes values that are stored as separate files, such as tar members, according to their extensions."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.tally import Broken
 
 MAX_UNPACKED_BYTES = 2**30
-"""Limit on one value that is compressed by itself."""
+"""The maximum decompressed size of an individually compressed value."""
 UNDECODABLE_VALUE: Final = (
     *(ValueError, RecursionError, EOFError, NotImplementedError, msgspec.DecodeError),
     *(zlib.error, gzip.BadGzipFile, zipfile.BadZipFile),
 )
-"""What decoders raise for broken bytes."""
+"""The exceptions that decoders raise for corrupt data."""
 _REMEMBERED_EXTENSIONS = 1024
 
 
@@ -31,7 +31,7 @@ class Codec(NamedTuple):
     type: str
     decode: Callable[[bytes], Any]
     check: Callable[[bytes], object] | None = None
-    """Quicker than ``decode`` where only the error matters."""
+    """A validator that raises the same errors as ``decode`` but is faster."""
 
 
 def json_of(data: bytes) -> Any:
@@ -81,7 +81,7 @@ _CODECS = {
 
 @lru_cache(_REMEMBERED_EXTENSIONS)
 def codec_of(extension: str) -> Codec:
-    """The last part of ``left.jpg`` decides. What is not known stays bytes, and so do pickles."""
+    """Return the codec for the last part of an extension like ``left.jpg``. Pickles and unknown types stay bytes."""
     rest, _, last = extension.rpartition(".")
     if last == "gz" and rest:
         inner = codec_of(rest)

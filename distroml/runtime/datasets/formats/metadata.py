@@ -1,7 +1,8 @@
-"""The rows of ``metadata.csv`` and the like, as an index keeps them for the images or audio files that they name. Pure.
+"""Stores the rows of ``metadata.csv`` and similar tables in the index of an image or audio dataset.
 
-They are parsed once, at registration, and packed into one string of bytes in the order of their files. A chunk has as many
-``rows`` as name its file, and its ``detail`` is the number of the first. The scan of a file knows nothing of them.
+The rows are parsed once, at registration, and packed into one byte string in file order. A chunk's ``rows`` is the
+number of rows that refer to its file, and its ``detail`` is the number of the first. File scans do not depend on
+metadata.
 """
 
 from __future__ import annotations
@@ -23,24 +24,24 @@ from distroml.runtime.datasets.order.sums import begins_of
 
 SETTING: Final = "metadata"
 OPTIONS: Final = ("encoding", "delimiter", "decimal", "header_line", "quote", "escape")
-"""The fields of ``Parsing`` that say how a file of metadata is read."""
+"""The fields of ``Parsing`` that apply to metadata tables."""
 
 _ARRAY: Final = 1
 
 
 class Metadata(Struct, frozen=True, kw_only=True):
-    """As a plan has them."""
+    """The packed metadata rows of a dataset, as stored in an indexing plan."""
 
     sources: tuple[Span, ...]
-    """The whole files that they are from."""
+    """The metadata tables that the rows came from, each as a span of the whole file."""
     fields: tuple[Field, ...]
     names: list[str]
-    """Of the files that have rows, in order."""
+    """The sorted names of the files that have rows."""
     counts: bytes
-    """How many rows each has. Like ``borders`` it is of little-endian int64."""
+    """The number of rows for each file. Like ``borders``, this is an array of little-endian int64."""
     rows: bytes
     borders: bytes
-    """Row ``n`` is ``rows[borders[n] : borders[n + 1]]``."""
+    """The row offsets: row ``n`` is ``rows[borders[n] : borders[n + 1]]``."""
     skipped: int = 0
     findings: tuple[Finding, ...] = ()
 
@@ -53,7 +54,7 @@ def _extension(value: Any) -> Any:
 
 
 def packed_row(values: Sequence[Any]) -> bytes:
-    """One value for each field. Raises as msgspec's encoder does."""
+    """Serialize a row, with one value per field, as MessagePack. Errors from msgspec's encoder propagate."""
     return msgspec.msgpack.encode(values, enc_hook=_extension)
 
 
@@ -63,25 +64,27 @@ unpacked_row: Final = msgspec.msgpack.Decoder(
 
 
 def packed_borders(sizes: Sequence[int] | NDArray[Any]) -> bytes:
-    """``Metadata.borders`` for rows of these sizes."""
+    """Return ``Metadata.borders`` for rows with the given sizes."""
     return begins_of(sizes).astype("<i8").tobytes()
 
 
 def joined(index: Index, metadata: Metadata) -> Index:
-    """The index of files as they were scanned, with their metadata."""
+    """Return a copy of ``index`` with the metadata rows attached to their files."""
     counts, chunks = np.frombuffer(metadata.counts, "<i8"), index.chunks.copy()
     numbers = {name: number for number, name in enumerate(metadata.names)}
     places = np.array([numbers[name] for name in index.names])[chunks["file"]]
     chunks["rows"], chunks["detail"] = counts[places], begins_of(counts)[places]
     table = {
-        "sources": [list(msgspec.structs.astuple(one)) for one in metadata.sources],
-        "columns": [one.name for one in metadata.fields],
+        "sources": [list(msgspec.structs.astuple(span)) for span in metadata.sources],
+        "columns": [field.name for field in metadata.fields],
         "rows": metadata.rows,
         "borders": metadata.borders,
     }
     summary = msgspec.structs.replace(
         index.summary,
-        fields=tuple({one.name: one for one in (*index.summary.fields, *metadata.fields)}.values()),
+        fields=tuple(
+            {field.name: field for field in (*index.summary.fields, *metadata.fields)}.values()
+        ),
         settings=index.summary.settings | {SETTING: table},
         skipped=index.summary.skipped + metadata.skipped,
         findings=(*metadata.findings, *index.summary.findings)[:MAX_FINDINGS],
@@ -90,7 +93,7 @@ def joined(index: Index, metadata: Metadata) -> Index:
 
 
 def rows_of(chunk: Chunk) -> Callable[[int], Sample]:
-    """The metadata of each sample of a chunk; empty in a dataset without any."""
+    """Return a function from a chunk's row number to its metadata fields, which are empty without metadata."""
     if (table := chunk.settings.get(SETTING)) is None:
         return lambda row: {}
     borders = np.frombuffer(table["borders"], "<i8", chunk.rows + 1, 8 * chunk.detail).tolist()
@@ -101,12 +104,12 @@ def rows_of(chunk: Chunk) -> Callable[[int], Sample]:
 
 
 def sources_of(index: Index) -> list[Span]:
-    """The files of metadata that belong to a version, beside those of its index."""
+    """Return the spans of a dataset's metadata tables, which are not among the index's files."""
     return msgspec.convert(index.summary.settings.get(SETTING, {}).get("sources", []), list[Span])
 
 
 def trimmed(excerpt: Index) -> Index:
-    """Some chunks of an index, without the metadata of all others."""
+    """Remove from a partial index the metadata rows of the chunks that it does not contain."""
     if (table := excerpt.summary.settings.get(SETTING)) is None:
         return excerpt
     borders, chunks = np.frombuffer(table["borders"], "<i8"), excerpt.chunks.copy()

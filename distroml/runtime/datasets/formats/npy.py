@@ -29,13 +29,13 @@ from distroml.runtime.datasets.schema.fields import field_of
 from distroml.runtime.datasets.schema.value_types import STRUCT, ValueType
 
 FIELD: Final = "array"
-"""Of the rows of an array that has no named members."""
+"""The field name used for the rows of an unstructured array."""
 MAX_BY_COLUMNS_BYTES = 2**28
-"""The rows of an array in Fortran's order are spread over its file, which is therefore one chunk."""
+"""The maximum size of a Fortran-order array, which must be a single chunk because its rows are not contiguous."""
 
 _NUMBERS: Final = "biufc"
 _TYPES: Final = {"U": "string", "S": "bytes", "V": "bytes", "M": "string", "m": "float64"}
-"""By kind, for what is no number."""
+"""The field type for each non-numeric numpy dtype kind."""
 _ONE_ARRAY: Final = "Inputs and targets in files of their own are not joined: save them as the members of one structured array."
 
 
@@ -85,7 +85,7 @@ class _Rows:
 
 
 def _value(array: NDArray[Any]) -> Any:
-    """As other formats give it: a copy in this machine's order of bytes, or values of Python."""
+    """Convert an array to a sample value, as in other formats: a copy in native byte order, or Python values."""
     kind = array.dtype.kind
     if array.dtype.names:
         return {name: _value(array[name]) for name in array.dtype.names}
@@ -99,7 +99,7 @@ def _value(array: NDArray[Any]) -> Any:
 
 
 def fields_in(head: bytes) -> tuple[Field, ...]:
-    """The fields of a file that begins so; none if it has no rows."""
+    """Return the fields of a .npy file given its first bytes, or no fields if it has no rows."""
     _, shape, dtype, _ = arrays.header_of(head)
     if not shape:
         raise Broken("it holds a single value, and no rows")
@@ -117,12 +117,12 @@ def _type(dtype: np.dtype[Any], shape: tuple[int, ...]) -> ValueType:
     if dtype.kind in "mM" and np.datetime_data(dtype)[0] not in _units(dtype.kind):
         raise Broken(f"it holds {dtype.name}; save the times in seconds")
     name = _TYPES.get(dtype.kind, dtype.name)
-    # Only the values could show that int64 holds them all.
+    # Without reading the values, assume that uint64 does not fit in int64.
     return ValueType(f"{name}{list(shape)}" if shape else name, is_large=name == "uint64")
 
 
 def _units(kind: str) -> tuple[str, ...]:
-    """Months and years have no length in seconds."""
+    """Return the supported time units for a dtype kind. Durations exclude months and years, whose length varies."""
     return ("W", "D", "h", "m", "s", "ms", "us", "ns", *(("Y", "M") if kind == "M" else ()))
 
 
@@ -140,9 +140,9 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
             "numpy.ascontiguousarray of it"
         )
     tally.share(0, head[:start])
-    together = max(count if is_by_columns else tally.chunk_bytes // row_bytes, 1)
-    for first in range(0, count, together):
-        rows, offset = min(together, count - first), start + first * row_bytes
+    rows_per_chunk = max(count if is_by_columns else tally.chunk_bytes // row_bytes, 1)
+    for first in range(0, count, rows_per_chunk):
+        rows, offset = min(rows_per_chunk, count - first), start + first * row_bytes
         data = read_exactly(stream, offset, rows * row_bytes)
         _check_text(np.frombuffer(data, dtype))
         tally.keep_alike(rows, row_bytes)
@@ -150,7 +150,7 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
 
 
 def _check_text(array: NDArray[Any]) -> None:
-    """Any bytes are numbers, but not any are characters."""
+    """Raise ``Broken`` if a Unicode array, or such a member of a structured array, has invalid code points."""
     for name in array.dtype.names or ():
         _check_text(array[name])
     if array.dtype.kind == "U" and array.dtype.itemsize:

@@ -1,6 +1,7 @@
-"""Several documents in one sample, as causal language models take them. Pure.
+"""The encoding of samples that pack several documents into one sequence, for causal language models.
 
-Stored are the ids, a bit for each that is learned, and the lengths of the documents: a tenth of the three arrays.
+A record stores the token ids, one loss mask bit per token, and the document lengths. That is a tenth of the size of the
+three decoded arrays.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from numpy.typing import NDArray
 from distroml.runtime.datasets.formats.interface import Sample
 
 SETTING: Final = "packed"
-"""Says that the records of the format ``samples`` are these, and the type of their ids."""
+"""The setting that marks a ``samples`` dataset as packed. Its value is the dtype of the token ids."""
 INPUT_IDS: Final = "input_ids"
 FIELDS: Final = (INPUT_IDS, "labels", "position_ids")
 NOT_LEARNED: Final = -100
@@ -32,6 +33,7 @@ def encoded(ids: NDArray[Any], learned: NDArray[np.bool_], lengths: Sequence[int
 
 
 def sample_of(dtype: np.dtype[Any], data: bytes | memoryview) -> Sample:
+    """Decode a packed record into ``input_ids``, ``labels`` and ``position_ids``."""
     stored, bits, lengths = _decode(data)
     ids = np.frombuffer(stored, dtype).astype(np.int64)
     if sum(lengths) != len(ids) or min(lengths, default=0) < 1:

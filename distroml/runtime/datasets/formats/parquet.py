@@ -1,4 +1,4 @@
-"""Parquet. A chunk is a row group, or several small ones; all chunks of a file share its footer."""
+"""The Parquet format. A chunk is one row group or several small ones, and a file's chunks share its footer."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _TAIL_BYTES = 8
 _PARQUET_MR = re.compile(r"parquet-mr(?: version (\d{1,9})\.(\d{1,9})\.(\d{1,9}))?")
 _REMEMBERED_FOOTER_BYTES = 2**26
 _LEAST_FOOTER_BYTES = 2**18
-"""What a small one counts for."""
+"""The minimum size charged for a footer in the footer cache."""
 
 
 class Parquet:
@@ -88,45 +88,55 @@ def _table_of(file: pq.ParquetReader, groups: list[int], leaves: list[int] | Non
         return file.read_row_groups(groups, leaves, use_threads=False)
     except pa.ArrowNotImplementedError:  # lists or structs hold dictionaries
         read = partial(file.read_row_group, use_threads=False)
-        return pa.concat_tables(read(one, leaves) for one in groups)
+        return pa.concat_tables(read(group, leaves) for group in groups)
 
 
 class _Footer:
     def __init__(self, data: bytes) -> None:
         self._metadata = metadata = pq.read_metadata(pa.BufferReader(_MAGIC + data))
         self._size_bytes = len(data)
-        self.rows = [metadata.row_group(one).num_rows for one in range(metadata.num_row_groups)]
+        self.rows = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
         self.groups = [number for number, count in enumerate(self.rows) if count]
         """The numbers of the row groups that are not empty."""
         self.first_rows = list(accumulate(filter(None, self.rows), initial=0))
         writer = _PARQUET_MR.match(metadata.created_by or "")
         self.understates = writer is not None and tuple(map(int, writer.groups("0"))) < (1, 2, 9)
-        """Its writer left the header of a dictionary out of a column's length, so a row group ends where the next begins."""
+        """Whether the writer omitted dictionary headers from column lengths, so that row groups extend to the next one.
+        """
 
     @cached_property
     def int96(self) -> list[int]:
-        """The leaves of the columns that have timestamps of 96 bits, as Spark, Hive and Impala write them."""
+        """The leaf indices of the columns that contain INT96 timestamps, as written by Spark, Hive and Impala."""
         schema = self._metadata.schema
-        found = [at for at in range(len(schema)) if schema.column(at).physical_type == "INT96"]
-        paths = self.open(_Window(lambda a, b: b"", 0)).column_paths if found else []
-        names = {paths[at][0] for at in found}
+        leaves = [at for at in range(len(schema)) if schema.column(at).physical_type == "INT96"]
+        paths = self.open(_Window(lambda a, b: b"", 0)).column_paths if leaves else []
+        names = {paths[at][0] for at in leaves}
         return [at for at, path in enumerate(paths) if path[0] in names]
 
     def begin_of(self, place: int, file_bytes: int) -> int:
-        """Of one of ``groups``, or after the last of the footer. Only where ``end_of`` is safe."""
+        """Return the start offset of ``groups[place]``, or of the footer if ``place`` is past the last group.
+
+        As with ``end_of``, the row group must have been read successfully before.
+        """
         if place == len(self.groups):
             return file_bytes - self._size_bytes
         return min(begin for begin, _ in self._columns(self.groups[place]))
 
     def end_of(self, number: int) -> int:
-        """Only for a row group that was once read: here pyarrow aborts the process over a damaged footer."""
+        """Return the end offset of a row group.
+
+        The row group must have been read successfully before, because pyarrow aborts the process here if the footer is
+        corrupt.
+        """
         return max(begin + length for begin, length in self._columns(number))
 
     def _columns(self, number: int) -> Iterator[tuple[int, int]]:
         row_group = self._metadata.row_group(number)
-        for one in map(row_group.column, range(row_group.num_columns)):
-            begin = min(filter(None, (one.dictionary_page_offset, one.data_page_offset)), default=0)
-            yield begin, one.total_compressed_size
+        for column in map(row_group.column, range(row_group.num_columns)):
+            begin = min(
+                filter(None, (column.dictionary_page_offset, column.data_page_offset)), default=0
+            )
+            yield begin, column.total_compressed_size
 
     def open(self, window: _Window, int96_unit: str = "ns") -> pq.ParquetReader:
         # pyarrow's own allocator maps fresh memory for each thread, which takes a fifth more time.
@@ -142,7 +152,7 @@ class _Footer:
 
 
 class _Footers:
-    """Those that were used last. A footer grows with its file, so parsing it for each chunk would be quadratic."""
+    """An LRU cache of parsed footers. A footer grows with its file, so parsing it per chunk would be quadratic."""
 
     def __init__(self) -> None:
         self._reset()
@@ -155,7 +165,7 @@ class _Footers:
     def parsed(self, data: bytes) -> _Footer:
         with self._turn:
             footer = self._recent.pop(data) or _Footer(data)
-            # Under these very bytes from now on: an equal copy would be compared in full for each chunk.
+            # Make this bytes object the key, since an equal copy would be compared in full for every chunk.
             self._recent.put(data, footer, max(len(data), _LEAST_FOOTER_BYTES))
             return footer
 
@@ -164,7 +174,7 @@ _FOOTERS = _Footers()
 
 
 class _Window(io.RawIOBase):
-    """A file of which only a part is here; ``between`` gives the bytes between two offsets."""
+    """A file-like view of a partially available file. ``between`` returns the bytes between two offsets."""
 
     def __init__(self, between: Callable[[int, int], bytes | memoryview], file_bytes: int) -> None:
         self._between, self._file_bytes = between, file_bytes
@@ -178,10 +188,10 @@ class _Window(io.RawIOBase):
         return self._position
 
     def read(self, size: int = -1) -> Any:
-        found = self._between(self._position, self._position + size)
+        data = self._between(self._position, self._position + size)
         self._position += size
-        # Past columns that early versions of parquet-mr wrote, pyarrow asks for a few more bytes than they have.
-        return found if len(found) == size else bytes(found).ljust(size, b"\0")
+        # pyarrow reads a few bytes past the end of columns written by early versions of parquet-mr.
+        return data if len(data) == size else bytes(data).ljust(size, b"\0")
 
 
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
@@ -220,7 +230,7 @@ def _row_group(file: pq.ParquetReader, number: int, rows: int) -> pa.Table:
 
 
 def _tail(stream: BinaryIO, size_bytes: int) -> tuple[int, bytes]:
-    """Where the footer begins, and all from there on."""
+    """Return the footer's offset and the bytes from there to the end of the file."""
     head = read_exactly(stream, 0, min(size_bytes, len(_MAGIC)))
     if head == _ENCRYPTED:
         raise Broken("it is encrypted")

@@ -1,4 +1,4 @@
-"""Fields in the names of folders, such as ``year=2024/``, as Hive and Spark write them for any format. Pure."""
+"""Hive-style partitions: fields derived from folder names such as ``year=2024/``, for any format."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from distroml.runtime.datasets.queries.query import SETTING as QUERY
 
 _SETTING: Final = "partitions"
 _OF_TABLES: Final = ("parquet", "arrow")
-"""These add the fields while they make a sample, which is faster than ``added``."""
+"""The formats that add partition fields themselves while building a sample, which is faster than ``added``."""
 _ONLY_IF_ASKED: Final = ("tokens", "images", "audio")
-"""Their samples have fixed fields, and folders of images name classes."""
+"""The formats that get partition fields only on request, as their fields are fixed or their folders are classes."""
 _NULL: Final = "__HIVE_DEFAULT_PARTITION__"
 _INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
 
@@ -26,21 +26,27 @@ _INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
 def settings_of(
     names: Sequence[str], format: str, parsing: Parsing
 ) -> tuple[dict[str, Any], list[str]]:
-    """The types of the fields that folders add, as settings of the dataset, and the warnings about them.
+    """Infer the types of the partition fields, and return them as dataset settings along with any warnings.
 
     Raises:
-        InvalidDataset: the folders have different keys, and fields are asked for or usual with this format.
+        InvalidDataset: the folders have different keys, and partitions were requested or the format is Parquet or
+            Arrow.
     """
     if parsing.partitions == "none":
         return {}, []
-    found = {
-        name: values_of(name) for name in {posixpath.dirname(one): one for one in names}.values()
+    values_by_file = {
+        name: values_of(name) for name in {posixpath.dirname(path): path for path in names}.values()
     }
-    first = next((name for name, values in found.items() if values), "")
+    first = next((name for name, values in values_by_file.items() if values), "")
     if not first:
         return {}, []
     if other := next(
-        (name for name, values in found.items() if values.keys() != found[first].keys()), ""
+        (
+            name
+            for name, values in values_by_file.items()
+            if values.keys() != values_by_file[first].keys()
+        ),
+        "",
     ):
         problem = (
             f"The folders of {min(first, other)!r} and {max(first, other)!r} have different keys"
@@ -51,21 +57,23 @@ def settings_of(
                 "--partitions none."
             )
         return {}, [f"{problem}, so no fields are made of them."]
-    kinds = dict.fromkeys(found[first], "string" if parsing.partitions == "strings" else "int64")
+    types = dict.fromkeys(
+        values_by_file[first], "string" if parsing.partitions == "strings" else "int64"
+    )
     casts = parsing.casts or {}
-    kinds |= {key: "string" for key in kinds if casts.get(key) == "string"}  # 007 keeps its zeros
-    for values in found.values():
+    types |= {key: "string" for key in types if casts.get(key) == "string"}  # 007 keeps its zeros
+    for values in values_by_file.values():
         for key, value in values.items():
             if value is not None and not _INTEGER.fullmatch(value):
-                kinds[key] = "string"
+                types[key] = "string"
     if parsing.partitions:
-        return {_SETTING: kinds}, []
-    listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
+        return {_SETTING: types}, []
+    listed = ", ".join(f"{key} ({kind})" for key, kind in types.items())
     if format in _ONLY_IF_ASKED:
         return {}, [
             f"The names of folders have values of {listed}. To make fields of them, give --partitions typed."
         ]
-    return {_SETTING: kinds}, [
+    return {_SETTING: types}, [
         f"The names of folders add these fields where samples lack them: {listed}. To keep values such as 007 as text, "
         "give --partitions strings; for no such fields, --partitions none."
     ]
@@ -74,32 +82,34 @@ def settings_of(
 def settled(
     format: str, planned: dict[str, Any], own: tuple[Field, ...], settings: dict[str, Any]
 ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-    """A dataset's own fields and settings, with those of the folders. A field that the files have wins."""
-    kinds, taken = planned.get(_SETTING, {}), {one.name for one in own}
-    more = [Field(*one) for one in sorted(kinds.items()) if one[0] not in taken]
+    """Add the partition fields to a dataset's fields and settings. A field stored in the files takes precedence."""
+    types, taken = planned.get(_SETTING, {}), {field.name for field in own}
+    partition_fields = [
+        Field(*partition) for partition in sorted(types.items()) if partition[0] not in taken
+    ]
     settings = {key: value for key, value in settings.items() if key != _SETTING}
-    # Folders that only repeat what the files have change the digest of no other format.
-    if more or (kinds and (format in _OF_TABLES or QUERY in planned)):
-        settings[_SETTING] = kinds
-    return (*own, *more), settings
+    # Partitions that only repeat the files' fields must not change the digest, except for tables and queries.
+    if partition_fields or (types and (format in _OF_TABLES or QUERY in planned)):
+        settings[_SETTING] = types
+    return (*own, *partition_fields), settings
 
 
 def constants_of(chunk: Chunk) -> Sample:
-    """The values that folders add to each sample of a chunk."""
+    """Return the partition values to add to every sample of a chunk."""
     return constants_for(chunk.file, chunk.settings)
 
 
 def constants_for(name: str, settings: dict[str, Any]) -> Sample:
-    kinds = settings.get(_SETTING, {})
-    values = values_of(name) if kinds else {}
+    types = settings.get(_SETTING, {})
+    values = values_of(name) if types else {}
     return {
-        key: int(value) if value is not None and kinds[key] == "int64" else value
+        key: int(value) if value is not None and types[key] == "int64" else value
         for key, value in values.items()
     }
 
 
 def added(rows: Rows, format: str, chunk: Chunk) -> Rows:
-    """The samples that a format has decoded, with the values of their folders."""
+    """Wrap decoded rows so that each sample includes its partition values."""
     constants = {} if format in _OF_TABLES else constants_of(chunk)
     return View(rows, lambda row: constants | rows[row]) if constants else rows
 

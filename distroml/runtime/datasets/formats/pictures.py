@@ -1,6 +1,7 @@
-"""Image files as arrays, whichever format holds them: uint8 [height, width, 3], unless the dataset wants them otherwise.
+"""Decodes images for all formats, by default into uint8 arrays of shape [height, width, 3].
 
-Images lie at any depth of a sample, so formats do not hand the dataset's choice down: who asks for a sample sets it, with ``Taking``.
+Images can be nested at any depth of a sample, so formats do not pass the decoding mode down. Instead, the caller that
+requests a sample sets it in a context variable, with ``Taking``.
 """
 
 from __future__ import annotations
@@ -21,32 +22,33 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 MAX_PIXELS = 80_000_000
-"""A small file can unpack to gigabytes. This is below the size at which pillow begins to warn."""
-# Pillow knows many more, and starts other programs for some.
+"""The maximum image size, since a small file can decompress to gigabytes. It is below pillow's warning threshold."""
+# Pillow supports many more formats, and starts external programs for some of them.
 _KINDS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "JPEG2000", "AVIF")
 _ORIENTATION = 0x0112
 SETTING: Final = "images"
-"""The key of ``Parsing.images`` in a dataset's settings. RGB is not written there."""
+"""The key of ``Parsing.images`` in a dataset's settings. It is omitted for the default, RGB."""
 FORMATS: Final = ("images", "webdataset", "parquet", "arrow", "mds")
-"""Those that can hold images."""
+"""The formats that can contain images."""
 _T = TypeVar("_T")
 
 
 @dataclass
 class Taking:
-    """How images are taken, and what was met meanwhile.
+    """A context for decoding images, which sets the mode and collects information about them.
 
     Args:
-        how: as ``Parsing.images``.
+        how: the decoding mode, with the same values as ``Parsing.images``.
     """
 
     how: str = "rgb"
     losses: set[str] = field(default_factory=set)
-    """What RGB has not kept of the images that were checked."""
+    """Descriptions of what conversion to RGB loses in the images checked so far."""
     files: list[tuple[Any, bytes]] | None = None
-    """If it is a list, it gets each decoded image with its file."""
+    """An optional list that collects each decoded image together with its encoded bytes."""
 
     def run(self, work: Callable[..., _T], *arguments: Any) -> _T:
+        """Call ``work`` with this as the current image decoding context."""
         token = _taking.set(self)
         try:
             return work(*arguments)
@@ -58,6 +60,7 @@ _taking: ContextVar[Taking | None] = ContextVar("taking", default=None)
 
 
 def taking() -> Taking:
+    """Return the current image decoding context, or a default one."""
     return _taking.get() or Taking()
 
 
@@ -66,64 +69,64 @@ def settings_of(how: str | None) -> dict[str, Any]:
 
 
 def loss_warnings(losses: Mapping[str, str]) -> list[str]:
-    """The warning about ``Taking.losses``, each with a file that has it; none without them."""
+    """Return a warning about lossy RGB conversion, if any. ``losses`` maps each loss to an example file."""
     what = "; ".join(f"{loss} (first in {file})" for loss, file in sorted(losses.items()))
     advice = "For masks, depth maps and the like, give --images stored."
     return [f"Images are read as photographs, in RGB of 8 bits: {what}. {advice}"] if what else []
 
 
 def pixels_of(data: bytes) -> Any:
-    """By default the image upright and in RGB; of an animation, its first frame.
+    """Decode an image in the current mode, by default upright and in RGB. An animation yields its first frame.
 
     Raises:
-        Broken: these bytes are no whole image.
+        Broken: the data is not a complete image.
     """
-    now = taking()
-    if now.how == "bytes":
+    context = taking()
+    if context.how == "bytes":
         return bytes(data)
     pixels = _decoded(data, least=False)
-    if now.files is not None:
-        now.files.append((pixels, bytes(data)))
+    if context.files is not None:
+        context.files.append((pixels, bytes(data)))
     return pixels
 
 
 def check(data: bytes) -> None:
-    """Raise what ``pixels_of`` would. A JPEG is read to its end, but at an eighth of its size."""
+    """Raise ``Broken`` if an image cannot be decoded. For speed, a JPEG is decoded at one eighth scale."""
     _decoded(data, least=True)
 
 
 def raw_pixels_of(mode: str, width: int, height: int, data: bytes) -> NDArray[Any]:
-    """The same for pixels that are not compressed. They have no file, so ``bytes`` gives them as stored."""
+    """Convert uncompressed pixels to an array. They have no encoded file, so mode ``bytes`` acts like ``stored``."""
     _need_pillow()
     from PIL import Image
 
     _refuse_huge(width, height)
-    image, now = Image.frombytes(mode, (width, height), data), taking()
-    if now.how != "rgb":
+    image, context = Image.frombytes(mode, (width, height), data), taking()
+    if context.how != "rgb":
         return _stored(image)
-    now.losses.update(_losses(image))
+    context.losses.update(_losses(image))
     return _rgb_of(image)
 
 
 def _stored(image: Image) -> NDArray[Any]:
     pixels = np.array(image)
-    if image.mode == "1":  # pillow's truth is 255, which torch does not take for 1
+    if image.mode == "1":  # pillow stores True as 255, which torch does not treat as 1
         return np.not_equal(pixels.view(np.uint8), 0)
     return pixels.astype(pixels.dtype.newbyteorder("="), copy=False)
 
 
 def _losses(image: Image) -> list[str]:
-    """What ``_rgb_of`` does not keep."""
+    """Describe the information that converting an image to RGB loses."""
     if image.mode.startswith(("I", "F")):
         return ["16-bit, 32-bit and float values are scaled to 8 bits"]
-    found = ["the numbers of a palette become its colours"] if image.mode in ("P", "PA") else []
+    losses = ["the numbers of a palette become its colours"] if image.mode in ("P", "PA") else []
     if image.has_transparency_data and image.convert("RGBA").getchannel("A").getextrema()[0] != 255:
-        found.append("what is transparent is laid on white")
-    return found
+        losses.append("what is transparent is laid on white")
+    return losses
 
 
 def _beyond_pillow(image: Image) -> str:
-    """What an image that is not yet loaded has, and pillow's array of it would not."""
+    """Name a feature of a not yet loaded image that pillow's array would lose, or return an empty string."""
     if image.format != "MPO" and getattr(
         image, "is_animated", False
     ):  # a camera's MPO is one photo
@@ -133,7 +136,7 @@ def _beyond_pillow(image: Image) -> str:
 
 
 def _rgb_of(image: Image) -> NDArray[np.uint8]:
-    """What is transparent becomes white, as viewers show it; the colours below are often arbitrary."""
+    """Convert an image to 8-bit RGB. Transparent areas turn white, since their hidden colors are often arbitrary."""
     if image.mode.startswith(("I", "F")):
         # Pillow would clip these to 255. Integers have 16 bits, and floats lie between 0 and 1.
         scale = 255 if image.mode == "F" else 1 / 257
@@ -154,17 +157,19 @@ def _decoded(data: bytes, *, least: bool) -> NDArray[Any]:
     try:
         image = Image.open(io.BytesIO(data), formats=_known_kinds())
         _refuse_huge(*image.size)
-        now, beyond = taking(), ""
+        context, unsupported = taking(), ""
         if least:
-            beyond = _beyond_pillow(image)
+            unsupported = _beyond_pillow(image)
             image.draft(None, (1, 1))
-        if beyond and now.how == "stored":
-            raise Broken(f"the image has {beyond}, which only --images bytes keeps")
+        if unsupported and context.how == "stored":
+            raise Broken(f"the image has {unsupported}, which only --images bytes keeps")
         image.load()
-        if now.how != "rgb":
+        if context.how != "rgb":
             return _stored(image)
         if least:
-            now.losses.update(_losses(image), [f"{beyond} are not kept"] if beyond else [])
+            context.losses.update(
+                _losses(image), [f"{unsupported} are not kept"] if unsupported else []
+            )
         return _rgb_of(_upright(image))
     except UnidentifiedImageError:
         raise Broken("it is no image of a known kind" if data else "the image is empty") from None

@@ -1,7 +1,7 @@
-"""The samples of a chunk as a dataset's columns, casts and filter leave them. Pure.
+"""Applies a dataset's column selection, casts and filter while decoding a chunk.
 
-The index counts the samples that are kept, and does not list them. For each chunk that has others too, the file's note says
-how many it has in all, and a reader finds the kept ones again.
+The index counts the retained samples but does not list them. For each partly retained chunk, the file's note stores the
+total row count, and the reader evaluates the filter again.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from distroml.runtime.datasets.queries.casts import Lossy
 from distroml.runtime.datasets.queries.query import SETTING, Query, keys_of
 
 THINNED_ROW: Final = np.dtype([("offset", "<i8"), ("rows", "<i8"), ("has_broken", "?")])
-"""A chunk of which not all ``rows`` are kept. ``has_broken``: a cast fails for some."""
+"""The record of a partly retained chunk: its offset, total row count, and whether a cast fails for any row."""
 
 
 class Noted(Struct, frozen=True, omit_defaults=True):
-    """What a file's note says of the query."""
+    """The results of applying the query to one file, as stored in the file's note."""
 
     thinned: bytes = b""
     hints: dict[str, filters.Hint] = {}
     filtered_out: int = 0
     lacking: dict[str, str] = {}
-    """The names that none of its samples has, each with advice."""
+    """The queried fields that no sample in the file has, each with a suggestion for the user."""
 
 
 def noted_in(note: Mapping[str, object]) -> Noted:
@@ -48,14 +48,15 @@ def noted_in(note: Mapping[str, object]) -> Noted:
 def judge_of(
     query: Query, hints: Mapping[str, filters.Hint], *, tries_casts: bool
 ) -> Callable[[Sample], bool]:
-    """Whether a sample is kept. It raises ``Lossy`` and ``Mismatch``.
+    """Build a predicate that casts a sample in place and returns whether the filter retains it.
 
-    The filter sees its fields as they are cast. Other casts concern only the samples that it keeps.
+    The filter sees its fields after their casts. With ``tries_casts``, the other casts are then applied to retained
+    samples. The predicate may raise ``Lossy`` and ``Mismatch``.
     """
     holds = filters.condition(query.tree, hints) if query.tree else lambda sample: True
     first = query.casts_within(query.filtered)
     before = query.casting(first)
-    after = query.casting(one for one in query.changes if tries_casts and one not in first)
+    after = query.casting(name for name in query.changes if tries_casts and name not in first)
 
     def is_kept(sample: Sample) -> bool:
         before(sample)
@@ -68,35 +69,39 @@ def judge_of(
 
 
 def to_judge(format: Format, chunk: Chunk, fields: frozenset[str]) -> tuple[Rows, Rows]:
-    """The rows of a chunk as its format gives them, and with the values of their folders. Ask within ``undecoded``."""
+    """Decode a chunk's ``fields`` for filtering, and return the rows without and with partition values.
+
+    Access the rows within ``undecoded()``, so that images are not decoded.
+    """
     rows = format.decode(replace(chunk, wanted=fields, is_judged=True, keeper=Keeper()))
     return rows, partitions.added(rows, format.name, chunk)
 
 
 def undecoded() -> pictures.Taking:
+    """Return an image decoding context that leaves images as bytes."""
     return pictures.Taking("bytes")
 
 
 def decode(query: Query, format: Format, chunk: Chunk) -> Rows:
-    """In the place of ``format.decode``."""
+    """Decode a chunk like ``format.decode``, then apply the query's filter, casts and column selection."""
     noted = noted_in(chunk.note)
-    note = {key: one for key, one in chunk.note.items() if key != SETTING}
+    note = {key: value for key, value in chunk.note.items() if key != SETTING}
     thinned = np.frombuffer(noted.thinned, THINNED_ROW)
     at = bisect_left(thinned["offset"], chunk.offset)
-    found = [one for one in thinned[at : at + 1].tolist() if one[0] == chunk.offset]
-    _, count, has_broken = found[0] if found else (0, chunk.rows, False)
+    entries = [entry for entry in thinned[at : at + 1].tolist() if entry[0] == chunk.offset]
+    _, count, has_broken = entries[0] if entries else (0, chunk.rows, False)
     whole = replace(chunk, rows=count, note=note)
-    kept = undecoded().run(_kept, query, noted, format, whole, has_broken) if found else None
-    if kept is not None and len(kept) != chunk.rows:
+    kept_rows = undecoded().run(_kept, query, noted, format, whole, has_broken) if entries else None
+    if kept_rows is not None and len(kept_rows) != chunk.rows:
         raise InvalidDataset(
-            f"The filter keeps {len(kept):,} samples in a chunk of {chunk.file}, and its index says {chunk.rows:,}. "
+            f"The filter keeps {len(kept_rows):,} samples in a chunk of {chunk.file}, and its index says {chunk.rows:,}. "
             "Register the files again."
         )
     rows = partitions.added(format.decode(replace(whole, wanted=query.chosen)), format.name, chunk)
     cast, columns = query.casting(query.casts_within(query.columns)), query.columns
 
     def get(row: int) -> Sample:
-        cast(sample := rows[row if kept is None else kept[row]])
+        cast(sample := rows[row if kept_rows is None else kept_rows[row]])
         return {name: paths.value_at(sample, name) for name in columns} if columns else sample
 
     return View(rows, get)
@@ -105,11 +110,11 @@ def decode(query: Query, format: Format, chunk: Chunk) -> Rows:
 def _kept(query: Query, noted: Noted, format: Format, chunk: Chunk, has_broken: bool) -> array[int]:
     is_kept = judge_of(query, noted.hints, tries_casts=has_broken)
     _, rows = to_judge(format, chunk, query.judged if has_broken else keys_of(query.filtered))
-    kept = array("q")
+    kept_rows = array("q")
     for row in range(chunk.rows):
         try:
             if is_kept(rows[row]):
-                kept.append(row)
+                kept_rows.append(row)
         except Lossy:
             continue
-    return kept
+    return kept_rows

@@ -1,6 +1,6 @@
-"""What ``prepare`` writes where JSON Lines would change the samples: each as MessagePack, behind its length.
+"""The length-prefixed MessagePack format that ``prepare`` writes when JSON Lines would alter the samples.
 
-Arrays keep their type and shape, and images are the files that they were. Nothing is pickled.
+Arrays keep their dtype and shape, and images keep their original encoding. Nothing is pickled.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from distroml.runtime.datasets.schema.value_types import NULL, Seen, ValueType, 
 
 MAGIC: Final = b"DistroML samples 1\n"
 FIELDS: Final = "fields"
-"""The setting with the fields of samples that no transform has changed."""
+"""The setting that holds the source dataset's fields, if no transform has changed the samples."""
 
 _LENGTH: Final = struct.Struct("<Q")
 _ARRAY, _IMAGE = 1, 2
@@ -42,7 +42,10 @@ _TYPES: Final = {_ARRAY: "array", _IMAGE: "image"}
 
 
 def record_of(sample: Sample, file_of: Callable[[Any], bytes | None]) -> bytes:
-    """``file_of`` gives the image file that an array was decoded from. Raises as msgspec's encoder does."""
+    """Serialize a sample as a length-prefixed record. Errors from msgspec's encoder propagate.
+
+    ``file_of`` returns the encoded image that an array was decoded from, or None.
+    """
 
     def extension(value: Any) -> Any:
         if (file := file_of(value)) is not None:
@@ -92,12 +95,12 @@ class Samples:
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        others = {key: one for key, one in settings.items() if key != FIELDS}
+        others = {key: value for key, value in settings.items() if key != FIELDS}
         if FIELDS in settings:
             return msgspec.convert(settings[FIELDS], tuple[Field, ...]), others
         types: dict[str, ValueType] = {}
-        for one in (one for found in fields for one in found):
-            types[one.name] = joined(types.get(one.name, NULL), one.detail or NULL)
+        for field in (field for schema in fields for field in schema):
+            types[field.name] = joined(types.get(field.name, NULL), field.detail or NULL)
         return _fields(types), others
 
     def decode(self, chunk: Chunk) -> Rows:
@@ -138,7 +141,7 @@ def _walk(stream: BinaryIO, finds_types: bool, tally: Tally, size_bytes: int) ->
         if end - tape.start >= tally.chunk_bytes or end == size_bytes:
             tape.cut(end, tally)
     tally.found.fields = _fields(
-        {name: joined(types.get(name, NULL), one.value_type()) for name, one in plain.items()}
+        {name: joined(types.get(name, NULL), seen.value_type()) for name, seen in plain.items()}
     )
 
 
@@ -150,7 +153,7 @@ def _undecoded(record: bytes) -> dict[Any, Any]:
 
 
 def _fields(types: dict[str, ValueType]) -> tuple[Field, ...]:
-    return tuple(Field(name, str(one), one) for name, one in types.items())
+    return tuple(Field(name, str(value_type), value_type) for name, value_type in types.items())
 
 
 FORMAT: Format = Samples()

@@ -1,4 +1,4 @@
-"""Which files hold the samples in a folder that Hugging Face's ``save_to_disk`` wrote, or in its cache. Pure."""
+"""Finds the data files in a folder written by Hugging Face's ``save_to_disk``, or in its dataset cache."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from distroml.runtime.datasets.formats.splits import refuse_several
 
 _STATE, _INFO, _SPLITS = "state.json", "dataset_info.json", "dataset_dict.json"
 _CACHE = re.compile(r"cache-[0-9a-f]+(?:_\d+_of_\d+)?\.arrow")
-"""What ``map``, ``filter`` and ``shuffle`` leave beside the data."""
+"""Matches the cache files that ``map``, ``filter`` and ``shuffle`` leave beside the data."""
 
 
 class _DataFile(Struct, frozen=True):
@@ -32,14 +32,16 @@ class _Splits(Struct, frozen=True):
 
 
 def data_files(names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing) -> list[str]:
-    """Of Arrow files and Hugging Face's descriptions among them, the former that are samples."""
+    """Select the Arrow files that hold samples, using the Hugging Face manifests among ``names``."""
     by_folder: dict[str, list[str]] = {}
     for name in without(names, _STATE, _INFO, _SPLITS):
         by_folder.setdefault(posixpath.dirname(name), []).append(name)
     for name in (name for name in names if posixpath.basename(name) == _SPLITS):
         splits = side_file(read, name, _Splits).splits
         folders = {split: posixpath.join(posixpath.dirname(name), split) for split in splits}
-        refuse_several({one: f"{at}/" for one, at in folders.items() if at in by_folder}, parsing)
+        refuse_several(
+            {split: f"{at}/" for split, at in folders.items() if at in by_folder}, parsing
+        )
     present, chosen = set(names), []
     for folder, files in by_folder.items():
         state = posixpath.join(folder, _STATE)
@@ -56,18 +58,18 @@ def data_files(names: Sequence[str], read: Callable[[str], bytes], parsing: Pars
 def splits_of(
     names: Sequence[str], listed: Sequence[str], read: Callable[[str], bytes]
 ) -> dict[str, list[str]]:
-    """Those of ``names`` in each split of the saved ``DatasetDict``s among all files that are ``listed``."""
+    """Group ``names`` by split, according to the saved ``DatasetDict`` manifests among the ``listed`` files."""
     split_of = {
         posixpath.join(posixpath.dirname(name), split): split
         for name in listed
         if posixpath.basename(name) == _SPLITS
         for split in side_file(read, name, _Splits).splits
     }
-    found: dict[str, list[str]] = {}
+    by_split: dict[str, list[str]] = {}
     for name in names:
         if split := split_of.get(posixpath.dirname(name)):
-            found.setdefault(split, []).append(name)
-    return found
+            by_split.setdefault(split, []).append(name)
+    return by_split
 
 
 def _listed(name: str, read: Callable[[str], bytes]) -> list[str] | None:
@@ -79,7 +81,7 @@ def _listed(name: str, read: Callable[[str], bytes]) -> list[str] | None:
         )
     if state.files is None:
         return None
-    return [posixpath.join(posixpath.dirname(name), one.filename) for one in state.files]
+    return [posixpath.join(posixpath.dirname(name), file.filename) for file in state.files]
 
 
 def _those_present(state: str, listed: list[str], present: set[str], parsing: Parsing) -> list[str]:

@@ -1,4 +1,4 @@
-"""A table of pyarrow within a reader's budget: beyond it, it is mapped from a temporary file."""
+"""Spills a pyarrow table to a memory-mapped temporary file when it exceeds the reader's memory budget."""
 
 from __future__ import annotations
 
@@ -16,21 +16,24 @@ _OPTIONS = pa.ipc.IpcWriteOptions(use_threads=False, allow_64bit=True)
 
 
 class Kept(NamedTuple):
+    """A table, and the region of a temporary file that backs it if it was spilled."""
+
     table: pa.Table
     spilled: Spilled | None = None
     address: int = 0
-    """Where that is mapped."""
+    """The memory address at which ``spilled`` is mapped."""
 
     def file_of(self, buffer: pa.Buffer) -> Spilled | None:
         return self.spilled and self.spilled.part(buffer.address - self.address, buffer.size)
 
 
 def kept_table(table: pa.Table, chunk: Chunk) -> Kept:
+    """Keep a decoded table in memory if the chunk's budget allows, and otherwise spill it."""
     keeper, size_bytes = chunk.keeper, table.get_total_buffer_size()
     is_as_stored = not keeper.unpacked_bytes and size_bytes <= len(chunk.data) + len(chunk.shared)
     if is_as_stored or keeper.stays(size_bytes):
         return Kept(table)
-    batches = batches_of(table)  # if they were joined later, they would be in memory again
+    batches = batches_of(table)  # combining them later would copy them back into memory
 
     def write_to(sink: Any) -> None:
         with pa.ipc.new_stream(sink, table.schema, options=_OPTIONS) as writer:
@@ -50,12 +53,12 @@ def kept_table(table: pa.Table, chunk: Chunk) -> Kept:
 
 
 def _with_thin_columns(mapped: pa.Table) -> pa.Table:
-    """Copies into memory as much of the smallest columns as one access to a mapped one would page in."""
+    """Copy the smallest columns into memory, up to the size that one access to a mapped column would page in."""
     columns, left_bytes = mapped.columns, WRITE_BYTES
     sizes = [column.get_total_buffer_size() for column in columns]
     for at in sorted(range(len(columns)), key=sizes.__getitem__):
         if (left_bytes := left_bytes - sizes[at]) < 0:
             break
-        copies = [one.copy_to(pa.default_cpu_memory_manager()) for one in columns[at].chunks]
+        copies = [chunk.copy_to(pa.default_cpu_memory_manager()) for chunk in columns[at].chunks]
         columns[at] = pa.chunked_array(copies, columns[at].type)
     return pa.Table.from_arrays(columns, schema=mapped.schema)

@@ -1,7 +1,7 @@
-"""Where unpacked chunks are kept: in memory up to a reader's budget, and beyond it in temporary files.
+"""Holds decompressed chunks in memory up to a reader's budget, and spills the rest to temporary files.
 
-The order fixes the working set of chunks, by their stored sizes, and cannot change. So only where they are kept can.
-The files have no names: they go with their last chunk, or with the process.
+The sample order determines the working set from the chunks' stored sizes and cannot change, so spilling is the only way
+to bound memory. The files are unlinked, and disappear with their last chunk or with the process.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import Final, Protocol
 from distroml.runtime.datasets.spooling import WRITE_BYTES
 
 SEGMENT_BYTES = 256 * 1024**2
-"""Chunks share files of this size, so that thousands need few descriptors."""
+"""The size of a temporary file. Chunks share files, so that thousands of them need few descriptors."""
 LARGE_BYTES = 16 * 1024**2
 LARGE_PARTS = 4
-"""Large chunks stay only while no more than this part of the budget is used: unpacking the next ones takes memory too."""
+"""The divisor of the budget that applies to large chunks, which leaves room to decompress the next ones."""
 MAPPED_BYTES = 64 * 1024**2
-"""Pages of mapped files are released to the kernel's cache when the process has gained so many."""
+"""The growth in resident file pages after which mapped pages are released to the kernel's page cache."""
 
 _ALIGNMENT: Final = 64
 
@@ -32,7 +32,7 @@ Write = Callable[[bytes], None]
 
 
 class Sliced(Protocol):
-    """Bytes, wherever they are."""
+    """Sliceable bytes, in memory or in a temporary file."""
 
     def __getitem__(self, part: slice, /) -> bytes: ...
 
@@ -48,7 +48,7 @@ class _Segment:
 
 
 class Spilled:
-    """A part of a temporary file."""
+    """A region of a temporary file."""
 
     def __init__(self, segment: _Segment, offset: int, size_bytes: int) -> None:
         self._segment, self._offset, self._size_bytes = segment, offset, size_bytes
@@ -68,7 +68,7 @@ class Spilled:
         return os.pread(self._segment.descriptor, max(0, end - begin), self._offset + begin)
 
     def part(self, offset: int, size_bytes: int) -> Spilled | None:
-        """None if that is not within this one."""
+        """Return a subregion, or None if the range is not within this region."""
         is_within = 0 <= offset <= self._size_bytes - size_bytes
         return Spilled(self._segment, self._offset + offset, size_bytes) if is_within else None
 
@@ -77,7 +77,7 @@ class Spilled:
 
 
 class Budget:
-    """Of one reader. Thread-safe, but not across a fork."""
+    """One reader's memory budget for decompressed chunks. Thread-safe, but not fork-safe."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
@@ -96,7 +96,7 @@ class Budget:
         return keeper
 
     def take(self, keeper: Keeper, size_bytes: int, *, is_large: bool) -> bool:
-        """Whether so many more bytes may stay in memory. They count as long as ``keeper`` lives."""
+        """Try to reserve memory for as long as ``keeper`` lives, and return whether that succeeded."""
         limit_bytes = self._limit_bytes // (LARGE_PARTS if is_large else 1)
         with self._lock:
             if self._has_disk and sum(self._taken.copy().values()) + size_bytes > limit_bytes:
@@ -105,7 +105,10 @@ class Budget:
             return True
 
     def spill(self, size_bytes: int, fill: Callable[[Write], None]) -> Spilled | None:
-        """What ``fill`` writes, in a file; None if that fails. Memory may yet suffice, so reading continues."""
+        """Let ``fill`` write to a new region of a temporary file, and return the region.
+
+        If writing fails, warn, stop enforcing the budget and return None, since memory may still suffice.
+        """
         try:
             spilled = self._reserved(size_bytes)
             fill(spilled.write)
@@ -120,7 +123,7 @@ class Budget:
         return spilled
 
     def trim(self) -> None:
-        """Call it now and then, such as between batches."""
+        """Release mapped pages if too many have become resident. Call this periodically, such as between batches."""
         if self._segment and _file_pages_bytes() > self._trimmed_bytes + MAPPED_BYTES:
             with self._lock:
                 for mapped in self._maps:
@@ -139,14 +142,15 @@ class Budget:
 
 
 class Keeper:
-    """Places what one chunk unpacks to. Without a budget all stays in memory."""
+    """Stores one chunk's decompressed data in memory or spills it. Without a budget, nothing is spilled."""
 
     def __init__(self, budget: Budget | None = None) -> None:
         self._budget = budget
         self.unpacked_bytes = 0
-        """Of a file that is compressed as a whole; 0 for others."""
+        """The decompressed size of the chunk's file if it is compressed as a whole, and otherwise 0."""
 
     def stays(self, size_bytes: int) -> bool:
+        """Try to reserve ``size_bytes`` of the budget, and return whether the data may stay in memory."""
         is_large = max(size_bytes, self.unpacked_bytes) > LARGE_BYTES
         return self._budget is None or self._budget.take(self, size_bytes, is_large=is_large)
 
@@ -154,18 +158,21 @@ class Keeper:
         return self._budget.spill(size_bytes, fill) if self._budget else None
 
     def kept(self, data: bytes) -> Sliced:
-        """For the bytes from which a format cuts its samples. Those of plain files are as large as the order expects."""
+        """Return ``data``, or a spilled copy if it exceeds the budget.
+
+        Data from uncompressed files is never spilled, because the sample order already accounts for its size.
+        """
         if not self.unpacked_bytes or self.stays(len(data)):
             return data
         return self.spill(len(data), lambda write: write(data)) or data
 
     def mapped(self, data: bytes) -> bytes | memoryview:
-        """The same for a format that needs a buffer."""
-        return kept.mapped() if isinstance(kept := self.kept(data), Spilled) else data
+        """Return ``data``, or a memory-mapped copy if it exceeds the budget, for formats that need a buffer."""
+        return stored.mapped() if isinstance(stored := self.kept(data), Spilled) else data
 
 
 def _file_pages_bytes() -> int:
-    """Of this process; 0 where the system does not say."""
+    """Return the size of this process's resident file-backed pages, or 0 if the system does not report it."""
     with contextlib.suppress(OSError), open("/proc/self/statm", "rb") as file:
         return int(file.read().split()[2]) * mmap.PAGESIZE
     return 0

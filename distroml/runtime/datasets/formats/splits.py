@@ -1,4 +1,4 @@
-"""Training and test data side by side, which must never become one dataset by accident. Pure."""
+"""Prevents training and test files from being registered as one dataset by accident."""
 
 from __future__ import annotations
 
@@ -17,35 +17,38 @@ _JOINED_WORD = re.compile(
 
 
 def is_split(folder: str) -> bool:
-    """Whether a name is that of a split and nothing else: ``val2017`` is, ``test_tube`` is not."""
+    """Return whether a folder name is purely a split name: ``val2017`` is, but ``test_tube`` is not."""
     return _SPLIT_NAME.fullmatch(folder) is not None
 
 
 def word_of(name: str) -> str:
-    """The split that a path names with one of the usual words; empty if none."""
+    """Return the last split word in a path, such as ``train`` or ``val``, or an empty string."""
     return "".join(_SPLIT_WORD.findall(name)[-1:]).lower()
 
 
 def joined_word_of(name: str) -> str:
-    """The same for names such as ``trainset`` and ``TestData``."""
+    """Return the split word in a compound name such as ``trainset`` or ``TestData``, or an empty string."""
     return "".join(_JOINED_WORD.findall(name)[-1:]).lower()
 
 
 def refuse_mixed_splits(names: Iterable[str], parsing: Parsing) -> int:
-    """Refuse files whose paths name different splits, unless ``split`` or ``include`` asks for them. Returns how many there are."""
+    """Return the number of splits that the paths name.
+
+    Raises ``InvalidDataset`` if there are several, unless ``split`` or ``include`` requests them.
+    """
     patterns: dict[str, str] = {}
     for name in names:
         # The last word decides: train_test_data/val/0.tar is for validation.
-        for found in list(_SPLIT_WORD.finditer(name))[-1:]:
-            folder, slash, _ = name[found.end() :].partition("/")
-            pattern = name[: found.end()] + (f"{folder}/" if slash else "*")
-            patterns.setdefault(found[0].lower(), pattern)
+        for match in list(_SPLIT_WORD.finditer(name))[-1:]:
+            folder, slash, _ = name[match.end() :].partition("/")
+            pattern = name[: match.end()] + (f"{folder}/" if slash else "*")
+            patterns.setdefault(match[0].lower(), pattern)
     refuse_several(patterns, parsing)
     return len(patterns)
 
 
 def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
-    """The same for splits that are known by name, each with the pattern that picks its files."""
+    """Raise ``InvalidDataset`` for several unrequested splits. ``patterns`` maps each split to its file pattern."""
     if len(patterns) < 2 or all_named(patterns, parsing):
         return
     splits = sorted(patterns, key=lambda split: (not split.startswith("train"), split))
@@ -59,7 +62,8 @@ def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
 
 
 def all_named(splits: Collection[str], parsing: Parsing) -> bool:
+    """Return whether the user explicitly requested all of ``splits``."""
     if parsing.split is not None:  # a card may put train.csv and dev.csv into one split
         return True
-    asked = " ".join(parsing.include).lower()
-    return all(split.lower() in asked for split in splits)
+    included = " ".join(parsing.include).lower()
+    return all(split.lower() in included for split in splits)

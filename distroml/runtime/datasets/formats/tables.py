@@ -1,4 +1,4 @@
-"""What Parquet and Arrow have in common: checking and reading the rows of a chunk. Pure."""
+"""Common code for Parquet and Arrow: validating and reading the rows of a chunk."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def rows_of(table: pa.Table, chunk: Chunk) -> Rows:
 
 
 def count(table: pa.Table, tally: Tally) -> None:
-    """Count the rows of a chunk as good or broken, so that training meets no broken one."""
+    """Decode every row and record it in ``tally`` as valid or invalid, so that training meets no invalid row."""
     try:
         tally.check_has(table.schema.names)
         table = _only(table, tally.wanted)
@@ -49,7 +49,7 @@ def count(table: pa.Table, tally: Tally) -> None:
 
 
 def fields_in_footer(tail: bytes) -> tuple[Field, ...]:
-    """Of a Parquet file that ends so; none if it has no rows, or its footer is not all there."""
+    """Return a Parquet file's fields from its last bytes, or none if it is empty or the footer is incomplete."""
     import pyarrow.parquet as pq  # reading Arrow does not need it
 
     try:
@@ -60,7 +60,7 @@ def fields_in_footer(tail: bytes) -> tuple[Field, ...]:
 
 
 def fields_in_head(head: bytes) -> tuple[Field, ...]:
-    """Of an Arrow file that begins so; none if it has no rows, or its schema is not all there."""
+    """Return an Arrow file's fields from its first bytes, or none if it is empty or the schema is incomplete."""
     try:
         reader = pa.ipc.open_stream(head.removeprefix(b"ARROW1\0\0"))
         is_whole = len(head) < HEAD_BYTES
@@ -86,20 +86,20 @@ def _row_sizes(batch: pa.RecordBatch) -> list[int]:
 
 
 def _sizes(column: pa.Array) -> NDArray[np.int64]:
-    """About how many bytes each value has."""
-    kind = column.type
-    if isinstance(kind, pa.BaseExtensionType):
+    """Estimate the size in bytes of each value in a column."""
+    data_type = column.type
+    if isinstance(data_type, pa.BaseExtensionType):
         return _sizes(column.storage)
-    if types.is_dictionary(kind) and len(column.dictionary):
+    if types.is_dictionary(data_type) and len(column.dictionary):
         return _sizes(column.dictionary).take(columns.numbers_of(column.indices), mode="clip")
-    if types.is_struct(kind):
+    if types.is_struct(data_type):
         return sum(map(_sizes, column.flatten()), np.zeros(len(column), np.int64))
-    if columns.is_list(kind):
+    if columns.is_list(data_type):
         bounds = columns.list_bounds(column)
         if types.is_primitive(inner := column.values.type) and not types.is_null(inner):
             return np.diff(bounds) * max(int(inner.bit_width) // 8, 1)
         return np.diff(np.append(0, np.cumsum(_sizes(column.values)))[bounds])
-    if columns.is_text(kind) or columns.is_bytes(kind):
+    if columns.is_text(data_type) or columns.is_bytes(data_type):
         from pyarrow import compute  # takes a tenth of a second, and reading does not need it
 
         lengths = compute.binary_length(columns.without_views(column)).fill_null(0)

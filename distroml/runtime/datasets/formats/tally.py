@@ -1,7 +1,7 @@
-"""The bookkeeping of binary formats: what a scan has found, and which samples of a chunk were left out. Pure.
+"""Bookkeeping for scans of binary formats: chunk boundaries, sample sizes and skipped samples.
 
-In these formats a chunk's ``detail`` is the number of its first sample in the file, broken ones counted, and the note
-``left_out`` has the numbers of the broken ones.
+In these formats, a chunk's ``detail`` is the position of its first sample in the file, counting invalid samples. The
+note ``left_out`` lists the positions of the invalid samples.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ MAX_REASON_CHARACTERS = 300
 
 
 class Broken(ValueError):
-    """A file or a sample cannot be read. The message follows its name, such as "it ends too early"."""
+    """Raised when a file or sample is unreadable. The message is a clause to follow its name, like "it is cut off"."""
 
 
 class Tally:
-    """Collects the chunks, the largest samples and the broken ones of one file."""
+    """Accumulates the chunks, largest samples and invalid samples of one file during a scan."""
 
     def __init__(self, name: str, parsing: Parsing) -> None:
         self.found = Scanned()
         self.chunk_bytes = parsing.chunk_bytes
         self._name, self._parsing = name, parsing
         self._longest: list[tuple[int, int]] = []
-        """A heap, with negated numbers: among equals the first stay."""
+        """A heap of (size, negated sample number), so that the earliest samples win ties."""
         self._first = 0
         self._kept = self._kept_before = 0
         self._query = query = query_of(parsing)
         self.wanted = query.needed if query else None
-        """The fields that are read; None: all. The others are not checked."""
+        """The fields to read and validate, or None for all."""
         self._keeps_sizes = bool(query and query.judged)
 
     def check_has(self, columns: Sequence[str]) -> None:
@@ -55,11 +55,11 @@ class Tally:
 
     @property
     def seen(self) -> int:
-        """How many samples there were so far, broken ones too."""
+        """The number of samples seen so far, including invalid ones."""
         return self._kept + self.found.skipped
 
     def keep(self, sizes_bytes: Iterable[int]) -> None:
-        """Count the next samples as good."""
+        """Record the next samples, which have the given sizes, as valid."""
         if self._keeps_sizes:
             self.found.sizes.extend(sizes_bytes := list(sizes_bytes))
         longest = self._longest
@@ -71,22 +71,24 @@ class Tally:
             self._kept += 1
 
     def keep_alike(self, count: int, size_bytes: int) -> None:
+        """Record ``count`` valid samples of equal size."""
         listed = count if self._keeps_sizes else min(count, MAX_LONGEST)
         self.keep([size_bytes] * listed)
         self._kept += count - listed
 
     def reject(self, reason: object) -> None:
-        """Count the next sample as broken."""
+        """Record the next sample as invalid, or raise ``BrokenSample`` if errors are not to be skipped."""
         self.found.note.setdefault("left_out", []).append(self.seen)
         self.found.leave_out(self._name, self.seen + 1, _short(reason), self._parsing, "sample")
 
     def cut(self, offset: int, data: bytes) -> None:
-        """These bytes hold the samples that were counted since the last cut."""
+        """Record ``data`` as the chunk that holds the samples counted since the last cut."""
         if rows := self._kept - self._kept_before:
             self.found.cuts.append(Cut(offset, len(data), rows, hash_of(data), self._first))
         self._first, self._kept_before = self.seen, self._kept
 
     def share(self, offset: int, data: bytes) -> None:
+        """Record ``data`` as the section that all chunks of the file need for decoding."""
         self.found.shared = Cut(offset, len(data), 0, hash_of(data))
 
     def finished(self) -> Scanned:
@@ -95,7 +97,7 @@ class Tally:
 
 
 class Tape:
-    """Reads a stream once from front to back, and keeps what was read since the last cut."""
+    """Reads a stream once from front to back, buffering everything since the last cut."""
 
     def __init__(self, stream: BinaryIO, size_bytes: int) -> None:
         self._stream, self._size_bytes = stream, size_bytes
@@ -119,7 +121,7 @@ class Tape:
 def scan_with(
     walk: Callable[[Tally, int], None], name: str, stream: BinaryIO, parsing: Parsing
 ) -> Scanned:
-    """What ``walk`` finds, which is given the file's size, and raises ``Broken`` about the file as a whole."""
+    """Scan a file by calling ``walk`` with a new tally and the file size, converting ``Broken`` to ``BrokenFile``."""
     size_bytes = stream.seek(0, 2)
     tally = Tally(name, parsing)
     try:
@@ -138,25 +140,25 @@ def read_exactly(stream: BinaryIO, offset: int, length: int) -> bytes:
 
 
 def without_left_out(rows: Rows, chunk: Chunk) -> Rows:
-    """Of all samples in a chunk's bytes, those that were registered."""
+    """Wrap a chunk's rows to hide the samples that were skipped as invalid at registration."""
     if not chunk.note.get("left_out"):
         return rows
-    kept = kept_rows(chunk)
-    return View(rows, lambda row: rows[kept[row]])
+    positions = kept_rows(chunk)
+    return View(rows, lambda row: rows[positions[row]])
 
 
 def kept_rows(chunk: Chunk) -> list[int]:
-    """Their places among all."""
+    """Return the positions of the valid samples among all samples in a chunk."""
     left_out = chunk.note.get("left_out", [])
-    at, kept = bisect_left(left_out, chunk.detail), list[int]()
+    at, positions = bisect_left(left_out, chunk.detail), list[int]()
     for row in itertools.count():
-        if len(kept) == chunk.rows:
+        if len(positions) == chunk.rows:
             break
         if at < len(left_out) and left_out[at] == chunk.detail + row:
             at += 1
         else:
-            kept.append(row)
-    return kept
+            positions.append(row)
+    return positions
 
 
 def _short(reason: object) -> str:

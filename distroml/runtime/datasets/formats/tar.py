@@ -1,4 +1,4 @@
-"""The members of a tar archive: ustar, GNU's long names and large sizes, and pax. Pure.
+"""A fast parser for tar archives: ustar, GNU long names and large sizes, and pax.
 
 The standard library's ``tarfile`` takes some 30 µs for a member, several times what a whole sample may cost.
 """
@@ -19,7 +19,7 @@ FILE: Final = b"0"
 LINKS: Final = (b"1", b"2")
 SPARSE: Final = b"S"
 END: Final = b"end"
-"""The kind of a block of zeros. More members follow it where archives were joined by ``cat``."""
+"""The member type reported for a block of zeros. More members can follow if archives were concatenated."""
 MAX_EXTENSION_BYTES = 2**20
 """Limit on a long name, or on the pax records of one member."""
 
@@ -38,11 +38,11 @@ _EXTENSIONS = (b"x", b"X", b"L", b"K", b"g")
 _ZEROS = bytes(BLOCK)
 
 Member = tuple[bytes, bytes, int, int]
-"""Kind, name, where its contents begin, and their size."""
+"""A member's type, name, content offset and content size."""
 
 
 def is_header(block: bytes) -> bool:
-    """Whether the checksum is right."""
+    """Return whether a block has a valid tar header checksum."""
     try:
         return int(block[148:156].strip(b" \0"), 8) == sum(block[:148]) + 256 + sum(block[156:])
     except ValueError:
@@ -50,7 +50,7 @@ def is_header(block: bytes) -> bool:
 
 
 def members(read: Callable[[int, int], bytes], end: int, *, checks: bool) -> Iterator[Member]:
-    """The members up to the offset ``end``; ``read`` gives the bytes between two offsets, which only ever rise."""
+    """Yield the members up to offset ``end``. ``read(start, stop)`` is called with increasing offsets only."""
     at = 0
     extended: dict[bytes, bytes] = {}
     while at < end:
@@ -80,17 +80,17 @@ def members(read: Callable[[int, int], bytes], end: int, *, checks: bool) -> Ite
 
 
 def checked_members(data: bytes) -> Iterator[Member]:
-    """The members in bytes that ``members`` has gone through before."""
+    """Iterate over the members in data that ``members`` has already validated, skipping checksums."""
     return _plain_members(data) or members(lambda a, b: data[a:b], len(data), checks=False)
 
 
 def _plain_members(data: bytes) -> Iterator[Member] | None:
-    """All headers at once, which is five times as fast. None unless these are only files with short names."""
+    """Parse all headers at once with numpy, five times faster. Return None unless all are files with short names."""
     blocks = np.frombuffer(data, _BLOCK_FIELDS, len(data) // BLOCK)
     places = np.flatnonzero(blocks["magic"] == b"ustar")
     digits = blocks["size"][places] - np.uint8(ord("0"))
     sizes = digits @ _OCTAL
-    # A member's contents may look like a header too; then this is no chain from the first block to the last.
+    # A member's contents can look like a header. The headers then do not chain from the first block to the last.
     ends = places + 1 + -(-sizes // BLOCK)
     if not (
         np.array_equal(np.append(0, ends), np.append(places, len(blocks)))
@@ -130,7 +130,7 @@ def _number(digits: bytes, base: int) -> int:
 def _extension(
     kind: bytes, size: int, at: int, read: Callable[[int, int], bytes]
 ) -> dict[bytes, bytes]:
-    """What a header of this kind says about the next member."""
+    """Parse a GNU or pax extension header into attributes of the next member."""
     if size > MAX_EXTENSION_BYTES:
         raise Broken(f"the header at byte {at - BLOCK:,} has {size:,} bytes")
     if kind in (b"K", b"g"):

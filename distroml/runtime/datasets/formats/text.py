@@ -29,7 +29,7 @@ from distroml.runtime.datasets.formats.splits import is_split, refuse_mixed_spli
 from distroml.runtime.datasets.index import Field
 
 MAX_PASSAGE_BYTES = 2**28
-"""Of a paragraph or a document."""
+"""The maximum size of a paragraph or document."""
 
 _FIELDS: Final = (Field("text", "string"),)
 _PROBE_LINES: Final = 20
@@ -44,14 +44,14 @@ class _Lines(Records):
 
 
 class _Passages(Records):
-    """Paragraphs or a document. All their lines end with LF, as when Python reads a file."""
+    """A chunk's paragraphs or single document, with line endings normalized to LF as in Python's text mode."""
 
     def __init__(self, chunk: Chunk) -> None:
         lines = kept_lines(chunk)
         self._is_split = chunk.note["sample_by"] == "paragraph"
         borders = _borders(lines, is_split=self._is_split, at_end=True)
         passages = (b"".join(lines[first:end]) for first, end in pairwise(borders))
-        super().__init__(chunk, [one for one in passages if one.strip(BLANK)])
+        super().__init__(chunk, [passage for passage in passages if passage.strip(BLANK)])
 
     def __getitem__(self, row: int, /) -> Sample:
         text = self.data[self.borders[row] : self.borders[row + 1]].decode().rstrip("\x1a")
@@ -68,9 +68,9 @@ class Text(LineFormat):
     ) -> Selection:
         if parsing.sample_by != "document" or len(names) <= _FEW_DOCUMENTS:
             return super().select(names, read, parsing)
-        # Among many documents, some are about training and testing. Only folders name splits there.
+        # With many documents, some file names will mention training or testing, so only folders count as splits.
         folders = {name.rpartition("/")[0] for name in names}
-        named = (f"{one}/" for one in folders if any(map(is_split, one.split("/"))))
+        named = (f"{folder}/" for folder in folders if any(map(is_split, folder.split("/"))))
         refuse_mixed_splits(sorted(named), parsing)
         return Selection(list(names))
 
@@ -93,12 +93,12 @@ def _scan(cutter: Cutter) -> Scanned:
     may_be_table = cutter.parsing.format is None and _is_table(cutter.window(HEAD_BYTES))
     while lines := cutter.window():
         whole = b"".join(lines)
-        is_sound = b"\0" not in whole and is_utf8(whole)
+        is_valid_text = b"\0" not in whole and is_utf8(whole)
         sizes = []
         for place, line in enumerate(lines):
             if not line.strip(BLANK):
                 continue
-            if not is_sound and (reason := cutter.why_no_text(line)):
+            if not is_valid_text and (reason := cutter.why_no_text(line)):
                 cutter.leave_out(place, reason)
             else:
                 sizes.append(len(line))
@@ -133,9 +133,10 @@ def _scan_passages(cutter: Cutter) -> Scanned:
 
 
 def _borders(lines: list[bytes], *, is_split: bool, at_end: bool) -> list[int]:
-    """Where the passages that end within these lines begin, and where the last of them ends.
+    """Return the line indices that bound the complete paragraphs, or the complete document, in ``lines``.
 
-    A paragraph ends with two line ends in a row, as in Hugging Face's ``datasets``. A third belongs to the next one.
+    A paragraph ends with two consecutive newlines, as in Hugging Face's ``datasets``. A third belongs to the next
+    paragraph.
     """
     borders = [0]
     for place, line in enumerate(lines if is_split else ()):
@@ -145,7 +146,7 @@ def _borders(lines: list[bytes], *, is_split: bool, at_end: bool) -> list[int]:
 
 
 def _size_of(cutter: Cutter, lines: list[bytes], first: int, end: int) -> int:
-    """Of a passage; 0 if it is empty, or is left out for a broken line."""
+    """Return the size of the passage ``lines[first:end]``, or 0 if it is blank or is skipped for an invalid line."""
     whole = b"".join(lines[first:end])
     if not whole.strip(BLANK):
         return 0
@@ -158,10 +159,10 @@ def _size_of(cutter: Cutter, lines: list[bytes], first: int, end: int) -> int:
 
 
 def _is_table(lines: list[bytes]) -> bool:
-    """Whether several lines all have the same number of one delimiter."""
+    """Return whether the first lines look like a table, all having the same nonzero count of some delimiter."""
     top = [line for line in lines[:_PROBE_LINES] if line.strip(BLANK)]
     counts = ({line.count(delimiter) for line in top} for delimiter in b"\t;,")
-    return len(top) > 2 and any(len(found) == 1 and found != {0} for found in counts)
+    return len(top) > 2 and any(len(distinct) == 1 and distinct != {0} for distinct in counts)
 
 
 FORMAT: Final = Text()

@@ -39,7 +39,7 @@ _MEGATRON_CODE_AT = 17
 _MEGATRON_DTYPES = {1: "uint8", 2: "int8", 3: "int16", 4: "int32", 5: "int64", 8: "uint16"}
 _LLMC_HEADER = struct.Struct("<3i1012x")
 _LLMC_DTYPES = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
-"""By magic number and version: GPT-2's tokens, and Llama 3's."""
+"""The dtype of llm.c files by magic number and version, for GPT-2 and Llama 3 tokens."""
 _LLMC_EVALUATION = (20240522, 1)
 _NO_TOKENS = (
     "idx|index|indexmap|indices|offsets?|lengths?|lens|sizes|starts|boundaries|masks?|labels?|positions?|position_ids"
@@ -48,7 +48,7 @@ _NO_TOKENS = (
 _BESIDE_TOKENS = re.compile(
     rf"(?<![a-z])({_NO_TOKENS})(?![a-z])[^/]*$|(?<![^/])({_NO_TOKENS})/", re.IGNORECASE
 )
-"""Names of what trainers and tokenizing scripts leave beside tokens, often as integers of the same type."""
+"""Matches the auxiliary files that trainers and tokenizers write beside tokens, often with the same dtype."""
 
 
 class _Described(Struct, frozen=True):
@@ -62,7 +62,7 @@ class _Layout(NamedTuple):
     dtype: np.dtype[Any]
     tokens: int
     width: int | None = None
-    """Tokens in a row, where the file has rows."""
+    """The number of tokens per row, if the file is two-dimensional."""
 
 
 class Tokens:
@@ -92,11 +92,11 @@ class Tokens:
     def settle(
         self, settings: dict[str, Any], fields: dict[tuple[Field, ...], str]
     ) -> tuple[tuple[Field, ...], dict[str, Any]]:
-        found = same_fields(fields)
-        for one in found:
-            dtype, _, width = one.type.rstrip("]").partition("[")
+        merged = same_fields(fields)
+        for field in merged:
+            dtype, _, width = field.type.rstrip("]").partition("[")
             settings = {**settings, "dtype": dtype, "context": int(width) - 1}
-        return found, settings
+        return merged, settings
 
     def decode(self, chunk: Chunk) -> Rows:
         return _Samples(chunk)
@@ -114,14 +114,16 @@ class _Samples:
 
 
 def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[str]]:
-    """The files that hold tokens, and the warnings about that choice. Only names can decide: all of them hold integers."""
+    """Select the token files and return them with any warnings. Names decide, since all files hold integers."""
     files = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
     indexed = {f"{name.removesuffix('.idx')}.bin" for name in names if name.endswith(".idx")}
-    asked = " ".join(parsing.include).lower()
+    included = " ".join(parsing.include).lower()
 
     def is_beside(name: str) -> bool:
-        found = _BESIDE_TOKENS.search(name)
-        return bool(found and (found[1] or found[2]).lower() not in asked and name not in indexed)
+        match = _BESIDE_TOKENS.search(name)
+        return bool(
+            match and (match[1] or match[2]).lower() not in included and name not in indexed
+        )
 
     chosen = [name for name in files if not is_beside(name)] or files
     warnings = []
@@ -142,17 +144,17 @@ def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[
 def are_other_arrays(
     names: Sequence[str], head_of: Callable[[str], bytes], parsing: Parsing, most_looks: int
 ) -> bool:
-    """Whether files that may be tokens by their names are arrays of something else than integers."""
+    """Return whether files that are named like token files include non-integer arrays."""
     chosen, _ = _of_tokens(names, parsing)
     if parsing.dtype or parsing.context:
         return False
     headers = []
     for name in arrays.of_each_kind(chosen)[:most_looks]:
-        with suppress(Broken):  # its scan says what is wrong
+        with suppress(Broken):  # the scan will report the error
             headers.append(arrays.header_of(head_of(name)))
-    integers = [one for one in headers if one.dtype.name in DTYPES]
-    # Beside rows of tokens the others are broken files, which may be left out.
-    if parsing.on_error == "skip" and any(len(one.shape) == 2 for one in integers):
+    integers = [header for header in headers if header.dtype.name in DTYPES]
+    # If there are rows of tokens, treat the other arrays as invalid files to skip.
+    if parsing.on_error == "skip" and any(len(header.shape) == 2 for header in integers):
         return False
     return len(integers) < len(headers)
 
@@ -160,7 +162,7 @@ def are_other_arrays(
 def fields_in(
     name: str, head: bytes, size_bytes: int, settings: dict[str, Any]
 ) -> tuple[Field, ...]:
-    """The fields of a file that begins so; none if it has no sample."""
+    """Return a token file's fields from its first bytes, or none if it is too short for a sample."""
     layout = _layout(name, head, size_bytes, settings["dtype"])
     width = _width(name, layout, settings["context"])
     return _fields(layout, width) if layout.tokens >= width else ()
@@ -173,21 +175,21 @@ def _fields(layout: _Layout, width: int) -> tuple[Field, ...]:
 def _described(names: Sequence[str], chosen: list[str], read: Callable[[str], bytes]) -> _Described:
     folders = {"", *map(posixpath.dirname, chosen)}
     places = {posixpath.join(folder, DESCRIPTION) for folder in folders}.intersection(names)
-    found = {side_file(read, name, _Described): name for name in sorted(places)}
-    if len(found) > 1:
-        first, second, *_ = found.values()
+    descriptions = {side_file(read, name, _Described): name for name in sorted(places)}
+    if len(descriptions) > 1:
+        first, second, *_ = descriptions.values()
         raise InvalidDataset(
             f"{first!r} and {second!r} describe different tokens. Register their folders as separate datasets."
         )
-    return next(iter(found), _Described())
+    return next(iter(descriptions), _Described())
 
 
 def _megatron_dtypes(
     names: Sequence[str], chosen: list[str], read: Callable[[str], bytes], *, is_told: bool
 ) -> dict[str, str]:
-    """Megatron's .bin has bare tokens; the .idx beside it has their type, and the document boundaries."""
+    """Read the token dtype from each Megatron .idx file, since the matching .bin has no header."""
     dtypes = {}
-    for name in sorted({f"{one.removesuffix('.bin')}.idx" for one in chosen} & set(names)):
+    for name in sorted({f"{file.removesuffix('.bin')}.idx" for file in chosen} & set(names)):
         try:
             head = read(name)[: _MEGATRON_CODE_AT + 1]
         except InvalidDataset:
@@ -203,6 +205,7 @@ def _megatron_dtypes(
 
 
 def _agreed(claims: dict[str, str]) -> str | None:
+    """Return the dtype on which all sources agree, or None. Raise ``InvalidDataset`` if they conflict."""
     first = next(iter(claims), "")
     for source, dtype in claims.items():
         if dtype not in DTYPES:
@@ -224,9 +227,9 @@ def _walk(
     width = _width(name, layout, settings["context"])
     samples, rest = divmod(layout.tokens, width)
     sample_bytes = width * layout.dtype.itemsize
-    together = max(tally.chunk_bytes // sample_bytes, 1)
-    for first in range(0, samples, together):
-        rows, offset = min(together, samples - first), layout.offset + first * sample_bytes
+    rows_per_chunk = max(tally.chunk_bytes // sample_bytes, 1)
+    for first in range(0, samples, rows_per_chunk):
+        rows, offset = min(rows_per_chunk, samples - first), layout.offset + first * sample_bytes
         data = read_exactly(stream, offset, rows * sample_bytes)
         _check_ids(np.frombuffer(data, layout.dtype), first * width, settings["vocabulary"])
         tally.keep_alike(rows, sample_bytes)
@@ -305,7 +308,7 @@ def _width(name: str, layout: _Layout, context: int | None) -> int:
 
 
 def _check_ids(ids: NDArray[Any], first: int, vocabulary: int | None) -> None:
-    """A wrong dtype shows here, and not days later as an assertion on a GPU."""
+    """Raise ``Broken`` for out-of-range token ids, which catches a wrong dtype before it trips a GPU assertion."""
     limit = vocabulary or 2**63
     if int(ids.min()) < 0 or int(ids.max()) >= limit:
         at = int(np.argmax((ids < 0) | (ids >= limit)))

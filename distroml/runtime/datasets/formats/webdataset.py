@@ -1,4 +1,7 @@
-"""WebDataset: tar archives in which neighbours with the same name up to the first dot are one sample."""
+"""The WebDataset format: tar archives in which adjacent members with the same stem form one sample.
+
+The stem ends at the first dot of a member's base name.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,9 @@ from distroml.runtime.datasets.schema.fields import SeenFields, all_fields
 
 KEY = "__key__"
 MAX_EXTENSIONS = 256
-"""Different ones in an archive. More come from dots within keys, as in ``photo.2024-05-01.jpg``."""
+"""The limit on distinct extensions in an archive. More suggest dots in keys, as in ``photo.2024-05-01.jpg``."""
 _LINK = -1
-"""In the place of a size."""
+"""The sentinel size of a member that is a link."""
 _OVERHEAD_BYTES = 160
 
 _Group = tuple[bytes, list[tuple[bytes, int, int]]]
@@ -66,24 +69,27 @@ class WebDataset:
 
 
 class _Samples:
-    """Keeps flat arrays: objects for each member would double the time, in misses of the cache and in collections."""
+    """The samples of a tar chunk, indexed by flat arrays.
+
+    An object per member would double the read time, through cache misses and garbage collection.
+    """
 
     def __init__(self, chunk: Chunk) -> None:
         data = chunk.data
         numbers: dict[bytes, int] = {}
         members: list[int] = []
         firsts, keys = [0], []
-        for key, found in _groups(tar.checked_members(data)):
-            for extension, at, size in found:
+        for key, group in _groups(tar.checked_members(data)):
+            for extension, at, size in group:
                 members += numbers.setdefault(extension, len(numbers)), at, at + size
             firsts.append(len(members))
             keys.append(key.decode(errors="replace"))
         self._data, self._keys = chunk.keeper.kept(data), tuple(keys)
         self._members, self._firsts = array("q", members), array("q", firsts)
         self._decoders = [(name, codec_of(name).decode) for name in map(_field_name, numbers)]
-        if (wanted := chunk.wanted) is not None:  # the others are dropped, whatever they are
+        if (wanted := chunk.wanted) is not None:  # other fields are dropped later, so skip decoding
             self._decoders = [
-                (name, one if name in wanted else len) for name, one in self._decoders
+                (name, decode if name in wanted else len) for name, decode in self._decoders
             ]
         self.size_bytes = len(data) + _OVERHEAD_BYTES * len(keys)
 
@@ -97,7 +103,7 @@ class _Samples:
 
 def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:
     key = b""
-    found: list[tuple[bytes, int, int]] = []
+    group: list[tuple[bytes, int, int]] = []
     for kind, name, at, size in members:
         if kind != tar.FILE:
             if kind not in tar.LINKS:
@@ -105,16 +111,16 @@ def _groups(members: Iterable[tar.Member]) -> Iterator[_Group]:
             size = _LINK
         base = name.rfind(b"/") + 1
         dot = name.find(b".", base)
-        # Without an extension, hidden (macOS adds ._name to each file), or WebDataset's __metadata__.
+        # Skip members without an extension, hidden files (macOS adds ._name), and WebDataset's __metadata__.
         if dot <= base or (name[0] == 95 and name.partition(b"/")[0].endswith(b"__")):
             continue
         if name[:dot] != key:
-            if found:
-                yield key, found
-            key, found = name[:dot], []
-        found.append((name[dot + 1 :], at, size))
-    if found:
-        yield key, found
+            if group:
+                yield key, group
+            key, group = name[:dot], []
+        group.append((name[dot + 1 :], at, size))
+    if group:
+        yield key, group
 
 
 def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
@@ -148,7 +154,10 @@ def _walk(stream: BinaryIO, tally: Tally, size_bytes: int) -> None:
 
 
 def _whole(members: Iterable[tar.Member]) -> Iterator[tar.Member]:
-    """Only the zeros at its end show that an archive has all members of its last sample."""
+    """Yield the members, raising ``Broken`` for sparse members or a missing end marker.
+
+    Only the end marker proves that the last sample has all its members.
+    """
     kind = b""
     for member in members:
         kind = member[0]
@@ -168,7 +177,7 @@ def _refuse_scattered(key: bytes, before: frozenset[str] | None, now: frozenset[
 
 
 def _problem(group: _Group, tape: Tape, values: SeenFields, wanted: frozenset[str] | None) -> str:
-    """Why a sample could not be decoded, or nothing."""
+    """Return why a sample cannot be decoded, or an empty string if it is valid."""
     key, members = group
     names: set[str] = set()
     for extension, at, size in members:
@@ -193,7 +202,7 @@ def _field_name(extension: bytes) -> str:
 
 
 def _in_order(fields: Iterable[Field]) -> tuple[Field, ...]:
-    return tuple(sorted(fields, key=lambda one: (one.name != KEY, one.name)))
+    return tuple(sorted(fields, key=lambda field: (field.name != KEY, field.name)))
 
 
 FORMAT: Format = WebDataset()

@@ -1,4 +1,4 @@
-"""Numbers in the type of their field, where files store some of them in a narrower one: JSON's ``1`` among floats. Pure."""
+"""Widens numbers to their field's type, such as a JSON ``1`` in a column of floats."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ _EXACT_IN_FLOAT = 2**53
 
 
 def widened(rows: Rows, fields: Iterable[Field]) -> Rows:
-    items = {one.name: one.detail.item for one in fields if one.detail and one.detail.name != LIST}
+    items = {
+        field.name: field.detail.item
+        for field in fields
+        if field.detail and field.detail.name != LIST
+    }
     dtypes = {
         name: np.dtype(item.name)
         for name, item in items.items()

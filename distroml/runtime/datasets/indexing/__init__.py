@@ -1,1 +1,1 @@
-"""Making the index of a dataset: a plan of its files, scans of them on any hosts, and their merge."""
+"""Builds a dataset's index: plan the files, scan them on any number of hosts, and merge the results."""

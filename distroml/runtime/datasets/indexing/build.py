@@ -1,4 +1,4 @@
-"""All steps to an index in one process."""
+"""Builds an index in a single process."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from distroml.runtime.datasets.stores.interface import DataStore
 
 
 def build_index(store: DataStore, parsing: Parsing) -> Index:
-    """Raises ``InvalidDataset`` for files that cannot be read as ``parsing`` says."""
+    """Plan, scan and merge a store's files into an index. Raise ``InvalidDataset`` if they do not fit ``parsing``."""
     planned = plan(store, parsing)
     return merge(planned, [scan(store, planned, planned.files, parsing)])

@@ -1,4 +1,4 @@
-"""Which of the files in a place are a dataset's, and which format they have."""
+"""Decides which files at a location belong to a dataset, and which format they have."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.stores.interface import Listed
 
 MAX_PROBES = 64
-"""Of how many files the first bytes are fetched to detect their format."""
+"""The maximum number of files whose first bytes are fetched for format detection."""
 MANY_TEXTS, SMALL_TEXT_BYTES = 20, 2**16
-"""So many files, of which half are so small, are more likely documents than shards of lines."""
+"""The minimum count and maximum median size at which text files look like documents, not shards of lines."""
 
 _BESIDE_DATA: Final = re.compile(
     r"(?:^|/)(?:"
@@ -33,7 +33,7 @@ _BESIDE_DATA: Final = re.compile(
     r")$",
     re.IGNORECASE,
 )
-"""What people and programs leave beside data."""
+"""Matches non-data files that commonly accompany data, such as READMEs, checksums and temporary files."""
 
 
 class Choice(NamedTuple):
@@ -43,7 +43,7 @@ class Choice(NamedTuple):
 
 
 def matching(files: Sequence[Listed], parsing: Parsing) -> list[Listed]:
-    """The files that ``include`` and ``exclude`` leave."""
+    """Return the files that pass the ``include`` and ``exclude`` patterns."""
     include, exclude = _patterns(parsing.include, "include"), _patterns(parsing.exclude, "exclude")
     if parsing.include:
         files = [file for file in files if include.match_file(file.name)]
@@ -60,12 +60,12 @@ def _patterns(lines: Sequence[str], option: str) -> GitIgnoreSpec:
 
 
 def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed], bytes]) -> Choice:
-    """The format and the files of a dataset, among some that match its patterns.
+    """Choose a dataset's format and data files from the files that match its patterns.
 
     Raises:
-        InvalidDataset: they are of several formats or of none, and ``parsing`` names none.
+        InvalidDataset: the files have several formats or no known one, and ``parsing`` does not specify a format.
     """
-    # A file that is alone is meant, whatever it is called.
+    # A single file is always data, whatever its name.
     data = [file for file in files if len(files) == 1 or not _BESIDE_DATA.search(file.name)]
     if not data:
         raise InvalidDataset(
@@ -75,16 +75,16 @@ def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed]
     if parsing.sample_by:
         _add_texts(groups, parsing)
     if "tokens" in groups and _are_arrays(groups["tokens"], files, parsing, head_of):
-        alike = groups.pop("tokens")
-        groups["npy"] = [file for file in alike if not _is_bin(file)] or alike
+        candidates = groups.pop("tokens")
+        groups["npy"] = [file for file in candidates if not _is_bin(file)] or candidates
     format = parsing.format or _only_format(groups, parsing, head_of)
     chosen = groups.get(format, [])
     if format in detection.OF_LINES and parsing.format and parsing.include:
         chosen = data
     elif not chosen:
         chosen = [file for file in data if not _is_document(file.name)] or data
-    own = ("", format, "tokens" if format == "npy" else "")
-    renamed = [file for file in chosen if detection.by_name(file.name) not in own]
+    expected_formats = ("", format, "tokens" if format == "npy" else "")
+    renamed = [file for file in chosen if detection.by_name(file.name) not in expected_formats]
     warnings = [f"Read as {format}, whatever the name says: {some(renamed)}."] if renamed else []
     if "audio" in groups and format != "audio" and not parsing.format:
         warnings.append(
@@ -98,12 +98,15 @@ def choose(files: Sequence[Listed], parsing: Parsing, head_of: Callable[[Listed]
 
 
 def _add_texts(groups: dict[str, list[Listed]], parsing: Parsing) -> None:
-    """Who says what a sample of text is means Markdown and the like too, and all of no format that ``include`` picks."""
+    """Add prose files such as Markdown, and included files of unknown format, to the text files.
+
+    Setting ``sample_by`` implies that the user wants these read as text.
+    """
     unknown = groups.get("", [])
     if texts := [
-        one
-        for one in unknown
-        if parsing.include or detection.suffix_of(one.name) in detection.PROSE
+        file
+        for file in unknown
+        if parsing.include or detection.suffix_of(file.name) in detection.PROSE
     ]:
         groups["text"] = groups.get("text", []) + texts
 
@@ -114,17 +117,17 @@ def _look_like_documents(files: Sequence[Listed]) -> bool:
 
 
 def _are_arrays(
-    alike: Sequence[Listed],
+    candidates: Sequence[Listed],
     files: Sequence[Listed],
     parsing: Parsing,
     head_of: Callable[[Listed], bytes],
 ) -> bool:
-    """Whether files that are named like tokens are read as npy."""
+    """Return whether files that are named like token files should be read as npy arrays."""
     if parsing.format:
         return parsing.format == "npy"
-    if any(map(_is_bin, alike)) or manifests(files, "tokens"):
+    if any(map(_is_bin, candidates)) or manifests(files, "tokens"):
         return False
-    filled = {file.name: file for file in alike if file.size_bytes}
+    filled = {file.name: file for file in candidates if file.size_bytes}
     return tokens.are_other_arrays(
         list(filled),
         lambda name: detection.unpacked_head(head_of(filled[name])),
@@ -144,9 +147,9 @@ def _is_document(name: str) -> bool:
 def _by_format(
     files: Sequence[Listed], head_of: Callable[[Listed], bytes], named: str | None
 ) -> dict[str, list[Listed]]:
-    """Files by their format; under "" those that have none that is known.
+    """Group files by format, with unknown formats under "".
 
-    The first file with a suffix speaks for all that have it. The scan names any that is different.
+    The first non-empty file with a suffix decides for all files with that suffix. The scan reports any that differ.
     """
     by_suffix: defaultdict[str, list[Listed]] = defaultdict(list)
     for file in files:
@@ -156,12 +159,12 @@ def _by_format(
             file
         )
     groups: defaultdict[str, list[Listed]] = defaultdict(list)
-    for place, alike in enumerate(sorted(by_suffix.values(), key=len, reverse=True)):
-        format = detection.by_name(alike[0].name)
-        first = next((file for file in alike if file.size_bytes), None)
+    for place, same_suffix in enumerate(sorted(by_suffix.values(), key=len, reverse=True)):
+        format = detection.by_name(same_suffix[0].name)
+        first = next((file for file in same_suffix if file.size_bytes), None)
         if first and format != named and place < MAX_PROBES:
             format = detection.by_content(head_of(first)) or format
-        groups[format] += alike
+        groups[format] += same_suffix
     return groups
 
 
@@ -177,14 +180,16 @@ def _only_format(
     groups: dict[str, list[Listed]], parsing: Parsing, head_of: Callable[[Listed], bytes]
 ) -> str:
     known = {format: files for format, files in groups.items() if format}
-    filled = {name: files for name, files in known.items() if any(one.size_bytes for one in files)}
+    filled = {
+        name: files for name, files in known.items() if any(file.size_bytes for file in files)
+    }
     known = filled or known
     if "images" in known:  # captions and labels, as Hugging Face has them beside images
         known = {
             name: files
             for name, files in known.items()
             if name == "images"
-            or not all(posixpath.basename(one.name).startswith("metadata.") for one in files)
+            or not all(posixpath.basename(file.name).startswith("metadata.") for file in files)
         }
     if "audio" in known:  # beside the files of another format it is skipped
         others = {name: files for name, files in known.items() if name != "audio"}
@@ -217,7 +222,7 @@ def manifests(files: Iterable[Listed], format: str) -> list[str]:
 
 
 def may_hold_samples(name: str, parsing: Parsing) -> bool:
-    """Markdown, scripts and the like do only where ``choose`` would take them for text."""
+    """Return whether a file may be a data file. Markdown and scripts count only if ``choose`` reads them as text."""
     if _BESIDE_DATA.search(name):
         return False
     if parsing.include and (parsing.sample_by or parsing.format in detection.OF_LINES):
@@ -227,11 +232,11 @@ def may_hold_samples(name: str, parsing: Parsing) -> bool:
 
 
 def likely_copies(files: Sequence[Listed]) -> list[Listed]:
-    """The compressed files beside which lies another of the same name, packed otherwise or not at all."""
+    """Return the files whose names differ from an earlier file's only in the compression suffix."""
     first: dict[str, Listed] = {}
     return [file for file in files if first.setdefault(plain_name(file.name), file) is not file]
 
 
 def some(files: Sequence[Listed], most: int = 5) -> str:
-    """The names of the first files, for a message."""
+    """Format the names of the first ``most`` files for a message."""
     return first_of([file.name for file in files], most).encode(errors="replace").decode()

@@ -1,6 +1,6 @@
-"""Files that do not fit each other are refused early: by their headers and footers, and then as they are scanned.
+"""Rejects files with incompatible schemas early: first from headers and footers, then during the scan.
 
-Only what the merge would refuse as well is refused here.
+These checks reject only what the merge would also reject.
 """
 
 from __future__ import annotations
@@ -32,29 +32,30 @@ from distroml.runtime.datasets.queries.query import query_in
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_PROBES = 256
-"""Files whose fields are probed before any is scanned; each costs a request."""
+"""The maximum number of files whose schema is probed before the scan. Each probe costs a request."""
 MAX_SCHEMAS = 256
-"""Different sets of fields that are compared before the merge; each new one is compared with all before it."""
+"""The maximum number of distinct schemas compared before the merge, since each is compared with all earlier ones."""
 
 _PROBES_IN_FLIGHT: Final = 16
 _SHARE: Final = 8
-"""The probes read at most one byte in so many."""
+"""The minimum ratio of the files' total size to the bytes that the probes read."""
 
 _Fields = tuple[Field, ...]
 
 
 class Comparison:
-    """The fields of the files that one process has seen."""
+    """An incremental compatibility check of the file schemas that one process has seen."""
 
     def __init__(self, format: str, settings: dict[str, Any]) -> None:
         self._format, self._settings = format, settings
         self._schemas: dict[_Fields, str] = {}
 
     def add(self, schemas: Iterable[tuple[str, _Fields]], *, has_all_before: bool = False) -> None:
-        """Raise ``InvalidDataset`` if these files, which come in the order of their names, do not fit.
+        """Add the schemas of more files, in name order. Raise ``InvalidDataset`` if they are incompatible.
 
         Args:
-            has_all_before: no earlier file was left to others. Only then is it known which fields of JSON are new.
+            has_all_before: whether this process has seen all earlier files. Only then can it tell which JSON fields are
+                new.
         """
         before = len(self._schemas)
         for name, fields in schemas:
@@ -62,7 +63,7 @@ class Comparison:
                 self._schemas.setdefault(fields, name)
         if len(self._schemas) == before:
             return
-        if self._format == "csv":  # what its numbers mean may be settled by any later file
+        if self._format == "csv":  # a later file may still decide the column types
             csv_values.check_columns(self._schemas)
         elif self._format != "jsonl" or has_all_before:
             format_named(self._format).settle(self._settings, self._schemas)
@@ -76,19 +77,19 @@ def precheck(
     parsing: Parsing,
     is_known: Callable[[Listed], bool],
 ) -> None:
-    """Compare what some files, spread evenly from the first to the last, say of their fields.
+    """Probe the schemas of evenly spaced files, and raise ``InvalidDataset`` if they are incompatible.
 
-    Not where broken files are left out, since only its scan shows whether a file counts.
+    The check is skipped with ``on_error: skip``, because only a full scan shows whether a file will be included.
 
     Args:
-        is_known: whether an earlier version has the file. Those fit each other, so the first stands for all.
+        is_known: returns whether an earlier version has a file. Such files are compatible, so only the first is probed.
     """
     if parsing.on_error == "skip" or format not in ("csv", "tokens", "npy", "parquet", "arrow"):
         return
     known = [file for file in files if is_known(file)]
     files = sorted(set(files).difference(known)) if known else files
     count = min(
-        MAX_PROBES, len(files), sum(one.size_bytes for one in files) // (_SHARE * HEAD_BYTES)
+        MAX_PROBES, len(files), sum(file.size_bytes for file in files) // (_SHARE * HEAD_BYTES)
     )
     if count < 2:
         return
@@ -102,7 +103,7 @@ def precheck(
             fields = _fields_in(file, data, format, settings, parsing)
             return file.name, of_file(query_in(settings), format, fields)
         except Broken:
-            return file.name, ()  # its scan says what is wrong
+            return file.name, ()  # the scan will report the error
 
     with ThreadPoolExecutor(_PROBES_IN_FLIGHT, "dataset-look") as threads:
         Comparison(format, settings).add(threads.map(probe, picked))
@@ -111,7 +112,7 @@ def precheck(
 def _fields_in(
     file: Listed, data: bytes, format: str, settings: dict[str, Any], parsing: Parsing
 ) -> _Fields:
-    """The fields of a file by its first bytes, or Parquet's last; none where these are inconclusive."""
+    """Return a file's fields from its first bytes (for Parquet, its last), or none if they are inconclusive."""
     if format == "csv":
         return _columns_in(file.name, detection.unpacked_head(data), parsing)
     if format == "npy":
@@ -132,9 +133,9 @@ def _columns_in(name: str, head: bytes, parsing: Parsing) -> _Fields:
         return ()  # perhaps only because the rest is missing
     if scanned.warnings or sum(cut.rows for cut in scanned.cuts) < 2:
         return ()
-    # Whether a column without a name is one may show only in later rows.
+    # Only later rows may show whether an unnamed column really exists.
     return tuple(
-        Field(one.name, "")
-        for at, one in enumerate(scanned.fields)
-        if one.name != csv_layout.unnamed(at)
+        Field(field.name, "")
+        for at, field in enumerate(scanned.fields)
+        if field.name != csv_layout.unnamed(at)
     )

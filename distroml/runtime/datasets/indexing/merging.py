@@ -1,4 +1,4 @@
-"""The last step to an index: one of all parts. It is the same however the files were shared out. Pure."""
+"""The last indexing step: merging partial indexes. The result does not depend on how files were distributed."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from distroml.runtime.datasets.schema.member_names import dotted_name_warnings
 
 
 def merge(plan: Plan, parts: Iterable[Part]) -> Index:
-    """The index of a plan's files, each of which is in one of the parts.
+    """Merge partial indexes, which must cover each of the plan's files exactly once, into the full index.
 
     Raises:
-        InvalidDataset: the files do not fit each other or have no samples, or the parts are not of this plan.
+        InvalidDataset: the files are incompatible or have no samples, or the parts do not match the plan.
     """
     names = [file.name for file in plan.files]
     numbers = {name: number for number, name in enumerate(names)}
@@ -91,7 +91,7 @@ def _check_whole(plan: Plan, files: NDArray[np.void], scans: NDArray[np.int64]) 
 
 
 def _in_order(files: NDArray[np.void], notes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The notes in the order of the first files that have them. ``files`` gets their new numbers."""
+    """Return the notes in order of first use, and renumber the references in ``files`` in place."""
     used, firsts = np.unique(files["note"], return_index=True)
     order = used[np.argsort(firsts)]
     renumbered = np.zeros(len(notes), np.int32)
@@ -102,16 +102,17 @@ def _in_order(files: NDArray[np.void], notes: list[dict[str, Any]]) -> list[dict
 
 def _summary(plan: Plan, remarks: Remarks, samples: int) -> Summary:
     schemas: dict[tuple[Field, ...], str] = {}
-    for name, found in sorted(remarks.schemas, key=lambda one: one[0]):
-        schemas.setdefault(found, name)
+    for name, schema in sorted(remarks.schemas, key=lambda entry: entry[0]):
+        schemas.setdefault(schema, name)
     fields, settings = format_named(plan.format).settle(plan.settings, schemas)
     fields, settings = partitions.settled(plan.format, plan.settings, fields, settings)
-    members = [one.name for one in fields] if plan.format == "webdataset" else []
+    members = [field.name for field in fields] if plan.format == "webdataset" else []
     dotted = dotted_name_warnings(members, samples, len(plan.files))
     return Summary(
         format=plan.format,
         fields=labels.of_files(fields, schemas),
-        settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),  # as after it is stored
+        # The round trip gives the settings the types that they have once stored.
+        settings=msgspec.msgpack.decode(msgspec.msgpack.encode(settings)),
         skipped=remarks.skipped,
         findings=tuple(remarks.findings),
         warnings=(*dotted, *plan.warnings, *index_warnings(fields), *remarks.sentences()),

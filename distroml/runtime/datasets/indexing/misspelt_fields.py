@@ -1,6 +1,7 @@
-"""A misspelt field of JSON Lines or of a tar is reported before the scan, though only all samples could prove it.
+"""Reports misspelled field names for JSON Lines and WebDataset before the scan.
 
-So it is refused only where the first samples of several files lack it and have one of nearly that name.
+Only a full scan can prove that a field is absent. So a name is rejected only if the first samples of several files do
+not have it but do have a similar one.
 """
 
 from __future__ import annotations
@@ -23,18 +24,18 @@ from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_PROBES = 16
 LEAST_BYTES = 2**24
-"""Smaller datasets are simply scanned, which leaves no doubt."""
+"""The minimum dataset size for this check. Smaller datasets are simply scanned, which is conclusive."""
 
 _PROBE_BYTES: Final = {"jsonl": lines.HEAD_BYTES, "webdataset": 2**20}
 
 
 def check(store: DataStore, files: Sequence[Listed], format: str, settings: dict[str, Any]) -> None:
-    """Raises ``InvalidDataset``."""
+    """Probe the start of several files, and raise ``InvalidDataset`` if a field in the query looks misspelled."""
     query = query_in(settings)
     if (
         not query
         or format not in _PROBE_BYTES
-        or sum(one.size_bytes for one in files) < LEAST_BYTES
+        or sum(file.size_bytes for file in files) < LEAST_BYTES
     ):
         return
     missing = [name for name in query.names if query.casts.get(name) != ANY]

@@ -1,4 +1,4 @@
-"""What the scan of some files has found: a part of an index, as it travels from a host to the merge. Pure."""
+"""Partial indexes: the results of scanning some files, which each host sends to the merge."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Long(Struct, frozen=True, gc=False, array_like=True):
-    """One of the largest samples."""
+    """The size and location of one of the largest samples."""
 
     size_bytes: int
     file: str
@@ -32,8 +32,10 @@ class Long(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Remarks(Struct, kw_only=True):
-    """What is reported about files, beside their chunks. Each list keeps its first entries in an order of its own, so
-    remarks add up to the same however the files were shared out."""
+    """Scan results other than chunks: schemas, largest samples, skipped samples and warnings.
+
+    Lists are sorted before they are truncated, so the merged result does not depend on how the files were distributed.
+    """
 
     schemas: list[tuple[str, tuple[Field, ...]]] = []
     """The first file with each set of fields."""
@@ -41,10 +43,10 @@ class Remarks(Struct, kw_only=True):
     skipped: int = 0
     findings: list[Finding] = []
     warnings: list[tuple[str, str]] = []
-    """File and sentence."""
+    """Pairs of file name and warning message."""
     warning_count: int = 0
     image_losses: dict[str, str] = {}
-    """Each with the first file that has it."""
+    """The first affected file for each type of loss in RGB conversion."""
 
     def add(self, other: Remarks) -> None:
         self.schemas += other.schemas
@@ -53,10 +55,13 @@ class Remarks(Struct, kw_only=True):
             self.image_losses[loss] = min(file, self.image_losses.get(loss, file))
         self.warning_count += other.warning_count
         self.longest = sorted(
-            self.longest + other.longest, key=lambda one: (-one.size_bytes, one.file, one.number)
+            self.longest + other.longest,
+            key=lambda sample: (-sample.size_bytes, sample.file, sample.number),
         )[: index.MAX_LONGEST]
         if other.findings:
-            findings = sorted(self.findings + other.findings, key=lambda one: (one.file, one.line))
+            findings = sorted(
+                self.findings + other.findings, key=lambda finding: (finding.file, finding.line)
+            )
             self.findings = findings[: index.MAX_FINDINGS]
         if other.warnings:
             self.warnings = sorted(self.warnings + other.warnings)[: index.MAX_WARNINGS]
@@ -72,7 +77,7 @@ class Remarks(Struct, kw_only=True):
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """Tables like those of an ``Index``, of some of its files."""
+    """A partial index, with the tables of an ``Index`` for a subset of its files."""
 
     names: list[str]
     files: NDArray[np.void]
@@ -86,7 +91,7 @@ class Part:
 
 
 class Notes:
-    """The different notes of files, numbered in the order in which they come."""
+    """Deduplicates file notes and numbers them in order of first appearance."""
 
     def __init__(self) -> None:
         self.all: list[dict[str, Any]] = []
@@ -96,12 +101,12 @@ class Notes:
         key = msgspec.msgpack.encode(note, order="deterministic")
         if key not in self._numbers:
             self._numbers[key] = len(self.all)
-            self.all.append(msgspec.msgpack.decode(key))  # as it is after the index was stored
+            self.all.append(msgspec.msgpack.decode(key))  # normalized as if stored
         return self._numbers[key]
 
 
 def part_of(found: Iterable[tuple[Listed, Scanned]]) -> Part:
-    """The part of these files, which come in the order of their names. ``reusing`` keeps what this takes of a scan."""
+    """Build a partial index from file scans in name order. ``reusing`` must store every scan field used here."""
     names: list[str] = []
     files, chunks = bytearray(), bytearray()
     notes, remarks = Notes(), Remarks()
@@ -159,13 +164,13 @@ def encode_part(part: Part) -> bytes:
 
 
 def encode_plan(plan: Plan) -> bytes:
-    """Without stamps, in which nodes may differ. A node of an older version could not decode them either."""
+    """Serialize a plan without file stamps, which may differ between nodes and which older nodes cannot decode."""
     files = [(file.name, file.size_bytes) for file in plan.files]
     return msgspec.msgpack.encode(msgspec.structs.asdict(plan) | {"files": files})
 
 
 def decode_part(data: bytes) -> Part:
-    """The part in these bytes, which need not be trusted. Raises ``InvalidDataset`` if they are none."""
+    """Decode and validate a partial index from untrusted bytes. Raise ``InvalidDataset`` if it is invalid."""
     try:
         packed = index.unpack(data, _Packed)
         files = index.from_columns(packed.files, index.FILE_ROW)
@@ -181,7 +186,7 @@ def decode_part(data: bytes) -> Part:
 def _check_remarks(part: Part) -> None:
     counted = np.bincount(part.chunks["file"], part.chunks["rows"], len(part.names))
     rows = dict(zip(part.names, counted.tolist(), strict=True))
-    if not all(0 <= one.number < rows.get(one.file, 0) for one in part.remarks.longest):
+    if not all(0 <= sample.number < rows.get(sample.file, 0) for sample in part.remarks.longest):
         raise ValueError("it names samples that it does not have")
-    if not all(0 <= one < 2**48 for one in (part.remarks.skipped, part.remarks.warning_count)):
+    if not all(0 <= count < 2**48 for count in (part.remarks.skipped, part.remarks.warning_count)):
         raise ValueError("its counts cannot be")

@@ -1,4 +1,4 @@
-"""The first step to an index: which files are read, as which format."""
+"""The first indexing step: choosing which files to read, and in which format."""
 
 from __future__ import annotations
 
@@ -47,30 +47,30 @@ _OF_ALL_FORMATS: Final = (
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """What all hosts that scan a dataset agree on."""
+    """The format, files and settings on which all hosts that scan a dataset must agree."""
 
     format: str
     files: list[Listed]
-    """In the order of their names."""
+    """The files to scan, sorted by name."""
     settings: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
-    """Such as which files were skipped."""
+    """Warnings from planning, such as which files were skipped."""
     metadata: Metadata | None = None
-    """Of images or audio. The merge adds them, so no scan depends on them."""
+    """The metadata rows of an image or audio dataset. The merge adds them, so no scan depends on them."""
 
     @property
     def digest(self) -> str:
-        # Not of the stamps: each node may have its own copy of a directory.
+        # Stamps are excluded, because each node may have its own copy of a directory.
         agreed = (self.format, [file[:2] for file in self.files], self.settings)
         encoded = msgspec.msgpack.encode(agreed, order="deterministic")
         sources = self.metadata.sources if self.metadata else ()
-        return blake3(b"".join([encoded, *(one.hash for one in sources)])).hexdigest()
+        return blake3(b"".join([encoded, *(span.hash for span in sources)])).hexdigest()
 
 
 def plan(
     store: DataStore, parsing: Parsing, is_known: Callable[[Listed], bool] = lambda file: False
 ) -> Plan:
-    """List a store and choose. Raises ``InvalidDataset`` where it has nothing that can be read as ``parsing`` says."""
+    """List a store and choose the files and format to index. Raise ``InvalidDataset`` if nothing fits ``parsing``."""
     listed = _listed(store)
     matching = choosing.matching(listed, parsing)
     if not matching:
@@ -79,47 +79,47 @@ def plan(
         )
     by_name = {file.name: file for file in listed}
     card = _card(store, by_name, parsing)
-    of_split = None
+    split_choice = None
     if parsing.split is not None or parsing.subset is not None:
         names = [file.name for file in matching]
-        of_split = split_files.choose(
+        split_choice = split_files.choose(
             names, list(by_name), card, lambda name: _whole(store, name, by_name), parsing
         )
-        matching = [by_name[name] for name in of_split.names]
+        matching = [by_name[name] for name in split_choice.names]
     choice = choosing.choose(matching, parsing, lambda file: read_range(store, file, 0, HEAD_BYTES))
     format = format_named(choice.format)
     _check_options(format, parsing)
     manifests = choosing.manifests(listed, format.name)
-    if of_split:
+    if split_choice:
         manifests = split_files.own_manifests(manifests, choice.names)
-    beside = described(store, format, choice.names, listed, parsing)
-    selection = beside.selection or format.select(
+    metadata_join = described(store, format, choice.names, listed, parsing)
+    selection = metadata_join.selection or format.select(
         sorted({*choice.names, *manifests}), lambda name: _whole(store, name, by_name), parsing
     )
     files = [_checked(store, name, by_name) for name in sorted(set(selection.names))]
-    used = {*selection.names, *manifests, *beside.told_of}
+    used = {*selection.names, *manifests, *metadata_join.told_of}
     names = [file.name for file in files]
-    of_folders, about_folders = partitions.settings_of(names, format.name, parsing)
+    partition_settings, partition_warnings = partitions.settings_of(names, format.name, parsing)
     warnings = [
-        *(of_split.warnings if of_split else ()),
+        *(split_choice.warnings if split_choice else ()),
         *(cards.check(card, names, parsing) if parsing.split is None else ()),
         *naming.check_splits(names, format.name, parsing),
         *naming.check_complete(names, list(by_name), format.name, parsing),
         *choice.warnings,
         *selection.warnings,
-        *beside.warnings,
-        *about_folders,
+        *metadata_join.warnings,
+        *partition_warnings,
     ]
-    if passed_over := [file for file in matching if file.name not in used]:
-        warnings.append(f"Passed over, as no samples of {format.name}: {some(passed_over)}.")
+    if skipped := [file for file in matching if file.name not in used]:
+        warnings.append(f"Passed over, as no samples of {format.name}: {some(skipped)}.")
     if copies := choosing.likely_copies(files):
         warnings.append(
             f"Read as well as the file of the same name beside it: {some(copies)}. If that is a copy, its samples "
             "count twice; leave it out with --exclude."
         )
-    settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
+    settings = selection.settings | partition_settings | pictures.settings_of(parsing.images)
     settings |= query.settings_of(parsing)
-    if rows := beside.metadata:
+    if rows := metadata_join.metadata:
         rows, query_warnings = queried_metadata.kept(rows, format, settings, parsing)
         files, warnings = [by_name[name] for name in rows.names], [*query_warnings, *warnings]
     misspelt_fields.check(store, files, format.name, settings)
@@ -140,7 +140,7 @@ def _listed(store: DataStore) -> list[Listed]:
             f"{store.url} has more than {MAX_FILES:,} files. Register its folders one by one, or pack the files "
             "into tar archives."
         )
-    # What ends with a slash is how some programs mark a folder in a bucket.
+    # Some programs mark a folder in a bucket with an object whose name ends with a slash.
     files = sorted(file for file in listed if file.name and not file.name.endswith("/"))
     if not files:
         raise InvalidDataset(
@@ -150,7 +150,7 @@ def _listed(store: DataStore) -> list[Listed]:
 
 
 def _card(store: DataStore, by_name: dict[str, Listed], parsing: Parsing) -> bytes:
-    """Empty if there is none. A very large one is read only where it decides which files are meant."""
+    """Read the dataset card, or return empty bytes. A very large card is read only to select a split or subset."""
     card, decides = by_name.get(cards.CARD), (parsing.split, parsing.subset) != (None, None)
     if card is None or (card.size_bytes > cards.MAX_CARD_BYTES and not decides):
         return b""

@@ -1,4 +1,4 @@
-"""A dataset's columns, casts and filter at its registration: in the scan of each file, and in the merge."""
+"""Applies a dataset's column selection, casts and filter at registration, during file scans and the merge."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.schema.value_types import ANY, MAX_SEEN_PARTS, NULL, ValueType
 
 WITHOUT_SCHEMA: Final = ("jsonl", "webdataset", "images", "audio")
-"""Their samples need not have the same fields, so only all files together show that one is unknown."""
+"""The formats whose samples may have different fields, so that only all files together prove a field unknown."""
 
 
 def applied(
@@ -44,45 +44,47 @@ def applied(
     settings: dict[str, Any],
     scanned: Scanned,
 ) -> Scanned:
-    """What the format has found in a file, without the fields and samples that are not chosen.
+    """Apply the query to a file's scan result, removing the fields and samples that it does not select.
 
     Raises:
         InvalidDataset: the query does not fit the file, or a cast fails and ``on_error`` is ``refuse``.
     """
-    if not scanned.cuts or metadata.SETTING in settings:  # the plan has judged its rows
+    if not scanned.cuts or metadata.SETTING in settings:  # planning has filtered metadata rows
         return scanned
-    alone = _as_dataset(format, name, settings, scanned)
-    noted = Noted(lacking=missing_in(query, format.name, name, alone.fields))
+    file_summary = _as_dataset(format, name, settings, scanned)
+    noted = Noted(lacking=missing_in(query, format.name, name, file_summary.fields))
     if query.columns and noted.lacking.keys() >= {*query.columns}:
         scanned.warnings.append(f"{name} has none of the chosen columns, so its samples are nulls.")
     if query.judged:
         try:
-            noted = msgspec.structs.replace(noted, hints=hints_of(query, alone))
+            noted = msgspec.structs.replace(noted, hints=hints_of(query, file_summary))
             judging = _Judging(query, format, name, parsing, scanned, noted)
         except filters.Mismatch as error:
             raise mismatch(name, error) from None
-        noted = querying.undecoded().run(judging.run, _chunks(name, stream, alone, scanned))
+        noted = querying.undecoded().run(judging.run, _chunks(name, stream, file_summary, scanned))
     scanned.fields = of_file(query, format.name, scanned.fields)
     scanned.note[SETTING] = msgspec.to_builtins(noted, builtin_types=[bytes])
     return scanned
 
 
 def of_file(query: Query | None, format: str, fields: tuple[Field, ...]) -> tuple[Field, ...]:
-    """The fields of a file as they are compared with those of the others."""
+    """Return a file's fields after the query, which is the form in which files are compared."""
     if query is None:
         return fields
     if format == "csv":  # its types are not settled yet
-        return tuple(one for one in fields if query.chosen is None or one.name in query.chosen)
+        return tuple(
+            field for field in fields if query.chosen is None or field.name in query.chosen
+        )
     return query.fields(fields)
 
 
 def settled(summary: Summary, planned: dict[str, Any], filter_warnings: Sequence[str]) -> Summary:
-    """The summary of a dataset whose format has settled what ``of_file`` left. ``filter_warnings`` is from ``concluded``."""
+    """Apply the query to the merged summary's fields and settings, and prepend the warnings from ``concluded``."""
     if (query := query_in(planned)) is None:
         return summary
     fields = query.fields(summary.fields, is_final=True)
     settings = summary.settings | {SETTING: planned[SETTING]}
-    if "classes" in settings and all(one.name != "label" for one in fields):
+    if "classes" in settings and all(field.name != "label" for field in fields):
         settings["classes"] = []
     warnings = (*filter_warnings, *summary.warnings)
     return msgspec.structs.replace(summary, fields=fields, settings=settings, warnings=warnings)
@@ -91,23 +93,27 @@ def settled(summary: Summary, planned: dict[str, Any], filter_warnings: Sequence
 def concluded(
     settings: dict[str, Any], notes: Sequence[dict[str, Any]], of_files: NDArray[Any], kept: int
 ) -> list[str]:
-    """The warnings about the filter. ``of_files`` has the note of each file.
+    """Check the query's results across all files, and return a message on how many samples the filter retains.
+
+    ``of_files`` holds each file's position in ``notes``.
 
     Raises:
-        InvalidDataset: no file has a field that is named, or the filter keeps nothing.
+        InvalidDataset: a queried field is in no file, or the filter retains nothing.
     """
     if (query := query_in(settings)) is None or metadata.SETTING in settings:
         return []
     counts = np.bincount(of_files, minlength=len(notes)).tolist()
-    found = [
+    results = [
         (querying.noted_in(note), files)
         for note, files in zip(notes, counts, strict=True)
         if SETTING in note
     ]
-    for name in query.names if found else ():
-        if all(name in noted.lacking for noted, _ in found):
-            raise query.unknown("the dataset", name, min(one.lacking[name] for one, _ in found))
-    total = kept + sum(noted.filtered_out * files for noted, files in found)
+    for name in query.names if results else ():
+        if all(name in noted.lacking for noted, _ in results):
+            raise query.unknown(
+                "the dataset", name, min(result.lacking[name] for result, _ in results)
+            )
+    total = kept + sum(noted.filtered_out * files for noted, files in results)
     if total and not kept:
         raise InvalidDataset(
             f"The filter keeps none of {counted(total, 'sample')}. Check their values in a preview of the dataset "
@@ -125,9 +131,9 @@ def mismatch(where: str, error: filters.Mismatch) -> InvalidDataset:
 
 
 def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Scanned) -> Summary:
-    """Of a dataset with only this file."""
-    if format.name == "csv":  # it would refuse a doubt that other files may settle
-        fields, settings = tuple(Field(one.name, ANY) for one in scanned.fields), planned
+    """Return the summary that a dataset consisting of only this file would have."""
+    if format.name == "csv":  # settling would reject ambiguities that other files may resolve
+        fields, settings = tuple(Field(field.name, ANY) for field in scanned.fields), planned
     else:
         fields, settings = format.settle(planned, {scanned.fields: name})
         fields = labels.of_files(fields, {scanned.fields: name})
@@ -136,23 +142,27 @@ def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Sca
 
 
 def missing_in(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
+    """Return the queried fields that a file does not have, with suggestions. Raise if its schema rules them out."""
     if format not in WITHOUT_SCHEMA:
-        query.check_has(file, (one.name for one in fields))
+        query.check_has(file, (field.name for field in fields))
     known = list(paths.names_in(whole := as_struct(fields)))
-    if 2 * len(known) >= MAX_SEEN_PARTS:  # with their lists, they may be more than were noted
+    if 2 * len(known) >= MAX_SEEN_PARTS:  # the recorded fields may be incomplete
         return {}
-    lacking = {one: advice_on(one, known) for one in query.names if not paths.type_at(whole, one)}
-    for name, advice in lacking.items() if format in ("parquet", "arrow") else ():
+    missing = {
+        name: advice_on(name, known) for name in query.names if not paths.type_at(whole, name)
+    }
+    for name, advice in missing.items() if format in ("parquet", "arrow") else ():
         holder = paths.type_at(whole, name.rpartition(".")[0])
         if holder and holder.item != NULL:  # other files must have the same members
             raise query.unknown(file, name, advice)
-    return lacking
+    return missing
 
 
 def hints_of(query: Query, alone: Summary) -> dict[str, filters.Hint]:
     classes = labels.classes_of(alone)
     named = [
-        msgspec.structs.replace(one, classes=classes.get(one.name, ())) for one in alone.fields
+        msgspec.structs.replace(field, classes=classes.get(field.name, ()))
+        for field in alone.fields
     ]
     whole, hints = as_struct(query.cast_fields(named)), {}
     for name in query.filtered:
@@ -181,7 +191,10 @@ def _chunks(
 
 
 class _Judging:
-    """The second pass over a file. It decodes chunks as readers will, so both keep the same samples."""
+    """The second pass over a file, which evaluates the filter and casts.
+
+    It decodes chunks exactly as readers will, so that both retain the same samples.
+    """
 
     def __init__(
         self,
@@ -204,15 +217,17 @@ class _Judging:
         for cut, chunk in chunks:
             stored, rows = querying.to_judge(self._format, chunk, self._query.judged)
             before = scanned.skipped
-            kept = self._kept(rows, chunk.rows, cache(partial(_places, stored, chunk)))
-            if kept:
-                cuts.append(cut._replace(rows=len(kept)))
+            kept_rows = self._kept(rows, chunk.rows, cache(partial(_places, stored, chunk)))
+            if kept_rows:
+                cuts.append(cut._replace(rows=len(kept_rows)))
                 sizes = _sizes(stored, cut, scanned.sizes[seen : seen + cut.rows])
-                numbered = ((sizes[row], number) for number, row in enumerate(kept, count))
-                longest = heapq.nlargest(MAX_LONGEST, [*longest, *numbered], key=lambda one: one[0])
-            if 0 < len(kept) < cut.rows:
+                numbered = ((sizes[row], number) for number, row in enumerate(kept_rows, count))
+                longest = heapq.nlargest(
+                    MAX_LONGEST, [*longest, *numbered], key=lambda entry: entry[0]
+                )
+            if 0 < len(kept_rows) < cut.rows:
                 thinned.append((cut.offset, cut.rows, scanned.skipped > before))
-            seen, count = seen + cut.rows, count + len(kept)
+            seen, count = seen + cut.rows, count + len(kept_rows)
         scanned.cuts, scanned.longest = cuts, longest
         return msgspec.structs.replace(
             self._noted,
@@ -223,18 +238,18 @@ class _Judging:
     def _kept(
         self, rows: Rows, count: int, places: Callable[[], tuple[str, list[int]]]
     ) -> list[int]:
-        kept = []
+        kept_rows = []
         for row in range(count):
             try:
                 if self._is_kept(rows[row]):
-                    kept.append(row)
+                    kept_rows.append(row)
             except Lossy as error:
                 unit, numbers = places()
                 self._scanned.leave_out(self._name, numbers[row], str(error), self._parsing, unit)
             except filters.Mismatch as error:
                 unit, numbers = places()
                 raise mismatch(f"{self._name}, {unit} {numbers[row]}", error) from None
-        return kept
+        return kept_rows
 
 
 def _sizes(rows: Rows, cut: Cut, counted_bytes: Sequence[int]) -> Sequence[int]:
@@ -245,7 +260,7 @@ def _sizes(rows: Rows, cut: Cut, counted_bytes: Sequence[int]) -> Sequence[int]:
 
 
 def _places(rows: Rows, chunk: Chunk) -> tuple[str, list[int]]:
-    """What the samples of a chunk are counted in, and the number of each in its file."""
+    """Return the unit for error messages (line, element or sample) and each sample's number in its file."""
     if not isinstance(rows, lines.Records):
         return "sample", [chunk.detail + row + 1 for row in tally.kept_rows(chunk)]
     if chunk.note.get("array"):

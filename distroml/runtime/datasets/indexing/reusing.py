@@ -1,8 +1,9 @@
-"""What the scan found in each file is kept with a version, so that the next one need not read that file again.
+"""Caches each file's scan result with a dataset version, so that the next version can skip unchanged files.
 
-A scan follows from a file's name and contents, the options, the plan's settings and the code that scans. It is reused only
-where all of these are the same; the file's size and stamp stand for its contents. Scans are kept in **sections**, one for each
-lot, of which a rank unpacks only those with its own files. They are a cache: what cannot be decoded counts as absent.
+A scan depends on the file's name and contents, the options, the plan's settings and the scanning code. It is reused
+only if all of these are unchanged, with the file's size and stamp standing in for its contents. Scans are stored in
+**sections**, one per lot of files, and a rank decompresses only the sections that it needs. Data that cannot be decoded
+counts as a cache miss.
 """
 
 from __future__ import annotations
@@ -32,21 +33,21 @@ from distroml.runtime.datasets.indexing.planning import Plan
 from distroml.runtime.datasets.stores.interface import Listed
 
 Why = Literal["new", "changed", "unstamped", "options", "settings", "code", "unkept"]
-"""Why a file is read."""
+"""The reason why a file must be scanned again."""
 
 MAX_STAMPS = 16
-"""Of one file. Where each node has its own copy of a directory, each has its own stamps."""
+"""The maximum number of stamps stored per file. Each node's own copy of a directory has different stamps."""
 
 _KEY_BYTES: Final = 12
 _CHOOSING_FILES: Final = ("include", "exclude", "missing_shards", "split", "subset")
-"""Options that no scan reads. Any other, also a future one, counts."""
+"""The options that do not affect a scan. Every other option, including future ones, is part of the cache key."""
 _NOT_SCANNING: Final = ("cache", "order", "previews", "reading", "registry", "stores", "tasks")
-"""Packages beside this one whose code no scan depends on."""
+"""The sibling packages whose code does not affect a scan."""
 _DECODING_LIBRARIES: Final = ("pyarrow", "pillow", "soundfile")
 
 
 class _Scan(Struct, frozen=True, array_like=True):
-    """What ``parts.part_of`` takes of a ``Scanned``, but for the fields, which most files share."""
+    """The parts of a ``Scanned`` that ``parts.part_of`` uses, except for the schema, which most files share."""
 
     cuts: list[Cut]
     shared: Cut | None
@@ -60,7 +61,7 @@ class _Scan(Struct, frozen=True, array_like=True):
 
 class _File(Struct, frozen=True, gc=False, array_like=True):
     stamps: tuple[bytes, ...]
-    """Hashes of those with which it gave this scan, the newest first."""
+    """Hashes of the stamps with which the file produced this scan, newest first."""
     settings: bytes
     schema: int
     scanned: bytes
@@ -87,42 +88,48 @@ class _Kept(NamedTuple):
 
 
 class EarlierScans:
-    """Those of one version, as far as they hold for these options.
+    """The cached file scans of a previous dataset version, looked up under the current options.
 
     Args:
-        data: a list of sections; empty where there are none.
+        data: the sections as serialized by ``joined``, or empty bytes if there are none.
     """
 
     def __init__(self, data: bytes, parsing: Parsing) -> None:
-        given = msgspec.structs.asdict(parsing)
-        self._options = _key({name: given[name] for name in given if name not in _CHOOSING_FILES})
+        options = msgspec.structs.asdict(parsing)
+        self._options = _key(
+            {name: options[name] for name in options if name not in _CHOOSING_FILES}
+        )
         self._sections = _sections_in(data)
         self._unpacked = lru_cache(2)(self._unpack)  # files are asked for in order
 
     def is_unchanged(self, file: Listed) -> bool:
-        """Whether it is likely to be reused; that is known before there is a plan."""
-        kept = self._kept(file.name)
-        return isinstance(kept, _Kept) and _has_stamp(kept.file, file)
+        """Return whether a file's scan is likely to be reused. This check does not need a plan."""
+        cached = self._kept(file.name)
+        return isinstance(cached, _Kept) and _has_stamp(cached.file, file)
 
     def of(self, plan: Plan, files: Iterable[Listed]) -> dict[str, Scanned | Why]:
-        """By the name of each file: what a scan would find, or why that is not known."""
+        """Map each file name to its cached scan, or to the reason why it must be scanned again."""
         settings = _SettingsKeys(plan)
         return {file.name: self._of(plan.format, file, settings) for file in files}
 
     def section(self, plan: Plan, found: Iterable[tuple[Listed, Scanned]]) -> bytes:
-        """What is kept of these files for the next version."""
+        """Serialize the scans of some files as a section for the next version to reuse."""
         settings, files = _SettingsKeys(plan), dict[str, _File]()
         schemas: dict[tuple[Field, ...], int] = {}
         for file, scanned in found:
             encoded = _encoded(_Scan(*(getattr(scanned, name) for name in _Scan.__struct_fields__)))
             stamps = [_stamp_key(file)] if file.stamp else []
-            kept = self._kept(file.name, plan.format)
-            if isinstance(kept, _Kept) and (kept.file.settings, kept.file.scanned, kept.fields) == (
+            cached = self._kept(file.name, plan.format)
+            if isinstance(cached, _Kept) and (
+                cached.file.settings,
+                cached.file.scanned,
+                cached.fields,
+            ) == (
                 settings.of(file.name),
                 encoded,
                 scanned.fields,
             ):
-                stamps += kept.file.stamps
+                stamps += cached.file.stamps
             files[file.name] = _File(
                 tuple(dict.fromkeys(stamps))[:MAX_STAMPS],
                 settings.of(file.name),
@@ -136,25 +143,25 @@ class EarlierScans:
         )
 
     def _of(self, format: str, file: Listed, settings: _SettingsKeys) -> Scanned | Why:
-        kept = self._kept(file.name, format)
-        if not isinstance(kept, _Kept):
-            return kept
-        if not file.stamp or not kept.file.stamps:
+        cached = self._kept(file.name, format)
+        if not isinstance(cached, _Kept):
+            return cached
+        if not file.stamp or not cached.file.stamps:
             return "unstamped"
-        if not _has_stamp(kept.file, file):
+        if not _has_stamp(cached.file, file):
             return "changed"
-        if kept.file.settings != settings.of(file.name):
+        if cached.file.settings != settings.of(file.name):
             return "settings"
         try:
-            scan = msgspec.msgpack.decode(kept.file.scanned, type=_Scan)
+            scan = msgspec.msgpack.decode(cached.file.scanned, type=_Scan)
         except UNDECODABLE:
             return "unkept"
-        return Scanned(fields=kept.fields, **msgspec.structs.asdict(scan))
+        return Scanned(fields=cached.fields, **msgspec.structs.asdict(scan))
 
     def _kept(self, name: str, format: str = "") -> _Kept | Why:
         if not self._sections:
             return "unkept"
-        place = bisect_left(self._sections, name, key=lambda one: one.last)
+        place = bisect_left(self._sections, name, key=lambda entry: entry.last)
         if place == len(self._sections) or name < (section := self._sections[place]).first:
             return "new"
         if section.code != _code_key():
@@ -174,26 +181,26 @@ class EarlierScans:
             files = index.unpack(self._sections[place].files, _Files)
         except UNDECODABLE:
             return None
-        is_whole = all(0 <= one.schema < len(files.schemas) for one in files.by_name.values())
+        is_whole = all(0 <= file.schema < len(files.schemas) for file in files.by_name.values())
         return files if is_whole else None
 
 
 def joined(sections: Iterable[bytes]) -> bytes:
-    """The sections of all lots, as ``EarlierScans`` takes them."""
+    """Combine the sections of all lots into the data that ``EarlierScans`` reads."""
     return msgspec.msgpack.encode(list(sections))
 
 
 def _sections_in(data: bytes) -> list[_Section]:
     try:
         encoded = msgspec.msgpack.decode(data, type=list[bytes])
-        sections = [msgspec.msgpack.decode(one, type=_Section) for one in encoded]
+        sections = [msgspec.msgpack.decode(raw, type=_Section) for raw in encoded]
     except UNDECODABLE:
         return []
-    return sorted(sections, key=lambda one: one.last)
+    return sorted(sections, key=lambda entry: entry.last)
 
 
 class _SettingsKeys:
-    """Hashes of the settings that the scan of each file depends on: all, unless the format has ``settings_for``."""
+    """Hashes of the settings that each file's scan depends on: all of them, unless the format has ``settings_for``."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
@@ -206,8 +213,8 @@ class _SettingsKeys:
         return _key((self._plan.format, self._narrowed(name, self._plan.settings)))
 
 
-def _has_stamp(kept: _File, file: Listed) -> bool:
-    return _stamp_key(file) in kept.stamps
+def _has_stamp(cached: _File, file: Listed) -> bool:
+    return _stamp_key(file) in cached.stamps
 
 
 def _stamp_key(file: Listed) -> bytes:
@@ -216,7 +223,7 @@ def _stamp_key(file: Listed) -> bytes:
 
 @cache
 def _code_key() -> bytes:
-    """Of the source itself: a number that has to be raised by hand would be forgotten."""
+    """Hash the source of the scanning code, since a manual version number could be forgotten."""
     package = Path(__file__).parent.parent
     paths = [
         path
@@ -228,9 +235,9 @@ def _code_key() -> bytes:
 
 @cache
 def _libraries_key(format: str) -> bytes:
-    """Another release may decode what this one refuses, or call a type otherwise."""
+    """Hash the versions of a format's libraries, since releases differ in what they accept and how they name types."""
     names = () if format in detection.OF_LINES else _DECODING_LIBRARIES
-    return _key([[one.version for one in metadata.distributions(name=name)] for name in names])
+    return _key([[dist.version for dist in metadata.distributions(name=name)] for name in names])
 
 
 def _key(value: object) -> bytes:

@@ -1,4 +1,4 @@
-"""The second step to an index: reading every byte of some files, to cut them into chunks and hash these."""
+"""The second indexing step: reading files in full to split them into chunks and hash those."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 SMALL_FILE_BYTES = 2**16
 MAX_RUN_FILES = 16
-"""Handing a small file from thread to thread costs more than scanning it, so several make a run."""
+"""The maximum number of small files per batch. Passing one between threads costs more than scanning it."""
 MAX_RUNS_IN_FLIGHT = 32
 MAX_BYTES_IN_FLIGHT = 2**26
-"""Of the files that are fetched while an earlier one is scanned; none counts for more than it reads ahead."""
+"""The limit on bytes prefetched while an earlier file is scanned. A file counts only up to its read-ahead size."""
 LARGE_CHUNK_BYTES = 2**26
-"""Above this, stored or unpacked, people are warned."""
+"""The stored or decompressed chunk size above which the user gets a warning."""
 PROGRESS_INTERVAL_S = 1.0
 
 _IN_MEMORY_BYTES: Final = 2**26
-"""A file that is larger when it is unpacked goes to a temporary one."""
+"""The decompressed size above which a file is buffered on disk instead of in memory."""
 
 Progress = Callable[[int, int], None]
-"""Is called with how many files and bytes of a scan are done. What it raises ends the scan."""
+"""A callback that receives the numbers of files and bytes scanned so far. It can abort the scan by raising."""
 
 
 class _Flight(NamedTuple):
@@ -53,7 +53,7 @@ class _Flight(NamedTuple):
     found: Future[list[Scanned]]
     ahead_bytes: int
     stored: StoredFile | None = None
-    """Of a file that goes alone."""
+    """The stream of the file, if it is scanned on its own and not in a batch."""
 
 
 def scan(
@@ -63,20 +63,20 @@ def scan(
     parsing: Parsing,
     progress: Progress = lambda files, size_bytes: None,
 ) -> Part:
-    """The part of some of a plan's files; raises as ``scan_each``."""
+    """Scan some of a plan's files into a partial index, raising the same errors as ``scan_each``."""
     return part_of(scan_each(store, plan, files, parsing, progress))
 
 
 def scan_each(
     store: DataStore, plan: Plan, files: Sequence[Listed], parsing: Parsing, progress: Progress
 ) -> Iterator[tuple[Listed, Scanned]]:
-    """Scan some of a plan's files.
+    """Scan some of a plan's files, and yield each with its result, in name order.
 
     Raises:
-        InvalidDataset: about the first of them that cannot be read.
+        InvalidDataset: a file cannot be read. The error is about the first such file.
         DataAway: the store stayed unavailable.
     """
-    given_up = threading.Event()
+    cancelled = threading.Event()
     with (
         ThreadPoolExecutor(MAX_RUNS_IN_FLIGHT, "dataset-fetch") as fetchers,
         ThreadPoolExecutor(1, "dataset-scan") as scanner,
@@ -84,45 +84,45 @@ def scan_each(
 
         def begin(run: list[Listed]) -> _Flight:
             if len(run) > 1:
-                fetched = fetchers.submit(_read_whole, store, run, given_up)
-                found = scanner.submit(_scan_fetched, plan, parsing, run, fetched)
-                return _Flight(run, found, sum(file.size_bytes for file in run))
-            stored = StoredFile(store, run[0], fetchers, given_up)
-            found = scanner.submit(_scan_streamed, plan, parsing, run[0], stored)
-            return _Flight(run, found, stored.ahead_bytes, stored)
+                fetched = fetchers.submit(_read_whole, store, run, cancelled)
+                scans = scanner.submit(_scan_fetched, plan, parsing, run, fetched)
+                return _Flight(run, scans, sum(file.size_bytes for file in run))
+            stored = StoredFile(store, run[0], fetchers, cancelled)
+            scans = scanner.submit(_scan_streamed, plan, parsing, run[0], stored)
+            return _Flight(run, scans, stored.ahead_bytes, stored)
 
         try:
             yield from _in_order(_runs(sorted(files)), begin, progress)
         finally:
-            given_up.set()
+            cancelled.set()
             scanner.shutdown(cancel_futures=True)
 
 
 def _runs(files: list[Listed]) -> list[list[Listed]]:
-    """Consecutive small files go to a thread together, as far as that leaves work for all threads. Others go alone."""
+    """Group consecutive small files into batches, small enough to keep all threads busy. Other files stay single."""
     length = min(MAX_RUN_FILES, math.ceil(len(files) / (2 * MAX_RUNS_IN_FLIGHT)))
     runs: list[list[Listed]] = []
     for is_small, group in groupby(files, lambda file: 0 < file.size_bytes <= SMALL_FILE_BYTES):
-        alike, step = list(group), length if is_small else 1
-        runs += (alike[first : first + step] for first in range(0, len(alike), step))
+        members, step = list(group), length if is_small else 1
+        runs += (members[first : first + step] for first in range(0, len(members), step))
     return runs
 
 
 def _in_order(
     runs: list[list[Listed]], begin: Callable[[list[Listed]], _Flight], progress: Progress
 ) -> Iterator[tuple[Listed, Scanned]]:
-    """Each file with what was found in it. The next ones are fetched meanwhile, so small files cost no round trip each."""
+    """Yield each file with its scan result, prefetching later files to hide the round trips of small ones."""
     waiting = deque(runs)
-    flying: deque[_Flight] = deque()
+    in_flight: deque[_Flight] = deque()
     done = done_bytes = 0
-    while waiting or flying:
+    while waiting or in_flight:
         while (
             waiting
-            and len(flying) < MAX_RUNS_IN_FLIGHT
-            and sum(one.ahead_bytes for one in flying) < MAX_BYTES_IN_FLIGHT
+            and len(in_flight) < MAX_RUNS_IN_FLIGHT
+            and sum(flight.ahead_bytes for flight in in_flight) < MAX_BYTES_IN_FLIGHT
         ):
-            flying.append(begin(waiting.popleft()))
-        first = flying.popleft()
+            in_flight.append(begin(waiting.popleft()))
+        first = in_flight.popleft()
         while not wait([first.found], PROGRESS_INTERVAL_S).done:
             progress(done, done_bytes + (first.stored.reached_bytes if first.stored else 0))
         yield from zip(first.files, first.found.result(), strict=True)
@@ -149,25 +149,25 @@ def _scan_streamed(plan: Plan, parsing: Parsing, file: Listed, stored: StoredFil
         with io.BufferedReader(stored) as stream:
             query = query_in(plan.settings)
             if query and query.judged and file.size_bytes <= _IN_MEMORY_BYTES:
-                # It is gone through twice, and need not be fetched twice.
+                # The query needs a second pass, so buffer the file instead of fetching it twice.
                 return [_scan_file(plan, parsing, file, io.BytesIO(stream.read(file.size_bytes)))]
             return [_scan_file(plan, parsing, file, stream)]
     finally:
-        if stored.failure:  # it is not the file's fault, whatever the format has made of it
+        if stored.failure:  # report the store's error, not what the format made of it
             raise stored.failure from None
 
 
 def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> Scanned:
-    taking = pictures.Taking(plan.settings.get(pictures.SETTING, "rgb"))
+    image_context = pictures.Taking(plan.settings.get(pictures.SETTING, "rgb"))
     try:
-        scanned = taking.run(_scan_stored, plan, parsing, file, stream)
+        scanned = image_context.run(_scan_stored, plan, parsing, file, stream)
     except BrokenFile as error:
         if parsing.on_error == "refuse":
             raise
         warning = f"{file.name} is left out: {error.finding.reason}."
         return Scanned(skipped=1, findings=[error.finding], warnings=[warning])
     if parsing.images is None:
-        scanned.image_losses = taking.losses
+        scanned.image_losses = image_context.losses
     largest = max([scanned.unpacked_bytes, *(cut.length for cut in scanned.cuts)])
     if not scanned.cuts and QUERY not in scanned.note:
         scanned.warnings.append(f"{file.name} has no samples.")

@@ -1,4 +1,4 @@
-"""A file in a store as a stream, which reads ahead and waits for a store that is unavailable."""
+"""Streams files from a store, with read-ahead and with retries while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ T = TypeVar("T")
 
 
 def once_available(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
-    """The result of a request to a store, which is retried while the store is unavailable.
+    """Call ``ask``, retrying while the store is unavailable, and return its result.
 
     Raises:
-        DataAway: after ``AWAY_LIMIT_S``, or ``given_up`` is set.
+        DataAway: ``AWAY_LIMIT_S`` has passed, or ``given_up`` is set.
     """
-    ended = given_up or threading.Event()
-    began_s, is_said = time.monotonic(), False
+    cancelled = given_up or threading.Event()
+    started_s, has_warned = time.monotonic(), False
 
     def note(problem: str) -> None:
-        nonlocal is_said
-        if (tried_s := time.monotonic() - began_s) >= AWAY_LIMIT_S:
+        nonlocal has_warned
+        if (tried_s := time.monotonic() - started_s) >= AWAY_LIMIT_S:
             raise DataAway(f"{problem} It was tried for {tried_s:.0f} s.") from None
-        if not is_said:
-            is_said = True
+        if not has_warned:
+            has_warned = True
             _log.warning("Waiting for the store: %s", problem)
 
-    return retried(ask, lambda: not ended.is_set(), note, ended.wait)
+    return retried(ask, lambda: not cancelled.is_set(), note, cancelled.wait)
 
 
 def read_range(
@@ -49,7 +49,7 @@ def read_range(
     length: int,
     given_up: threading.Event | None = None,
 ) -> bytes:
-    """Bytes of a file. Raises ``DatasetChanged`` if it no longer has the size with which it was listed."""
+    """Read a byte range of a file, with retries. Raise ``DatasetChanged`` if its size differs from the listing."""
     data, file_bytes = once_available(lambda: store.read(file.name, offset, length), given_up)
     if file_bytes != file.size_bytes or len(data) != min(length, file_bytes - offset):
         raise DatasetChanged(
@@ -60,11 +60,13 @@ def read_range(
 
 
 class StoredFile(io.RawIOBase):
-    """Holds the block that is being read and the one before, and fetches the next ones while it is read in order.
+    """A seekable stream over a file in a store, which prefetches blocks during sequential reads.
+
+    The current and the previous block stay in memory.
 
     Args:
-        fetchers: threads that do nothing but wait for the store.
-        given_up: ends all reading and waiting.
+        fetchers: a thread pool used only for requests to the store.
+        given_up: an event that cancels all reads and retries.
     """
 
     def __init__(
@@ -75,11 +77,11 @@ class StoredFile(io.RawIOBase):
         self._blocks: dict[int, Future[bytes]] = {}
         self._position, self._block = 0, -1
         self.reached_bytes = 0
-        """How much has been read, for those who show progress."""
+        """The number of bytes read so far, for progress reports."""
         self.failure: BaseException | None = None
-        """What the store raised. A format's library may have made something else of it."""
+        """The store's original exception, which a format's library may have wrapped or replaced."""
         self.ahead_bytes = min(file.size_bytes, (1 + BLOCKS_AHEAD) * BLOCK_BYTES)
-        """How much is fetched before anything is read."""
+        """The number of bytes prefetched before the first read."""
         self._move_to(0)
 
     def readable(self) -> bool:
@@ -114,7 +116,7 @@ class StoredFile(io.RawIOBase):
     def _move_to(self, block: int) -> None:
         last = block + (BLOCKS_AHEAD if block == self._block + 1 else 0)
         for unwanted in [
-            one for one in self._blocks if not block - 1 <= one <= block + BLOCKS_AHEAD
+            number for number in self._blocks if not block - 1 <= number <= block + BLOCKS_AHEAD
         ]:
             self._blocks.pop(unwanted).cancel()
         for wanted in range(block, last + 1):

@@ -1,1 +1,1 @@
-"""Which sample is seen when, and by whom: orders of samples, mixes, and placement. Pure."""
+"""Deterministic sample orders, dataset mixing, and the placement of files on hosts. No I/O."""

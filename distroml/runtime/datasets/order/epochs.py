@@ -1,4 +1,4 @@
-"""Which epoch a step belongs to, for data whose length is known only once they end."""
+"""Maps steps to epochs for data whose length is unknown until it is exhausted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class EpochEnds(Struct, frozen=True):
     steps: tuple[int, ...] = ()
     """Steps completed at the end of each epoch, in order."""
     forgotten: int = 0
-    """Epochs that ended before the first of them."""
+    """The number of earlier epochs whose ends were dropped from ``steps``."""
 
     def add(self, steps_done: int) -> EpochEnds:
         """Return a copy with an epoch end after ``steps_done`` steps. Idempotent."""
@@ -32,10 +32,10 @@ class EpochEnds(Struct, frozen=True):
         return EpochEnds(steps[excess:], self.forgotten + excess)
 
     def cursor(self, step: int) -> DataCursor:
-        """Where a state that has completed ``step`` steps resumes reading.
+        """Return the position at which reading resumes after ``step`` completed steps.
 
         Raises:
-            IndexError: the step is of an epoch that is no longer kept.
+            IndexError: the step belongs to an epoch that is no longer recorded.
         """
         place = bisect_right(self.steps, step)
         if place == 0 and self.forgotten:
@@ -44,10 +44,10 @@ class EpochEnds(Struct, frozen=True):
         return DataCursor(epoch=self.forgotten + place, batch=step - begin)
 
     def values(self) -> dict[str, Any]:
-        """The ends as plain values; {} before the first end."""
+        """Serialize the epoch ends as a dict of plain values, which is empty before the first epoch ends."""
         return {_ENDS: list(self.steps), _FORGOTTEN: self.forgotten} if self.steps else {}
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> EpochEnds:
-        """Inverse of ``values``."""
+        """Restore epoch ends from the output of ``values``."""
         return cls(tuple(values.get(_ENDS, ())), values.get(_FORGOTTEN, 0))

@@ -1,4 +1,4 @@
-"""Keyed pseudo-random orders, many at a time. Only integer arithmetic, so every machine and version of numpy agrees."""
+"""Vectorized keyed permutations. They use only integer arithmetic, so all machines and numpy versions agree."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def key_of(*words: str | int) -> np.uint64:
 
 
 def mixed(values: Keys) -> Keys:
-    """``order.mix`` of each value."""
+    """Apply the 64-bit finalizer ``permutation.mix`` to each value."""
     values = values ^ (values >> np.uint64(30))
     values *= np.uint64(MULTIPLIER_1)
     values ^= values >> np.uint64(27)
@@ -33,16 +33,16 @@ def mixed(values: Keys) -> Keys:
 
 
 def hashed(numbers: Numbers, key: np.uint64) -> Keys:
-    """A key for each number; different numbers get different ones."""
+    """Return a keyed 64-bit hash of each number. Distinct numbers never collide."""
     return mixed(mixed(numbers.astype(np.uint64) + key) ^ key)
 
 
 def permuted(places: Numbers, sizes: Numbers, keys: Keys) -> Numbers:
-    """What stands at ``places[i]`` in the permutation of ``range(sizes[i])`` that ``keys[i]`` chooses.
+    """Return, for each i, element ``places[i]`` of the permutation of ``range(sizes[i])`` keyed by ``keys[i]``.
 
-    As in ``order``, a Feistel network with cycle walking; here each element has a size and a key of its own.
+    Like ``permutation.sample_at``, this uses a Feistel network with cycle walking.
     """
-    found = np.empty_like(places)
+    result = np.empty_like(places)
     pending = np.arange(len(places))
     values, limits = places.astype(np.uint64), sizes.astype(np.uint64)
     bits = (np.searchsorted(_POWERS_OF_FOUR, sizes) + 1).astype(np.uint64)
@@ -52,8 +52,8 @@ def permuted(places: Numbers, sizes: Numbers, keys: Keys) -> Numbers:
         for turn in range(ROUNDS):
             left, right = right, left ^ (mixed((right | np.uint64(turn << 32)) ^ keys) & mask)
         values = (left << bits) | right
-        found[pending] = values
+        result[pending] = values
         outside = np.flatnonzero(values >= limits)
         pending, values, limits = pending[outside], values[outside], limits[outside]
         bits, keys = bits[outside], keys[outside]
-    return found
+    return result

@@ -1,14 +1,15 @@
-"""The order of samples that lie in files: a pure function of (digest, seed, epoch, lanes), in which any place can be sought.
+"""The sample order of file-based datasets: a seekable, pure function of (digest, seed, epoch, lanes).
 
-The files lie end to end on an **axis**, in an order that the digest alone decides. The axis is cut into equal **lanes**, a
-power of two of them. The positions of an epoch go to the lanes in turn, in bit-reversed order, so any run of positions is
-spread evenly over the axis. A batch that is sorted by lane and cut into logical shards therefore gives each shard the same
-stretch of the axis in every step and every epoch, and a host needs only the files of its shards.
+The files are concatenated along an **axis**, in an order that depends only on the digest. The axis is divided into
+equal **lanes**, whose count is a power of two. An epoch's positions cycle through the lanes in bit-reversed order, so
+any run of positions is spread evenly over the axis. Sorting a batch by lane and splitting it into logical shards
+therefore gives each shard the same range of the axis in every step and epoch, and a host needs only the files of its
+own shards.
 
-Within a lane, each epoch has an order of its own for the chunks, and permutes the samples of a **window** of a few chunks.
-A chunk is needed during one window only. There is no shuffle buffer, and so no state beside the step.
+Within a lane, each epoch shuffles the chunks and then permutes the samples within each **window** of a few chunks. A
+chunk is needed during only one window. There is no shuffle buffer, so the step is the only state.
 
-What these functions give is part of every result: a change needs a new name in ``sizing``.
+Every training result depends on this order: any change needs a new order name in ``sizing``.
 """
 
 from __future__ import annotations
@@ -26,32 +27,35 @@ from distroml.runtime.datasets.order.sizing import SEQUENTIAL, SHUFFLED, USUAL_L
 from distroml.runtime.datasets.order.sums import PrefixSums, begins_of, runs
 
 KEPT_EPOCHS = 2
-"""Reading ahead crosses into the next epoch."""
+"""The number of epochs whose order is cached, since read-ahead crosses into the next epoch."""
 KEPT_PIECES = 2**18
-"""Of an epoch's order, for all lanes together. A longer lane is ordered again when its reader leaves the part that is kept."""
+"""The number of pieces cached per epoch, over all lanes. A longer lane is recomputed as its reader advances."""
 ORDERED_PIECES = 2**16
-"""Lanes are ordered together up to about so many pieces."""
+"""The approximate number of pieces whose order is computed in one vectorized pass."""
 OPENING_GROUPS, OPENING_TURNS = 4, 16
-"""A run opens its lanes in so many groups, one after the other, each for so many turns. Its first batch then waits for few
-chunks; the price is that its first 1,024 samples come from 16 places at a time instead of 64."""
+"""The number of groups in which a run starts reading its lanes, and the samples drawn per lane in each group.
+
+The first batch then waits for fewer chunks. In exchange, the first 1,024 samples come from 16 lanes at a time instead
+of 64.
+"""
 
 
 class Located(NamedTuple):
-    """The samples at some positions."""
+    """The ids and chunks of the samples at some positions of an epoch."""
 
     ids: Numbers
     chunks: Numbers
     reach: Numbers
-    """For how many more positions, at most, the lane draws from the sample's window."""
+    """An upper bound on the number of later positions during which each sample's window stays in use."""
 
 
 def file_axis(files: int, digest: str) -> Numbers:
-    """The numbers of a dataset's files, in the order in which they lie on the axis."""
+    """Return a dataset's file numbers in the shuffled order that they have on the axis."""
     return np.argsort(hashed(np.arange(files), key_of(SHUFFLED, "axis", digest)))
 
 
 class _Axis:
-    """The chunks as they lie on the axis, worked out from their files. A chunk's **place** is its number there."""
+    """Maps positions on the axis to chunks and samples. A chunk's **place** is its ordinal on the axis."""
 
     def __init__(self, ids: PrefixSums, chunk_files: Numbers, files: Numbers) -> None:
         counts = np.zeros(len(files), np.int64)
@@ -67,7 +71,7 @@ class _Axis:
         return self._first_chunks[files] + places - self._first_places[files]
 
     def samples_at(self, points: Numbers) -> tuple[Numbers, Numbers]:
-        """The id of the sample at each point of the axis, and the place of its chunk."""
+        """Return the sample id at each point of the axis, and the place of that sample's chunk."""
         files = np.searchsorted(self._begins, points, "right") - 1
         chunks = self._first_chunks[files]
         ids = self._ids.before(chunks) + points - self._begins[files]
@@ -75,27 +79,27 @@ class _Axis:
 
 
 class _Pieces(NamedTuple):
-    """Pieces in the order of an epoch, lane after lane. They begin and end at points of the axis."""
+    """A table of pieces in an epoch's order, lane by lane, with their bounds as points on the axis."""
 
     begins: Numbers
     chunks: Numbers
     first_ids: Numbers
     window_begins: Numbers
     window_ends: Numbers
-    """0 where not all of the window is here."""
+    """The end of each piece's window, or 0 if the table does not hold the whole window."""
 
     def at(self, points: Numbers) -> Numbers:
         return np.searchsorted(self.begins, points, "right") - 1
 
 
 class LaneOrder:
-    """The order of one dataset under one seed.
+    """The sample order of one dataset for one seed.
 
-    A **piece** is the part of a chunk that lies in one lane: mostly all of it.
+    A **piece** is the part of a chunk that falls into one lane, usually the whole chunk.
 
     Args:
-        chunk_rows: samples of each chunk, in the order of their ids; or their sums.
-        chunk_files: the file of each chunk, ascending.
+        chunk_rows: the sample count of each chunk in id order, or the prefix sums of these counts.
+        chunk_files: the file number of each chunk, ascending.
 
     Raises:
         NotBuilt: ``lanes`` names an order that this version does not know.
@@ -125,7 +129,7 @@ class LaneOrder:
         opening = OPENING_TURNS * lanes.count
         is_large = USUAL_LANES <= lanes.count <= len(chunk_rows) and opening <= self.samples
         self._opening = opening if is_large else 0
-        """The positions of the first epoch at which the lanes are opened."""
+        """The number of initial positions in the first epoch during which lanes are started in groups."""
         self._epochs: dict[int, _Pieces] = {}
 
     def _cut(self) -> None:
@@ -140,23 +144,24 @@ class LaneOrder:
         self._kept = np.minimum(self._counts, max(self._window, KEPT_PIECES // self.lanes))
 
     def lanes_at(self, draws: Numbers) -> Numbers:
-        """The lane of each draw; those count on through the epochs."""
+        """Return the lane of each draw. A draw is a position counted across all epochs."""
         return self._lane_at[self._opened(draws) % self.samples % self.lanes]
 
     def _opened(self, positions: Numbers) -> Numbers:
-        """The positions that are read in place of these of the first epoch. Each group is spread evenly over the axis."""
+        """Remap the first epoch's initial positions so that lanes start in groups, each spread evenly over the axis."""
         if positions.min(initial=self._opening) >= self._opening:
             return positions
         width = self.lanes // OPENING_GROUPS
         group, within = np.divmod(positions, width * OPENING_TURNS)
-        instead = within // width * self.lanes + group * width + within % width
-        return np.where(positions < self._opening, instead, positions)
+        remapped = within // width * self.lanes + group * width + within % width
+        return np.where(positions < self._opening, remapped, positions)
 
     def chunks_of_shard(self, shard: int, shards: int) -> Numbers:
-        """The chunks of a logical shard's lanes, along the axis.
+        """Return the chunks in a logical shard's lanes, in axis order.
 
-        It reads no others where the size of a batch is a power of two or a multiple of the lanes. Other batches, such as the
-        first ones of a run and the last one of an epoch, may give it a few samples of its neighbours.
+        The shard reads no other chunks if the batch size is a power of two or a multiple of the lane count. Other
+        batches, such as the first ones of a run and the last one of an epoch, may give it a few samples from
+        neighboring lanes.
         """
         first, end = shard * self.lanes // shards, -(-(shard + 1) * self.lanes // shards)
         lanes = first + np.flatnonzero(self._counts[first:end])
@@ -166,7 +171,7 @@ class LaneOrder:
         return self._axis.chunks_at(np.arange(self._first_places[lanes[0]], ends[-1]))
 
     def locate(self, epoch: int, positions: Numbers) -> Located:
-        """The samples at these positions of an epoch."""
+        """Return the samples at the given positions of an epoch."""
         turns, slots = np.divmod(positions if epoch else self._opened(positions), self.lanes)
         lanes = self._lane_at[slots]
         points = self._lane_begins[lanes] + turns
@@ -180,9 +185,9 @@ class LaneOrder:
         return Located(ids, chunks, reach)
 
     def _shuffled(self, epoch: int, lanes: Numbers, points: Numbers) -> Numbers:
-        """Three rows: id and chunk of the sample that the epoch has at each point, and where its window ends."""
+        """Return three rows for the points of a shuffled epoch: sample id, chunk, and end of the window."""
         table, key = self._table_of(epoch), key_of(*self._words, epoch, "samples")
-        found, pending = np.empty((3, len(points)), np.int64), np.arange(len(points))
+        result, pending = np.empty((3, len(points)), np.int64), np.arange(len(points))
         while len(pending):
             wanted = points[pending]
             at = table.at(wanted)
@@ -192,10 +197,10 @@ class LaneOrder:
             drawn = begins + permuted(wanted - begins, ends - begins, hashed(begins, key))
             at = table.at(drawn)
             ids = table.first_ids[at] + drawn - table.begins[at]
-            found[:, pending[is_here]] = ids, table.chunks[at], ends
+            result[:, pending[is_here]] = ids, table.chunks[at], ends
             if len(pending := pending[~is_here]):
                 self._keep(table, epoch, lanes[pending], points[pending])
-        return found
+        return result
 
     def _table_of(self, epoch: int) -> _Pieces:
         if (table := self._epochs.get(epoch)) is None:
@@ -205,27 +210,30 @@ class LaneOrder:
         return table
 
     def _keep(self, table: _Pieces, epoch: int, lanes: Numbers, points: Numbers) -> None:
-        """Fill the table's part for each of these lanes, from the window with the first of its points on."""
+        """Fill the cached ``table`` for each of ``lanes``, starting at the window of the lane's lowest point."""
         ascending = np.argsort(points)
         lanes, firsts = np.unique(lanes[ascending], return_index=True)
         points = points[ascending[firsts]]
         groups = begins_of(self._counts[lanes])[:-1] // ORDERED_PIECES
-        for own in np.split(np.arange(len(lanes)), np.flatnonzero(np.diff(groups)) + 1):
-            some, kept = lanes[own], self._kept[lanes[own]]
-            pieces = self._ordered(epoch, some)
-            ends = begins_of(self._counts[some])[1:]
-            firsts = pieces.at(pieces.window_begins[pieces.at(points[own])])
-            firsts = np.minimum(firsts, ends - kept)
-            taken, slots = runs(firsts, kept), runs(begins_of(self._kept)[some], kept)
-            is_whole = (pieces.at(pieces.window_begins[taken]) >= np.repeat(firsts, kept)) & (
-                pieces.at(pieces.window_ends[taken] - 1) < np.repeat(firsts + kept, kept)
+        for group in np.split(np.arange(len(lanes)), np.flatnonzero(np.diff(groups)) + 1):
+            group_lanes, capacity = lanes[group], self._kept[lanes[group]]
+            pieces = self._ordered(epoch, group_lanes)
+            ends = begins_of(self._counts[group_lanes])[1:]
+            firsts = pieces.at(pieces.window_begins[pieces.at(points[group])])
+            firsts = np.minimum(firsts, ends - capacity)
+            taken, slots = (
+                runs(firsts, capacity),
+                runs(begins_of(self._kept)[group_lanes], capacity),
+            )
+            is_whole = (pieces.at(pieces.window_begins[taken]) >= np.repeat(firsts, capacity)) & (
+                pieces.at(pieces.window_ends[taken] - 1) < np.repeat(firsts + capacity, capacity)
             )
             for column, values in zip(table, pieces, strict=True):
                 column[slots] = values[taken]
             table.window_ends[slots[~is_whole]] = 0
 
     def _ordered(self, epoch: int, lanes: Numbers) -> _Pieces:
-        """All pieces of these lanes in the epoch's order, grouped into windows."""
+        """Compute all pieces of ``lanes`` in the epoch's order, grouped into windows."""
         counts = self._counts[lanes]
         lane_of, borders = np.repeat(lanes, counts), begins_of(counts)
         chunks = self._axis.chunks_at(runs(self._first_places[lanes], counts))
@@ -245,7 +253,7 @@ class LaneOrder:
         return _Pieces(begins, chunks, first_ids, np.repeat(begins[opening], sizes), window_ends)
 
     def _opens_window(self, epoch: int, lanes: Numbers, turns: Numbers) -> Numbers:
-        """Whether the piece that has its lane's ``turns[i]``-th turn begins a window."""
+        """Return, for each i, whether piece number ``turns[i]`` of lane ``lanes[i]`` starts a window."""
         # Lanes change their windows at different times, so that fetches are spread over the epoch.
         shifts = hashed(lanes, key_of(*self._words, epoch, "windows")) % np.uint64(self._window)
         is_long = self._counts[lanes] > self._window
@@ -256,7 +264,7 @@ class LaneOrder:
 
 
 def _bit_reversed(count: int) -> Numbers:
-    """``range(count)``, a power of two, with the bits of each number reversed."""
+    """Return the bit-reversal permutation of ``range(count)``, where ``count`` is a power of two."""
     numbers = np.zeros(1, dtype=np.int64)
     while len(numbers) < count:
         numbers = np.concatenate([2 * numbers, 2 * numbers + 1])

@@ -1,8 +1,8 @@
-"""From steps to samples, for one dataset or a mix of several: a pure function of the step.
+"""Maps steps to samples, for one dataset or a weighted mix, as a pure function of the step.
 
-Positions count on through the epochs of the mix. How many of the first n go to each dataset is integer arithmetic, so the
-shares hold in every batch, and any step can be sought. Each dataset runs through epochs of its own, in its own ``lanes``.
-A batch is sorted along the axes, so that a logical shard keeps to the same stretch of each dataset.
+Positions are counted across the epochs of the mix. Integer arithmetic determines how many of the first n positions each
+dataset gets, so the proportions hold in every batch and any step can be computed directly. Each dataset has its own
+epochs and ``lanes``. A batch is sorted by lane, so a logical shard always reads the same range of each dataset.
 """
 
 from __future__ import annotations
@@ -19,32 +19,35 @@ from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.order.sums import runs
 
 STAND_IN_SAMPLES = 2
-"""Samples in the batch that a rank without samples computes on. BatchNorm needs more than one."""
+"""The size of the placeholder batch for a rank without samples. BatchNorm needs more than one."""
 
 
 class Draws(NamedTuple):
-    """Samples of some steps: step after step, and within one shard after shard."""
+    """The samples of several steps as parallel arrays, ordered by step and then by logical shard."""
 
     members: Numbers
-    """Which dataset of the mix each is from."""
+    """The index of each sample's dataset in the mix."""
     epochs: Numbers
-    """That dataset's own."""
+    """Each sample's epoch within its own dataset."""
     ids: Numbers
     chunks: Numbers
     reach_steps: Numbers
-    """For how many further steps, at most, the sample's window is drawn from."""
+    """An upper bound on the number of later steps during which each sample's window stays in use."""
     sizes: list[list[int]]
-    """Samples by step and shard. An empty shard has a stand-in here, and its size is negative."""
+    """The sample counts by step and shard. An empty shard gets placeholder samples, marked by a negative count."""
 
 
 def shares_of(weights: Sequence[float]) -> list[Fraction]:
-    """The share of each weight in their sum. They count as the decimals that were written, so 0.7 to 0.3 is 7 to 3."""
+    """Normalize weights to exact fractions. They are read as decimals, so 0.7 to 0.3 is exactly 7 to 3."""
     exact = [Fraction(str(weight)) for weight in weights]
-    return [one / sum(exact) for one in exact]
+    return [weight / sum(exact) for weight in exact]
 
 
 def drawn_before(position: int, shares: Sequence[Fraction]) -> list[int]:
-    """How many of the first ``position`` samples each dataset gives. Each in turn takes its part of what is left."""
+    """Return how many of the first ``position`` samples come from each dataset.
+
+    Each dataset in turn takes its proportion of the positions that remain.
+    """
     return _drawn_before(position, _parts_of(shares))
 
 
@@ -61,7 +64,7 @@ def _drawn_before(position: int, parts: Sequence[tuple[int, int]]) -> list[int]:
 
 
 class MixedOrder:
-    """The samples of each step and logical shard. ``schedule`` counts the samples of all datasets together."""
+    """Assigns the samples of a mix to steps and logical shards. ``schedule`` covers all datasets together."""
 
     def __init__(
         self, orders: Sequence[LaneOrder], weights: Sequence[float], schedule: Schedule
@@ -71,11 +74,11 @@ class MixedOrder:
         self._finest = max(order.lanes for order in orders)
 
     def drawn(self, step: int) -> list[int]:
-        """How many positions of each dataset lie before a step, over all of its epochs."""
+        """Return the number of positions consumed from each dataset before ``step``, across all epochs."""
         return drawn_before(self._span(step)[0], self._shares)
 
     def draws(self, steps: range, shards: Sequence[int], count: int) -> Draws:
-        """What ``shards``, of ``count`` logical shards, read in these steps."""
+        """Return the samples that ``shards``, out of ``count`` logical shards, read in ``steps``."""
         firsts, sizes, before = [], [], 0
         for step in steps:
             cursor = self._schedule.cursor(step)
@@ -97,12 +100,15 @@ class MixedOrder:
         return before + begin, before + end
 
     def _batches(self, steps: range, chosen: Numbers) -> tuple[Numbers, Numbers]:
-        """The dataset of some samples, and the number of their draw from that.
+        """Return the dataset and the draw number within that dataset for selected samples.
 
         Args:
-            chosen: their places in these batches, which follow each other and are each sorted along the axes.
+            chosen: indices into the concatenated batches of ``steps``, each batch sorted by lane.
         """
-        borders = [[_drawn_before(one, self._parts) for one in self._span(step)] for step in steps]
+        borders = [
+            [_drawn_before(position, self._parts) for position in self._span(step)]
+            for step in steps
+        ]
         begins, ends = np.array(borders, np.int64).transpose(1, 2, 0)
         numbers, ranks = [], []
         for order, firsts, counts in zip(self._orders, begins, ends - begins, strict=True):
@@ -116,8 +122,8 @@ class MixedOrder:
         return members[along], np.concatenate(numbers)[along]
 
     def _located(self, members: Numbers, numbers: Numbers) -> Numbers:
-        """Four rows: epoch, id, chunk and reach of each draw."""
-        found = np.empty((4, len(members)), dtype=np.int64)
+        """Return four rows for the draws: epoch, sample id, chunk, and reach in steps."""
+        result = np.empty((4, len(members)), dtype=np.int64)
         for member, (order, share) in enumerate(zip(self._orders, self._shares, strict=True)):
             own = np.flatnonzero(members == member)
             epochs, positions = np.divmod(numbers[own], order.samples)
@@ -125,5 +131,5 @@ class MixedOrder:
             for epoch in sorted(set(epochs.tolist())):
                 within = epochs == epoch
                 ids, chunks, reach = order.locate(epoch, positions[within])
-                found[:, own[within]] = epochs[within], ids, chunks, np.ceil(reach / per_step)
-        return found
+                result[:, own[within]] = epochs[within], ids, chunks, np.ceil(reach / per_step)
+        return result

@@ -1,7 +1,7 @@
-"""Going through arrays that may be mapped from a file, without having them all in memory.
+"""Reads arrays that may be memory-mapped, without keeping them resident.
 
-A page of a map counts as the process's memory from its first use until it is released to the kernel's cache. For arrays
-in ordinary memory, releasing does nothing.
+A mapped page counts toward the process's memory from its first use until it is released to the page cache. Releasing
+has no effect on arrays in ordinary memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PICKED_AT_ONCE: Final = 64
 
 
 def release_pages(values: NDArray[Any] | memoryview) -> None:
-    """Release all pages of the map that these values lie in. They stay readable."""
+    """Release all resident pages of the memory map behind ``values``, which stay readable."""
     owner: Any = values
     while isinstance(owner, np.ndarray | memoryview):
         owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
@@ -27,17 +27,17 @@ def release_pages(values: NDArray[Any] | memoryview) -> None:
 
 
 def blocks(values: NDArray[Any]) -> Iterator[NDArray[Any]]:
-    """One after the other; each is released when the next is asked for."""
+    """Yield an array in blocks of ``BLOCK_ROWS`` rows, releasing mapped pages after each."""
     for first in range(0, len(values), BLOCK_ROWS):
         yield values[first : first + BLOCK_ROWS]
         release_pages(values)
 
 
 def picked(values: NDArray[Any], places: NDArray[np.int64]) -> NDArray[Any]:
-    """``values[places]``, for places that are far apart."""
-    found = np.empty(len(places), values.dtype)
+    """Return ``values[places]`` for scattered indices, releasing mapped pages along the way."""
+    result = np.empty(len(places), values.dtype)
     for first in range(0, len(places), _PICKED_AT_ONCE):
-        some = slice(first, first + _PICKED_AT_ONCE)
-        found[some] = values[places[some]]
+        block = slice(first, first + _PICKED_AT_ONCE)
+        result[block] = values[places[block]]
         release_pages(values)
-    return found
+    return result

@@ -24,13 +24,13 @@ MULTIPLIER_2 = 0x94D049BB133111EB
 
 
 def round_keys(dataset_digest: str, seed: int, epoch: int) -> tuple[int, ...]:
-    """``ROUNDS`` 64-bit keys of one epoch's permutation."""
+    """Derive the ``ROUNDS`` 64-bit round keys of one epoch's permutation."""
     key = hashlib.sha512(f"distroml-order/1\n{dataset_digest}\n{seed}\n{epoch}".encode()).digest()
     return tuple(int.from_bytes(key[8 * i : 8 * i + 8], "big") for i in range(ROUNDS))
 
 
 def half_bits(samples: int) -> int:
-    """Bits of each Feistel half: the smallest whose square domain holds ``samples``."""
+    """Return the smallest width of a Feistel half whose domain holds ``samples`` values."""
     return max(1, ((samples - 1).bit_length() + 1) // 2)
 
 
@@ -42,7 +42,7 @@ def mix(value: int) -> int:
 
 
 def sample_at(position: int, samples: int, keys: tuple[int, ...]) -> int:
-    """The sample that stands at ``position`` of an epoch with these ``round_keys``.
+    """Return the sample at ``position`` in the epoch whose permutation has the round keys ``keys``.
 
     Raises:
         IndexError: ``position`` is not in ``range(samples)``.
@@ -62,7 +62,7 @@ def sample_at(position: int, samples: int, keys: tuple[int, ...]) -> int:
 
 
 def rank_slice(count: int, rank: int, world_size: int, least: int = 1) -> tuple[int, int]:
-    """Begin and end of ``rank``'s contiguous share of ``count`` items; the first ranks hold one more.
+    """Return the start and end of ``rank``'s contiguous share of ``count`` items. The first ranks get any extras.
 
     Over all ranks the shares follow each other without gap or overlap. Those that are not empty differ by at most one.
 
@@ -79,14 +79,14 @@ def rank_slice(count: int, rank: int, world_size: int, least: int = 1) -> tuple[
 
 
 class Schedule(Struct, frozen=True):
-    """Which positions each step consumes. Steps are 0-based here and never end; epochs follow each other."""
+    """Maps each 0-based step to the epoch and positions that it consumes, for an unlimited number of epochs."""
 
     samples: int
-    """Samples of the dataset."""
+    """The number of samples in the dataset."""
     batch_size: int
-    """Global batch in samples; the last batch of an epoch holds what is left."""
+    """The global batch size. The last batch of an epoch holds the remainder."""
     drop_last: bool = False
-    """Leave out what does not fill a batch."""
+    """Whether to drop an epoch's last batch if it is incomplete."""
     least: int = 1
     """Minimum number of samples that the model needs at a time. No share is smaller, and a smaller
     remainder at the end of an epoch is merged into its last batch."""
@@ -99,19 +99,19 @@ class Schedule(Struct, frozen=True):
         return full + 1
 
     def cursor(self, step: int) -> DataCursor:
-        """Where step ``step`` reads: the cursor of a state that has completed ``step`` steps."""
+        """Return the epoch and batch that ``step`` reads, which is the cursor after ``step`` completed steps."""
         epoch, batch = divmod(step, self.batches_per_epoch)
         return DataCursor(epoch=epoch, batch=batch)
 
     def span(self, cursor: DataCursor) -> tuple[int, int]:
-        """Begin and end positions, within its epoch, of the batch at ``cursor``."""
+        """Return the start and end positions of the batch at ``cursor`` within its epoch."""
         begin = cursor.batch * self.batch_size
         if cursor.batch == self.batches_per_epoch - 1 and not self.drop_last:
             return begin, self.samples
         return begin, begin + self.batch_size
 
     def rank_span(self, cursor: DataCursor, rank: int, world_size: int) -> tuple[int, int]:
-        """Begin and end positions of ``rank``'s share of the batch at ``cursor``; may be empty."""
+        """Return the start and end positions of ``rank``'s share, possibly empty, of the batch at ``cursor``."""
         begin, end = self.span(cursor)
         first, last = rank_slice(end - begin, rank, world_size, self.least)
         return begin + first, begin + last

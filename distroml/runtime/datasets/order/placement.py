@@ -1,8 +1,9 @@
-"""Which host each file of a dataset belongs to. Pure.
+"""Assigns the files of a dataset to hosts, evenly and with minimal movement.
 
-The hosts' numbers of files differ by one at most, after any history. When a host goes, only its files move; when one
-comes, only those that it gets. Nothing is stored for a file: the placement follows from the number of files and the
-``Roster``, by dealing the files out as if the posts had come one by one, and then giving up the vacant ones in their order.
+File counts per host always differ by at most one. When a host leaves, only its files move; when one joins, only the
+files that it receives move. Nothing is stored per file. The placement is computed from the file count and the
+``Roster`` by adding the **posts** (the roster's positions for hosts) one at a time, and then removing the vacant ones
+in order.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from numpy.typing import NDArray
 
 
 def place_files(files: int, posts: int, vacant: Sequence[int] = ()) -> NDArray[np.int32]:
-    """The post of each file.
+    """Return the post (the host's position in the roster) that each file is assigned to.
 
     Args:
-        vacant: posts that were given up, in that order.
+        vacant: the posts whose hosts have left, in the order in which they left.
 
     Raises:
-        ValueError: no post is left.
+        ValueError: all posts are vacant.
     """
     if len(vacant) >= posts:
         raise ValueError(f"there is no host to place {files} files on")
@@ -36,7 +37,7 @@ def place_files(files: int, posts: int, vacant: Sequence[int] = ()) -> NDArray[n
 
 
 def _quotas(files: int, counts: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Equal shares. What is left over goes to those that have most, so that none has to give a file away."""
+    """Divide ``files`` evenly, giving the remainder to the fullest posts so that none has to give up a file."""
     share, left_over = divmod(files, len(counts))
     quotas = np.full(len(counts), share)
     quotas[np.argsort(-counts, kind="stable")[:left_over]] += 1
@@ -44,13 +45,13 @@ def _quotas(files: int, counts: NDArray[np.int64]) -> NDArray[np.int64]:
 
 
 def _dealt(files: int, posts: int) -> NDArray[np.int32]:
-    """The post of each file where none is vacant.
+    """Return the post of each file when no post is vacant.
 
-    Each post has a stack of files, and the stacks are filled level by level. A further post takes its share off the top:
-    then they are filled level by level again, and no other file has moved. This is played backwards, with each file
-    marked by its last post, until all are on the first stack, in their order.
+    Each post has a stack of files, and the stacks are filled level by level. A new post takes its share off the top,
+    which keeps the stacks level and moves no other file. This function runs that process backwards, with each file
+    labeled by its final post, until all files are on the first stack in their original order.
     """
-    posts = max(1, min(posts, files))  # further ones get nothing
+    posts = max(1, min(posts, files))  # any additional posts get no files
     stacks = np.arange(posts, dtype=np.int32).repeat(-(-files // posts)).reshape(posts, -1)
     for left in range(posts - 1, 0, -1):
         if stacks.shape[1] * left < files:

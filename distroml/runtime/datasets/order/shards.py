@@ -1,7 +1,7 @@
-"""Which shards of a dataset a rank reads in an epoch, as a pure function.
+"""Assigns the shards of a dataset to ranks for each epoch, as a pure function.
 
-A shard is a run of consecutive samples. Each epoch permutes the shards (``order``) and deals them to the ranks in turn,
-so every sample belongs to exactly one rank.
+A shard is a run of consecutive samples. Each epoch permutes the shards (see ``permutation``) and assigns them
+round-robin, so every sample belongs to exactly one rank.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class DataShard(Struct, frozen=True, gc=False):
-    """The samples ``range(start, end)``."""
+    """A shard of a dataset, consisting of the samples ``range(start, end)``."""
 
     index: int
     start: int
@@ -25,7 +25,7 @@ class DataShard(Struct, frozen=True, gc=False):
 
 
 class Sharding(Struct, frozen=True, kw_only=True):
-    """One epoch of a dataset that is cut into shards; the last shard holds what is left."""
+    """The division of a dataset into shards, and their order in one epoch. The last shard may be smaller."""
 
     samples: Count
     shard_size: Count
@@ -33,19 +33,22 @@ class Sharding(Struct, frozen=True, kw_only=True):
     seed: Natural = 0
     shuffle: bool = True
     dataset: str = ""
-    """A name or digest: each dataset has an order of its own."""
+    """The dataset's name or digest, which gives each dataset a different order."""
 
     @property
     def count(self) -> int:
-        """Shards of the whole dataset."""
+        """The total number of shards."""
         return -(-self.samples // self.shard_size)
 
     def positions(self, rank: int, world_size: int) -> range:
-        """A rank's places in the epoch's order of shards."""
+        """Return the positions in the epoch's shard order that belong to ``rank``."""
         return range(rank, self.count, world_size)
 
     def at(self, positions: range) -> list[DataShard]:
-        """The shards at these places."""
+        """Return the shards at the given positions of the epoch's order."""
         keys, size = round_keys(self.dataset, self.seed, self.epoch), self.shard_size
-        indices = (sample_at(one, self.count, keys) if self.shuffle else one for one in positions)
+        indices = (
+            sample_at(position, self.count, keys) if self.shuffle else position
+            for position in positions
+        )
         return [DataShard(i, i * size, min((i + 1) * size, self.samples)) for i in indices]

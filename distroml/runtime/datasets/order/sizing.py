@@ -1,7 +1,7 @@
-"""How many lanes a dataset is read in, and how many of its bytes are then in use at a time. Pure, and without numpy.
+"""Chooses a dataset's lane count and estimates its working set, without numpy.
 
-A job keeps the lanes that it was submitted with, but a loop of a user asks again each time it starts. So what ``lanes_for``
-gives for a dataset never changes.
+A job stores its lanes at submission, but a user's own loop recomputes them at every start. The result of ``lanes_for``
+must therefore never change.
 """
 
 from __future__ import annotations
@@ -15,17 +15,20 @@ SEQUENTIAL: Final = "sequential/1"
 
 USUAL_LANES: Final = 64
 FEWEST_LANES: Final = 8
-"""Of a dataset with very large chunks, unless it has too few samples for them."""
+"""The minimum lane count for datasets with very large chunks, unless they have too few samples."""
 LANE_SAMPLES: Final = 64
-"""Fewest samples of a lane: with fewer, the same ones would meet in a batch in each epoch."""
+"""The minimum number of samples per lane. With fewer, the same samples would share a batch in every epoch."""
 WINDOW_CHUNKS: Final = 16
 WINDOW_BYTES: Final = 16 * 1024**2
 WORKING_SET_BYTES: Final = 4 * 1024**3
-"""Large chunks make for fewer lanes, so that their combined working set is no larger than this."""
+"""The target for the combined working set of all lanes. Datasets with large chunks get fewer lanes to meet it."""
 
 
 def lanes_for(extent: Extent, *, workers: int = 1, shuffle: bool = True) -> Lanes:
-    """The lanes of a job with so many logical shards. For chunks of usual size they are the same up to 64 workers."""
+    """Choose the lane count and window size for a job with ``workers`` logical shards.
+
+    With chunks of typical size, the result is the same for up to 64 workers.
+    """
     if not shuffle:
         return Lanes(order=SEQUENTIAL, count=1, window_chunks=1)
     chunk_bytes = _mean_chunk_bytes(extent)
@@ -41,15 +44,15 @@ def lanes_for(extent: Extent, *, workers: int = 1, shuffle: bool = True) -> Lane
 
 
 def working_set_bytes(extent: Extent, lanes: Lanes, shards_here: int, shards: int) -> int:
-    """About how many stored bytes a host needs at a time that computes ``shards_here`` of the logical shards.
+    """Estimate the stored bytes that a host needs at once to compute ``shards_here`` of the logical shards.
 
-    That is a window of each of their lanes, and half as much again for the windows that are read ahead.
+    The estimate is one window per lane, plus 50% for read-ahead.
     """
     divides = lanes.count % shards == 0 or shards % lanes.count == 0
-    of_shard = -(-lanes.count // shards) + (not divides)
-    own = min(lanes.count, of_shard * shards_here)
-    windows_bytes = own * lanes.window_chunks * _mean_chunk_bytes(extent) * 3 // 2
-    own_bytes = extent.size_bytes * own // lanes.count
+    lanes_per_shard = -(-lanes.count // shards) + (not divides)
+    local_lanes = min(lanes.count, lanes_per_shard * shards_here)
+    windows_bytes = local_lanes * lanes.window_chunks * _mean_chunk_bytes(extent) * 3 // 2
+    own_bytes = extent.size_bytes * local_lanes // lanes.count
     return min(extent.size_bytes, min(windows_bytes, own_bytes) + extent.largest_chunk_bytes)
 
 
@@ -58,5 +61,5 @@ def _mean_chunk_bytes(extent: Extent) -> int:
 
 
 def _power_below(number: int) -> int:
-    """The largest power of two that is not above ``number``; at least 1."""
+    """Return the largest power of two that does not exceed ``number``, and at least 1."""
     return 1 << max(0, number.bit_length() - 1)

@@ -1,4 +1,4 @@
-"""Prefix sums of many counts in little memory. Pure."""
+"""Memory-efficient prefix sums."""
 
 from __future__ import annotations
 
@@ -12,33 +12,34 @@ from distroml.runtime.datasets.order import paging
 from distroml.runtime.datasets.order.keyed import Numbers
 
 PLAIN_COUNTS = 2**20
-"""Up to here each sum is kept whole, which is the fastest."""
+"""The length up to which every sum is stored in full, which is fastest."""
 _SHIFTS: Final = range(7)
 
 
 def begins_of(sizes: Sequence[int] | NDArray[Any]) -> Numbers:
-    """Where each of these runs begins if they follow each other, and where the last one ends."""
+    """Return the start offsets of consecutive runs with the given sizes, followed by the total."""
     return np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)])
 
 
 def runs(firsts: Numbers, counts: Numbers) -> Numbers:
-    """``counts[i]`` numbers from ``firsts[i]`` on, for each i."""
+    """Concatenate ``range(firsts[i], firsts[i] + counts[i])`` for all i."""
     begins = begins_of(counts)
     return np.repeat(firsts - begins[:-1], counts) + np.arange(begins[-1])
 
 
 class PrefixSums:
-    """Such as the id of each chunk's first sample. Some sums are kept whole, at least every 64th, and the others as
-    their distance from the last of those.
+    """Compact prefix sums over an array of counts, such as the id of each chunk's first sample.
+
+    At least every 64th sum is stored in full, and the others as offsets from the preceding full sum.
 
     Args:
-        counts: each at least 1.
+        counts: the values to sum, each at least 1.
     """
 
     def __init__(self, counts: NDArray[Any]) -> None:
         self._count = len(counts)
         largest = max((int(block.max()) for block in paging.blocks(counts)), default=0)
-        shift = min(_SHIFTS, key=lambda one: _distance_type(largest, one).itemsize + 8 / 2**one)
+        shift = min(_SHIFTS, key=lambda bits: _distance_type(largest, bits).itemsize + 8 / 2**bits)
         self._shift = shift = shift if len(counts) > PLAIN_COUNTS else 0
         self._whole = np.zeros((len(counts) >> shift) + 1, np.int64)
         self._distances = np.zeros(len(counts) + 1, _distance_type(largest, shift))
@@ -59,16 +60,16 @@ class PrefixSums:
         return self._whole.nbytes + self._distances.nbytes
 
     def before(self, places: Numbers) -> Numbers:
-        """The sum of the counts before each place, from 0 to ``len(self)``."""
+        """Return ``sum(counts[:place])`` for each place, which may range from 0 to ``len(self)``."""
         sums: Numbers = self._whole[places >> self._shift] + self._distances[places]
         return sums
 
     def find(self, numbers: Numbers) -> Numbers:
-        """The last place before which the sum is not above each number."""
+        """Return, for each number, the largest index whose prefix sum does not exceed it."""
         places = (self._whole.searchsorted(numbers, "right") - 1) << self._shift
         for bit in reversed(range(self._shift)):
-            further = np.minimum(places + (1 << bit), self._count)
-            places = np.where(self.before(further) <= numbers, further, places)
+            candidates = np.minimum(places + (1 << bit), self._count)
+            places = np.where(self.before(candidates) <= numbers, candidates, places)
         return places
 
 

@@ -1,1 +1,1 @@
-"""Some samples of a dataset for people to look at, decoded in a process of their own."""
+"""Human-readable previews of a dataset's samples, decoded in a separate process."""

@@ -1,6 +1,6 @@
-"""The process that decodes the samples of one preview, with limits of memory and time, and then ends.
+"""The subprocess that decodes the samples of one preview, under memory and time limits.
 
-Its input is an ``Order`` after its length, and then the bytes of the spans. Its output is a ``Reply``.
+It reads a length-prefixed ``Order`` and then the bytes of the spans from stdin, and writes a ``Reply`` to stdout.
 """
 
 from __future__ import annotations
@@ -43,42 +43,42 @@ class Reply(Struct, frozen=True):
 
 
 def preview_of(dataset: str, picked: Picked, fetched: list[bytes]) -> Preview:
-    """``fetched`` has the bytes of ``picked.spans``. The last samples are left out where the response would be too large."""
+    """Build a preview from ``fetched``, the bytes of ``picked.spans``, dropping samples beyond the size limit."""
     excerpt, fields = picked.excerpt, picked.excerpt.summary.fields
     by_span = dict(zip(picked.spans, fetched, strict=True))
     shown: dict[int, PreviewSample] = {}
     for chunk, file in enumerate(excerpt.chunks["file"].tolist()):
         shared = excerpt.shared_span(file)
         rows = rows_of(excerpt, chunk, fetched[chunk], by_span[shared] if shared else b"")
-        for one in (one for one in picked.picks if one.chunk == chunk):
-            sample = rows[one.row]
-            shown[one.id] = PreviewSample(
-                id=one.id,
+        for pick in (pick for pick in picked.picks if pick.chunk == chunk):
+            sample = rows[pick.row]
+            shown[pick.id] = PreviewSample(
+                id=pick.id,
                 file=excerpt.names[file],
-                number=one.number,
+                number=pick.number,
                 size_bytes=showing.size_of(sample),
                 values=showing.values_of(sample, fields),
             )
         del rows  # before the next chunk is decoded
     head = Preview(dataset=dataset, fields=showing.fields_of(fields), samples=[], truncated=False)
-    samples = _fitting([shown[one.id] for one in picked.picks], head)
+    samples = _fitting([shown[pick.id] for pick in picked.picks], head)
     is_whole = len(samples) == len(shown) and len(fields) <= showing.MAX_FIELDS
     truncated = picked.is_truncated or not is_whole
     return msgspec.structs.replace(head, samples=samples, truncated=truncated)
 
 
 def _fitting(samples: list[PreviewSample], head: Preview) -> list[PreviewSample]:
-    sizes = np.cumsum([len(msgspec.json.encode(one)) + 1 for one in (head, *samples)])
+    sizes = np.cumsum([len(msgspec.json.encode(item)) + 1 for item in (head, *samples)])
     return samples[: int(np.searchsorted(sizes[1:], MAX_RESPONSE_BYTES, "right"))]
 
 
 def _reply(source: BinaryIO) -> Reply:
     length = int.from_bytes(source.read(LENGTH_BYTES), "little")
     order = msgspec.msgpack.decode(source.read(length), type=Order)
-    signal.alarm(order.lifetime_s)  # also when the node has died
+    signal.alarm(order.lifetime_s)  # exit even if the node has died
     picked = Picked(order.picks, index.decode(order.excerpt), order.is_truncated)
     try:
-        format_named(picked.excerpt.summary.format)  # while the node fetches
+        format_named(picked.excerpt.summary.format)  # import it while the node fetches
         _confine(order.memory_bytes)
         fetched = [source.read(span.length) for span in picked.spans]
         return Reply(preview_of(order.dataset, picked, fetched))
@@ -89,13 +89,14 @@ def _reply(source: BinaryIO) -> Reply:
 
 
 def _confine(memory_bytes: int) -> None:
+    """Limit this process's memory and priority, and drop root privileges if possible."""
     for limit, most in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_CORE, 0)):
         with contextlib.suppress(ValueError):  # it is lower already
             resource.setrlimit(limit, (most, most))
     os.nice(10)  # heartbeats and training go first
     if os.geteuid() != 0:
         return
-    # Libraries load parts of themselves late, so root is given up only where nobody can read them too.
+    # Libraries import modules lazily, so drop root only if the user "nobody" can read them too.
     with contextlib.suppress(OSError):  # a container may have no other user
         os.setreuid(_NOBODY, 0)
         if all(os.access(path, os.R_OK) for path in (os.__file__, np.__file__, __file__)):

@@ -1,4 +1,4 @@
-"""What a preview is asked for, and what it shows. Pure, and without numpy, which a node may lack."""
+"""The request and response types of previews. They do not need numpy, which a node may not have."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Which = Literal["first", "random", "longest"]
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
-    """Which samples to show."""
+    """The parameters that select the samples of a preview."""
 
     which: Which = "first"
     count: int = 10
@@ -29,7 +29,7 @@ class PreviewField(Struct, frozen=True):
 
 
 class PreviewValue(Struct, frozen=True):
-    """One value of a sample, for people."""
+    """A human-readable rendering of one value in a sample."""
 
     kind: Literal["text", "json", "array", "bytes", "image"]
     text: Annotated[str, Meta(description="the value or its beginning; of an image, its size")]
@@ -38,7 +38,7 @@ class PreviewValue(Struct, frozen=True):
 
 
 class PreviewSample(Struct, frozen=True, kw_only=True):
-    """One sample, and where it is."""
+    """One previewed sample and its location in the dataset."""
 
     id: Annotated[int, Meta(description="its place in the dataset, from 0")]
     file: str
@@ -48,7 +48,7 @@ class PreviewSample(Struct, frozen=True, kw_only=True):
 
 
 class Preview(Struct, frozen=True, kw_only=True):
-    """Some samples of a dataset."""
+    """A human-readable selection of a dataset's samples."""
 
     dataset: Annotated[str, Meta(description="name and version: wiki@3")]
     fields: list[PreviewField]

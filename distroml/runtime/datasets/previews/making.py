@@ -1,4 +1,4 @@
-"""One preview, from a node: chunks are fetched in threads, and go through a pipe to the process that decodes them."""
+"""Creates a preview on a node by fetching chunks in threads and piping them to a decoder subprocess."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ MEMORY_LIMIT_BYTES = 3 * 2**30
 FETCHES_AT_ONCE: Final = 8
 
 _PIECE_BYTES: Final = 2**20
-"""Written at a time, so that the event loop never copies a large chunk."""
+"""The size of each pipe write, so that the event loop never copies a large chunk at once."""
 _INHERITED: Final = (
     *("PATH", "HOME", "LANG", "LC_ALL", "LD_LIBRARY_PATH"),
     *("PYTHONPATH", "PYTHONHOME", "PYTHONUSERBASE", "PYTHONPYCACHEPREFIX"),
 )
-"""What Python needs to start; credentials stay with the node."""
+"""The environment variables that the decoder inherits: enough to start Python, and no credentials."""
 # Threads and pools of memory would count against the limit without being used.
 _LOW_MEMORY_ENV: Final = {
     "OPENBLAS_NUM_THREADS": "1",
@@ -44,7 +44,10 @@ _LOW_MEMORY_ENV: Final = {
 async def make_preview(
     dataset: str, index: Index, supply: Supply, wanted: Wanted, threads: Executor
 ) -> Preview:
-    """Raises what ``pick`` and ``supply`` raise, and ``InvalidDataset`` where decoding fails or reaches a limit."""
+    """Select, fetch and decode samples of a dataset for display.
+
+    Raises ``InvalidDataset`` if decoding fails or exceeds a limit. Errors from ``pick`` and ``supply`` propagate.
+    """
     picked, order = await asyncio.to_thread(_prepared, dataset, index, wanted)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", decoder.__name__),
@@ -83,10 +86,10 @@ def _prepared(dataset: str, index: Index, wanted: Wanted) -> tuple[Picked, bytes
 async def _fetched(
     dataset: str, supply: Supply, spans: list[Span], threads: Executor
 ) -> list[bytes]:
-    turns = asyncio.Semaphore(FETCHES_AT_ONCE)
+    semaphore = asyncio.Semaphore(FETCHES_AT_ONCE)
 
     async def fetch(span: Span) -> bytes:
-        async with turns:
+        async with semaphore:
             return await asyncio.get_running_loop().run_in_executor(threads, supply.fetch, span)
 
     fetches = [asyncio.create_task(fetch(span)) for span in spans]
@@ -97,8 +100,8 @@ async def _fetched(
             f"The files of {dataset} did not arrive within {FETCH_LIMIT_S:.0f} s. Try again, or with fewer samples."
         ) from None
     finally:
-        for one in fetches:
-            one.cancel()
+        for task in fetches:
+            task.cancel()
 
 
 async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Reply:
@@ -114,13 +117,15 @@ async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Reply:
         return decoder.Reply(problem=f"Decoding takes more than {DECODE_LIMIT_S:.0f} s; try fewer.")
     with contextlib.suppress(*UNDECODABLE):
         return msgspec.msgpack.decode(output, type=decoder.Reply)
-    said = printable(errors.decode(errors="replace").strip().rpartition("\n")[2][:300])
-    return decoder.Reply(problem=f"The process that decodes them ended: {said or f'code {code}'}.")
+    last_error = printable(errors.decode(errors="replace").strip().rpartition("\n")[2][:300])
+    return decoder.Reply(
+        problem=f"The process that decodes them ended: {last_error or f'code {code}'}."
+    )
 
 
 async def _send(process: Process, fetched: list[bytes]) -> None:
     assert process.stdin
-    with contextlib.suppress(ConnectionError):  # it has ended, and says why
+    with contextlib.suppress(ConnectionError):  # the decoder exited, and its output has the reason
         for data in fetched:
             for at in range(0, len(data), _PIECE_BYTES):
                 process.stdin.write(data[at : at + _PIECE_BYTES])
@@ -129,7 +134,7 @@ async def _send(process: Process, fetched: list[bytes]) -> None:
 
 
 async def _last(stream: asyncio.StreamReader) -> bytes:
-    """All of any reply, and the end of what is longer."""
+    """Read a stream to its end and return a bounded tail, large enough for any valid response."""
     data = b""
     while piece := await stream.read(_PIECE_BYTES):
         data = (data + piece)[-2 * MAX_RESPONSE_BYTES :]

@@ -1,4 +1,4 @@
-"""Which samples a preview shows, and the few chunks that it may fetch for them. Pure."""
+"""Selects the samples of a preview, within a limit on the chunks to fetch."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from distroml.runtime.datasets.index import Index, Span
 from distroml.runtime.datasets.previews.documents import Wanted
 
 MAX_FETCHED_BYTES = 64 * 2**20
-"""Of all chunks of a preview; a single one may be larger."""
+"""The limit on the total size of a preview's chunks. The first chunk alone may exceed it."""
 MAX_CHUNK_BYTES = 512 * 2**20
 
 
 class Pick(Struct, frozen=True, array_like=True):
-    """A sample, and where it is in the excerpt."""
+    """A selected sample and its position in the partial index."""
 
     id: int
     number: int
@@ -30,35 +30,35 @@ class Pick(Struct, frozen=True, array_like=True):
 class Picked(NamedTuple):
     picks: list[Pick]
     excerpt: Index
-    """The index of only their files and chunks."""
+    """A partial index with only the files and chunks of the selected samples."""
     is_truncated: bool
 
     @property
     def spans(self) -> list[Span]:
-        """All that has to be fetched: the chunks, and then what the files that have it share."""
+        """The spans to fetch: the chunks, followed by the shared sections of their files."""
         index = self.excerpt
         shared = map(index.shared_span, range(len(index.names)))
         return [*map(index.span, range(len(index.chunks))), *filter(None, shared)]
 
 
 def pick(index: Index, wanted: Wanted) -> Picked:
-    """The same samples for the same wish.
+    """Select the samples for a preview, deterministically.
 
     Raises:
-        NotFound: there is no sample ``at``.
-        InvalidDataset: even one chunk is too large.
+        NotFound: the sample ``wanted.at`` does not exist.
+        InvalidDataset: even a single chunk is too large.
     """
-    wished = _requested_ids(index, wanted)
-    chunks, affordable = _affordable(index, wished)
+    requested = _requested_ids(index, wanted)
+    chunks, affordable = _affordable(index, requested)
     chunks.sort()  # as an index has them
-    ids = wished[:affordable]
-    if wanted.which == "random" and affordable < len(wished):
+    ids = requested[:affordable]
+    if wanted.which == "random" and affordable < len(requested):
         ids = _drawn_within(index, chunks, wanted)
     picks = []
     for sample, chunk in zip(ids, index.chunks_of(np.array(ids, np.int64)).tolist(), strict=True):
         row = sample - index.first_id(chunk)
         picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
-    return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(wished))
+    return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(requested))
 
 
 def _requested_ids(index: Index, wanted: Wanted) -> list[int]:
@@ -76,20 +76,20 @@ def _drawn(among: int, wanted: Wanted) -> list[int]:
     drawn = np.random.default_rng(wanted.seed).choice(
         among, min(wanted.count, among), replace=False
     )
-    return [int(one) for one in drawn]
+    return [int(number) for number in drawn]
 
 
 def _drawn_within(index: Index, chunks: list[int], wanted: Wanted) -> list[int]:
-    """Where chunks are large, many samples of a few say more than one of each."""
+    """Draw random samples from ``chunks`` only, to fill a preview when few chunks can be fetched."""
     firsts = np.cumsum([0, *index.chunks["rows"][chunks]])
     places = np.array(_drawn(int(firsts[-1]), wanted))
     owners = np.searchsorted(firsts, places, "right") - 1
     first_ids = index.ids.before(np.array(chunks, np.int64))
-    return [int(one) for one in first_ids[owners] + places - firsts[owners]]
+    return [int(number) for number in first_ids[owners] + places - firsts[owners]]
 
 
 def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:
-    """The chunks of as many of the first samples as the limits allow, and how many those are."""
+    """Return the chunks for the longest prefix of ``ids`` that fits the fetch limit, and that prefix's length."""
     chunks: list[int] = []
     files: set[int] = set()
     spent_bytes = 0

@@ -1,4 +1,4 @@
-"""Samples as short texts and thumbnails. Pure. Every value becomes a string, so NaN and 2^70 survive JSON."""
+"""Renders samples as short strings and thumbnails. All values become strings, so NaN and 2^70 survive JSON."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ MAX_FIELDS = 256
 MAX_NAME_CHARACTERS = 120
 MAX_VALUE_CHARACTERS = 2000
 MAX_SAMPLE_CHARACTERS = 40_000
-"""Many fields share these."""
+"""The character limit per sample, divided among its fields."""
 MAX_NUMBERS = 64
 MAX_SHOWN_BYTES = 64
 MAX_THUMBNAILS = 8
-"""Of one sample."""
+"""The maximum number of thumbnails per sample."""
 THUMBNAIL_PIXELS = 128
 _MAX_DEPTH = 32
 _NUMBER_BYTES = 8
@@ -32,12 +32,12 @@ _MORE = "…"
 
 
 def fields_of(fields: Sequence[Field]) -> list[PreviewField]:
-    return [PreviewField(_name(one.name), _name(one.type)) for one in fields[:MAX_FIELDS]]
+    return [PreviewField(_name(field.name), _name(field.type)) for field in fields[:MAX_FIELDS]]
 
 
 def values_of(sample: Sample, fields: Sequence[Field]) -> dict[str, PreviewValue]:
-    """In the order of the dataset's fields."""
-    types = {one.name: one.type for one in fields}
+    """Render a sample's values for display, in the order of the dataset's fields."""
+    types = {field.name: field.type for field in fields}
     names = [name for name in {**types, **sample} if name in sample][:MAX_FIELDS]
     characters = min(MAX_VALUE_CHARACTERS, MAX_SAMPLE_CHARACTERS // max(len(names), 1))
     values, thumbnails = {}, 0
@@ -67,10 +67,14 @@ def size_of(sample: Sample) -> int:
 
 
 def _images(value: Any) -> list[NDArray[np.uint8]]:
-    found = value if isinstance(value, list) else [value]
-    arrays = [one for one in found if isinstance(one, np.ndarray)]
+    items = value if isinstance(value, list) else [value]
+    arrays = [item for item in items if isinstance(item, np.ndarray)]
     # Masks and the like are shown by their numbers.
-    return arrays if all(one.dtype == np.uint8 and one.shape[2:] == (3,) for one in arrays) else []
+    return (
+        arrays
+        if all(array.dtype == np.uint8 and array.shape[2:] == (3,) for array in arrays)
+        else []
+    )
 
 
 def _image_value(images: list[NDArray[np.uint8]], *, has_capacity: bool) -> PreviewValue:
@@ -81,7 +85,7 @@ def _image_value(images: list[NDArray[np.uint8]], *, has_capacity: bool) -> Prev
 
 
 def _audio_value(waveform: NDArray[Any], rate: Any, characters: int) -> PreviewValue:
-    """The first values of a recording are silence, and say nothing of it."""
+    """Summarize a waveform by its shape, duration and peak, since its first values are usually silence."""
     if not (isinstance(rate, int) and rate > 0 and waveform.ndim == 2 and waveform.size):
         return _value(waveform, characters)
     peak = max(float(waveform.max()), -float(waveform.min()))
@@ -90,7 +94,7 @@ def _audio_value(waveform: NDArray[Any], rate: Any, characters: int) -> PreviewV
 
 
 def _thumbnail(pixels: NDArray[np.uint8]) -> str:
-    from PIL import Image  # it has decoded them, and other previews do without it
+    from PIL import Image  # only previews with images need pillow
 
     image, file = Image.fromarray(pixels), io.BytesIO()
     # JPEG would smear the few pixels of a tiny image.
@@ -118,18 +122,18 @@ def _value(value: Any, characters: int) -> PreviewValue:
 
 
 def _pieces(value: Any, characters: int, depth: int) -> Iterator[str]:
-    """JSON from its beginning, so that no more of a huge value is written than is shown."""
+    """Serialize a value as JSON incrementally, so that the caller can stop once it has enough."""
     if depth > _MAX_DEPTH:
         yield _MORE
     elif isinstance(value, dict | list | tuple):
         is_object = isinstance(value, dict)
         yield "{" if is_object else "["
-        for place, one in enumerate(value):
+        for place, item in enumerate(value):
             yield ", " if place else ""
-            yield from _pieces(one, characters, depth + 1)
+            yield from _pieces(item, characters, depth + 1)
             if isinstance(value, dict):
                 yield ": "
-                yield from _pieces(value[one], characters, depth + 1)
+                yield from _pieces(value[item], characters, depth + 1)
         yield "}" if is_object else "]"
     elif isinstance(value, np.ndarray):
         yield f"<{_array_text(value)}{f' {_MORE}' if value.size > MAX_NUMBERS else ''}>"
@@ -155,5 +159,5 @@ def _name(name: str) -> str:
 
 
 def _valid(text: str) -> str:
-    """JSON can spell half of a surrogate pair, which UTF-8 cannot."""
+    """Replace lone surrogates, which JSON can represent but UTF-8 cannot."""
     return text.encode(errors="replace").decode()

@@ -1,1 +1,1 @@
-"""The columns, casts and filter of a dataset: what they mean for a sample and for its fields. Pure."""
+"""Dataset queries: how column selection, casts and filters affect samples and their fields. No I/O."""

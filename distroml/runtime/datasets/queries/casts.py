@@ -1,4 +1,4 @@
-"""Values in another type. Only a fraction is rounded, to a narrower float; whatever else would change is refused."""
+"""Casts values between types. Floats may be rounded to a narrower float; any other loss is an error."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from distroml.runtime.datasets.schema.value_types import (
 )
 
 TYPES: Final = (*sorted(NUMBERS, key=lambda name: (name[0], len(name), name)), "string", ANY)
-"""``any`` changes nothing; it says that there is such a field."""
+"""The valid cast targets. ``any`` changes nothing and only declares that the field exists."""
 MAX_SHOWN = 40
 
 _FLOATS: Final = {"float16": struct.Struct("e"), "float32": struct.Struct("<f")}
@@ -43,18 +43,21 @@ _DIGITS_OF_FLOAT: Final = 15
 
 
 class Lossy(ValueError):
-    """A value does not fit a type. The message follows the name of its field."""
+    """Raised when a value cannot be cast without loss. The message is a clause to follow the field's name."""
 
 
 @cache
 def caster(target: str) -> Callable[[Any], Any]:
-    """For a value, or the items of lists and arrays. Nulls stay. It raises ``Lossy``."""
+    """Return a function that casts a value, or the items of lists and arrays, to ``target``.
+
+    The function preserves nulls, and raises ``Lossy`` for values that do not fit.
+    """
     single = _single(target)
 
     def cast(value: Any) -> Any:
         kind = type(value)
         if kind is list:
-            return [cast(one) for one in value]
+            return [cast(item) for item in value]
         if kind is np.ndarray:
             is_numeric = target != "string" and value.dtype.kind in "biuf"
             return _array(value, target) if is_numeric else cast(value.tolist())
@@ -76,7 +79,7 @@ def shown(value: Any) -> str:
 
 
 def rounded(number: float, type: str) -> float:
-    """To a float of this width. Raises ``OverflowError``."""
+    """Round a number to the precision of a float type. Raise ``OverflowError`` if it is out of range."""
     packing = _FLOATS.get(type)
     return packing.unpack(packing.pack(number))[0] if packing else number
 
@@ -154,13 +157,13 @@ def _array(values: NDArray[Any], target: str) -> NDArray[Any]:
 
 
 def cast_type(type: ValueType, target: str, *, keeps_null: bool = False) -> ValueType:
-    """The type of such values after the cast.
+    """Return the type that values of ``type`` have after a cast to ``target``.
 
     Args:
-        keeps_null: other files may yet show that the field has lists.
+        keeps_null: leave a null type unchanged, because other files may show that the field holds lists.
 
     Raises:
-        Lossy: no value of the type can be cast so.
+        Lossy: no value of this type can be cast to ``target``.
     """
     if type.name in (ARRAY, LIST) and type.parts:
         item = cast_type(type.parts[0][1], target, keeps_null=keeps_null)
@@ -179,5 +182,5 @@ def cast_type(type: ValueType, target: str, *, keeps_null: bool = False) -> Valu
 
 
 def _is_long_decimal(name: str) -> bool:
-    found = re.match(r"decimal\d+\((\d{1,3}),", name)
-    return bool(found and int(found[1]) > _DIGITS_OF_FLOAT and not is_whole_decimal(name))
+    match = re.match(r"decimal\d+\((\d{1,3}),", name)
+    return bool(match and int(match[1]) > _DIGITS_OF_FLOAT and not is_whole_decimal(name))

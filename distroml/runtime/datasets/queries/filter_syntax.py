@@ -1,4 +1,4 @@
-"""The language of filters, from text to a tree. It has no calls, loops or patterns, so a filter's length bounds its cost."""
+"""Parses filter expressions. They have no loops, patterns or user functions, so their length bounds their cost."""
 
 from __future__ import annotations
 
@@ -54,7 +54,11 @@ class Name:
 
 @dataclass(frozen=True)
 class Operation:
-    """A comparison, a function, ``and``, ``or``, ``not``, ``is null``, ``in``, or ``among``: ``in`` before a list of literals."""
+    """An operator applied to operands in a filter's syntax tree.
+
+    The operator is a comparison, a function, ``and``, ``or``, ``not``, ``is null``, ``in``, or ``among``, which stands
+    for ``in`` with a list of literals.
+    """
 
     operator: str
     operands: tuple[Node, ...]
@@ -65,14 +69,14 @@ Node: TypeAlias = Literal | Name | Operation
 
 class _Token(NamedTuple):
     kind: str
-    """A word or sign of the language is its own kind."""
+    """The token's type. For keywords and operators, this is their normalized text."""
     text: str
     at: int
 
 
 @lru_cache(_REMEMBERED_FILTERS)
 def parse(text: str) -> Node:
-    """Raises ``InvalidDataset``, which says where the text goes wrong."""
+    """Parse a filter into a syntax tree. Raise ``InvalidDataset`` with the position of any error."""
     if len(text) > MAX_CHARACTERS:
         raise InvalidDataset(f"A filter has at most {MAX_CHARACTERS:,} characters.")
     return _Parser(text).whole()
@@ -80,20 +84,20 @@ def parse(text: str) -> Node:
 
 def nodes_in(node: Node) -> Iterator[Node]:
     yield node
-    for one in node.operands if isinstance(node, Operation) else ():
-        yield from nodes_in(one)
+    for operand in node.operands if isinstance(node, Operation) else ():
+        yield from nodes_in(operand)
 
 
 def names_in(node: Node) -> list[str]:
-    return list(dict.fromkeys(one.name for one in nodes_in(node) if isinstance(one, Name)))
+    return list(dict.fromkeys(child.name for child in nodes_in(node) if isinstance(child, Name)))
 
 
 def _tokens(text: str) -> Iterator[_Token]:
-    for found in _TOKEN.finditer(text):
-        kind, word = found.lastgroup or "", found[0].lower()
+    for match in _TOKEN.finditer(text):
+        kind, word = match.lastgroup or "", match[0].lower()
         if kind == "sign" or word in _WORDS:
             kind = _SAME.get(word, word)
-        yield _Token(kind, found[0], found.start())
+        yield _Token(kind, match[0], match.start())
     yield _Token("end", "", len(text))
 
 
@@ -147,7 +151,10 @@ class _Parser:
         return left if not links else links[0] if len(links) == 1 else Operation("and", (*links,))
 
     def _check_named(self, test: Node, first: _Token) -> None:
-        """In SQL "a b" is a name. Here it is text, and comparing that would keep all samples or none."""
+        """Reject a comparison that refers to no field, since it would retain either all samples or none.
+
+        This catches "a b", which is an identifier in SQL but a string here.
+        """
         if not names_in(test):
             self._fail(f"this comparison names no field; {_NAMING}", first)
 
@@ -191,7 +198,7 @@ class _Parser:
         if kind != "text":
             return Literal(kind == "true")
         try:
-            return Literal(re.sub(r"(?s)\\(.)", lambda found: _ESCAPES[found[1]], text[1:-1]))
+            return Literal(re.sub(r"(?s)\\(.)", lambda match: _ESCAPES[match[1]], text[1:-1]))
         except KeyError:
             self._fail(r"a backslash goes before n, t, r, a quote or another backslash", token)
 

@@ -1,6 +1,6 @@
-"""What a filter says of a sample: true, false, or None where that depends on a null, as in SQL.
+"""Evaluates filters on samples with SQL's three-valued logic: true, false, or None if a null decides.
 
-Readers evaluate again what the registration has evaluated, so a result never changes.
+Readers repeat the evaluation done at registration, so the semantics must never change.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.schema.value_types import ValueType
 
 Hint: TypeAlias = str | dict[str, int]
-"""What a field's values do not show: ``time``, a narrow float, or the labels of the classes that the filter names."""
+"""Type information that a field's values do not carry: ``time``, a narrow float type, or labels by class name."""
 
 _TIME: Final = "time"
 _ISO: Final = re.compile(
@@ -41,11 +41,11 @@ _Get = Callable[[dict[str, Any]], Any]
 
 
 class Mismatch(ValueError):
-    """A filter does not fit a value. The message follows "the filter"."""
+    """Raised when a filter cannot be applied to a value. The message is a clause to follow "the filter"."""
 
 
 class Placeholder(str):
-    """Such as ``NA`` in a column of CSV that has nothing else: text where it is compared with text, and otherwise null."""
+    """A marker like ``NA`` in an otherwise empty CSV column. It is a string when compared to strings, else null."""
 
 
 class _Time(NamedTuple):
@@ -64,17 +64,17 @@ _KINDS: Final[dict[type, str]] = {
 
 
 def hint_for(tree: Node, name: str, type: ValueType, classes: Sequence[str]) -> Hint:
-    """Empty where none is needed. Raises ``Mismatch`` for a class that there is not."""
+    """Return the ``Hint`` for a filtered field, empty if none is needed. Raise ``Mismatch`` for an unknown class."""
     if not classes:
         item = type.item.name.partition("[")[0]
         is_time = item.startswith(("timestamp", "date"))
         return _TIME if is_time else item if item in ("float16", "float32") else ""
     texts = [
-        one.value
+        operand.value
         for node in nodes_in(tree)
         if isinstance(node, Operation) and Name(name) in node.operands
-        for one in node.operands
-        if isinstance(one, Literal) and isinstance(one.value, str)
+        for operand in node.operands
+        if isinstance(operand, Literal) and isinstance(operand.value, str)
     ]
     for text in texts:
         if classes.count(text) != 1:
@@ -86,7 +86,7 @@ def hint_for(tree: Node, name: str, type: ValueType, classes: Sequence[str]) -> 
 
 
 def condition(node: Node, hints: Mapping[str, Hint]) -> _Get:
-    """The filter as a function of a sample. Both raise ``Mismatch``."""
+    """Compile a filter into a predicate on samples. Both compiling and calling it may raise ``Mismatch``."""
     get = _compiled(node, hints)
     if isinstance(node, Operation) and node.operator not in ("len", "timestamp"):
         return get
@@ -110,9 +110,9 @@ def _compiled(node: Node, hints: Mapping[str, Hint]) -> _Get:
     if isinstance(node, Name):
         return lambda sample: paths.value_at(sample, node.name)
     if node.operator in ("and", "or", "not"):
-        parts = [condition(one, hints) for one in node.operands]
+        parts = [condition(operand, hints) for operand in node.operands]
         if node.operator == "not":
-            return lambda sample: None if (found := parts[0](sample)) is None else not found
+            return lambda sample: None if (value := parts[0](sample)) is None else not value
         return _junction(parts, decisive=node.operator == "or")
     if node.operator in ("is null", "len", "timestamp"):
         (inner,) = node.operands
@@ -129,23 +129,30 @@ def _compiled(node: Node, hints: Mapping[str, Hint]) -> _Get:
 
 def _junction(parts: list[_Get], *, decisive: bool) -> _Get:
     def joined(sample: dict[str, Any]) -> bool | None:
-        answer: bool | None = not decisive
+        result: bool | None = not decisive
         for part in parts:
-            if (found := part(sample)) is decisive:
-                return bool(found)
-            if found is None:
-                answer = None
-        return answer
+            if (value := part(sample)) is decisive:
+                return bool(value)
+            if value is None:
+                result = None
+        return result
 
     return joined
 
 
 def _aligned(operands: Sequence[Node], hints: Mapping[str, Hint]) -> list[_Get]:
-    """What is compared, with literals in the type of the field beside them."""
+    """Compile the operands of a comparison, converting literals to the type of the field they are compared with."""
     hint = next(
-        (hints[one.name] for one in operands if isinstance(one, Name) and one.name in hints), ""
+        (
+            hints[operand.name]
+            for operand in operands
+            if isinstance(operand, Name) and operand.name in hints
+        ),
+        "",
     )
-    is_time = hint == _TIME or any(getattr(one, "operator", "") == "timestamp" for one in operands)
+    is_time = hint == _TIME or any(
+        getattr(operand, "operator", "") == "timestamp" for operand in operands
+    )
 
     def aligned(node: Node) -> _Get:
         if not isinstance(node, Literal):
@@ -161,15 +168,15 @@ def _aligned(operands: Sequence[Node], hints: Mapping[str, Hint]) -> list[_Get]:
                 value = casts.rounded(value, hint)
         return lambda sample: value
 
-    return [aligned(one) for one in operands]
+    return [aligned(operand) for operand in operands]
 
 
 def _comparison(node: Operation, left: _Get, right: _Get) -> _Get:
     holds = _OPERATORS[node.operator]
 
     def compared(sample: dict[str, Any]) -> bool | None:
-        one, other = left(sample), right(sample)
-        return holds(one, other) if _are_comparable(node, one, other) else None
+        value, other = left(sample), right(sample)
+        return holds(value, other) if _are_comparable(node, value, other) else None
 
     return compared
 
@@ -178,38 +185,38 @@ def _among(node: Operation, left: _Get, values: list[Any]) -> _Get:
     known = frozenset(values)
 
     def is_among(sample: dict[str, Any]) -> bool | None:
-        one = left(sample)
-        return one in known if _are_comparable(node, one, values[0]) else None
+        value = left(sample)
+        return value in known if _are_comparable(node, value, values[0]) else None
 
     return is_among
 
 
 def _within(node: Operation, left: _Get, right: _Get) -> _Get:
     def has(sample: dict[str, Any]) -> bool | None:
-        one, many = left(sample), right(sample)
-        many = many.tolist() if type(many) is np.ndarray else many
-        if type(many) is list and one is not None:
-            return any(_are_comparable(node, one, item) and one == item for item in many)
-        if not _are_comparable(node, one, many):
+        value, container = left(sample), right(sample)
+        container = container.tolist() if type(container) is np.ndarray else container
+        if type(container) is list and value is not None:
+            return any(_are_comparable(node, value, item) and value == item for item in container)
+        if not _are_comparable(node, value, container):
             return None
-        if not isinstance(many, str):
+        if not isinstance(container, str):
             raise Mismatch(
-                f"looks into {_described(node.operands[1], many)}, which is no list or text"
+                f"looks into {_described(node.operands[1], container)}, which is no list or text"
             )
-        return one in many
+        return value in container
 
     return has
 
 
-def _are_comparable(node: Operation, one: Any, other: Any) -> bool:
-    """False where one is null."""
-    kind = _KINDS.get(type(one))
+def _are_comparable(node: Operation, value: Any, other: Any) -> bool:
+    """Return True for values of comparable types and False if either is null. Otherwise raise ``Mismatch``."""
+    kind = _KINDS.get(type(value))
     if kind and kind == _KINDS.get(type(other)):
         return True
-    if one is None or other is None or Placeholder in (type(one), type(other)):
+    if value is None or other is None or Placeholder in (type(value), type(other)):
         return False
     first, second = node.operands[:2]
-    raise Mismatch(f"cannot compare {_described(first, one)} with {_described(second, other)}")
+    raise Mismatch(f"cannot compare {_described(first, value)} with {_described(second, other)}")
 
 
 def _length(node: Node, value: Any) -> int | None:
@@ -220,13 +227,13 @@ def _length(node: Node, value: Any) -> int | None:
 
 
 def _time(node: Node, value: Any) -> Any:
-    """Without a zone it is UTC, and a date is its midnight."""
+    """Parse an ISO 8601 value, or a list of them. The zone defaults to UTC, and the time of day to midnight."""
     if value is None or type(value) in (Placeholder, _Time):
         return value if type(value) is _Time else None
     if type(value) is list:
-        return [_time(node, one) for one in value]
-    if found := isinstance(value, str) and _ISO.fullmatch(value):
-        *parts, fraction, sign, hours, minutes = found.groups("0")
+        return [_time(node, item) for item in value]
+    if match := isinstance(value, str) and _ISO.fullmatch(value):
+        *parts, fraction, sign, hours, minutes = match.groups("0")
         year, month, day, hour, minute, second = map(int, parts)
         ahead = timedelta(hours=int(hours), minutes=int(minutes)) * (-1 if sign == "-" else 1)
         with contextlib.suppress(ValueError, OverflowError):

@@ -1,4 +1,4 @@
-"""A dataset's columns, casts and filter together: which fields they need, and which they leave."""
+"""A dataset's query (column selection, casts and filter), and the fields that it reads and produces."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from distroml.runtime.datasets.schema.fields import field_of, type_of
 from distroml.runtime.datasets.schema.value_types import ANY, NULL, NUMBERS, STRUCT, ValueType
 
 SETTING: Final = "query"
-"""Its key in a dataset's settings, and in the notes of its files."""
+"""The query's key in a dataset's settings and in its file notes."""
 
 _OF_JSON: Final = ("list", "object", "json")
-"""The type that is shown for such fields, whatever their parts."""
+"""The displayed types of nested JSON fields, which do not depend on their members."""
 _ALSO_CALLED: Final = {
     "str": "string",
     "text": "string",
@@ -36,6 +36,8 @@ _ALSO_CALLED: Final = {
 
 @dataclass(frozen=True)
 class Query:
+    """The column selection, casts and filter that a dataset was registered with."""
+
     columns: tuple[str, ...] | None
     casts: dict[str, str]
     filter: str | None
@@ -46,12 +48,12 @@ class Query:
 
     @cached_property
     def filtered(self) -> list[str]:
-        """The names in the filter."""
+        """The field paths that the filter refers to."""
         return filter_syntax.names_in(self.tree) if self.tree else []
 
     @cached_property
     def changes(self) -> dict[str, str]:
-        """The casts that change something."""
+        """The casts that can change a value, that is, all but those to ``any``."""
         return {name: target for name, target in self.casts.items() if target != ANY}
 
     @cached_property
@@ -65,18 +67,18 @@ class Query:
 
     @cached_property
     def chosen(self) -> frozenset[str] | None:
-        """The fields that samples are made of; None: all."""
+        """The top-level fields that the selected columns come from, or None for all fields."""
         return None if self.columns is None else keys_of(self.columns)
 
     @cached_property
     def needed(self) -> frozenset[str] | None:
-        """The fields that are read at all; None: all."""
+        """The top-level fields that must be decoded, or None for all fields."""
         return None if self.chosen is None else self.chosen | self.judged
 
     def check_has(self, file: str, names: Iterable[str]) -> None:
-        """Raise ``InvalidDataset`` unless a table with these columns has all that is named."""
+        """Raise ``InvalidDataset`` unless a table with the columns ``names`` has every field that the query uses."""
         known = dict.fromkeys(names)
-        if name := next((one for one in self.names if not paths.split(one, known)), None):
+        if name := next((path for path in self.names if not paths.split(path, known)), None):
             raise self.unknown(file, name, advice_on(name, list(known)))
 
     def unknown(self, where: str, name: str, advice: str) -> InvalidDataset:
@@ -89,31 +91,31 @@ class Query:
         )
 
     def cast_fields(self, fields: Iterable[Field], *, is_final: bool = False) -> list[Field]:
-        """Raises ``InvalidDataset`` for a cast that no value of its field allows."""
-        found = {one.name: one for one in fields}
+        """Return ``fields`` with the types they have after the casts. Raise ``InvalidDataset`` for an impossible cast."""
+        by_name = {field.name: field for field in fields}
         for name, target in self.changes.items():
-            if place := paths.split(name, found):
+            if place := paths.split(name, by_name):
                 try:
-                    found[place[0]] = _cast_field(found[place[0]], place[1], target, is_final)
+                    by_name[place[0]] = _cast_field(by_name[place[0]], place[1], target, is_final)
                 except casts.Lossy as error:
                     raise InvalidDataset(
                         f"{name!r} cannot be cast to {target}: it {error}.", field="parsing.casts"
                     ) from None
-        return list(found.values())
+        return list(by_name.values())
 
     def fields(self, fields: Iterable[Field], *, is_final: bool = False) -> tuple[Field, ...]:
-        """What samples have of these fields. Applying it again changes nothing.
+        """Return the fields that samples have after casts and column selection. This is idempotent.
 
         Args:
-            is_final: they are those of the whole dataset, and not of one file.
+            is_final: whether ``fields`` describe the whole dataset and not just one file.
         """
-        found = {one.name: one for one in self.cast_fields(fields, is_final=is_final)}
+        by_name = {field.name: field for field in self.cast_fields(fields, is_final=is_final)}
         chosen = []
-        for name in self.columns or found:
-            if name in found:
-                chosen.append(found[name])
-            elif place := paths.split(name, found):
-                holder = found[place[0]]
+        for name in self.columns or by_name:
+            if name in by_name:
+                chosen.append(by_name[name])
+            elif place := paths.split(name, by_name):
+                holder = by_name[place[0]]
                 type = paths.type_at(type_of(holder), place[1]) or NULL
                 chosen.append(field_of(name, type, text="json" if holder.type == "json" else ""))
             elif is_final:  # only samples that are not kept have it
@@ -121,7 +123,7 @@ class Query:
         return tuple(self.cast_fields(chosen, is_final=is_final))
 
     def casting(self, names: Iterable[str]) -> Callable[[dict[str, Any]], None]:
-        """What casts these fields within a sample. It raises ``Lossy``, with the field's name."""
+        """Return a function that casts the named fields of a sample in place, raising ``Lossy`` with the field name."""
         steps = [(name, casts.caster(self.changes[name])) for name in names]
 
         def cast(sample: dict[str, Any]) -> None:
@@ -136,19 +138,19 @@ class Query:
         return cast
 
     def casts_within(self, names: Sequence[str] | None) -> list[str]:
-        """The casts that change these fields; None: all fields."""
-        return [one for one in self.changes if names is None or _overlaps(one, names)]
+        """Return the paths of the casts that affect the fields ``names``, or of all casts if ``names`` is None."""
+        return [path for path in self.changes if names is None or _overlaps(path, names)]
 
 
 def query_of(parsing: Parsing) -> Query | None:
-    """Raises ``InvalidDataset`` for options that no files would fit."""
+    """Build the query from parsing options, or return None if there is none. Raise ``InvalidDataset`` if invalid."""
     if parsing.columns is None and parsing.casts is None and parsing.filter is None:
         return None
     return _checked(Query(parsing.columns, parsing.casts or {}, parsing.filter))
 
 
 def settings_of(parsing: Parsing) -> dict[str, Any]:
-    """Nothing without these options, so that other datasets keep their digests."""
+    """Return the query as dataset settings. They are empty without a query, so that other digests stay unchanged."""
     if (query := query_of(parsing)) is None:
         return {}
     columns = query.columns and list(query.columns)
@@ -156,7 +158,7 @@ def settings_of(parsing: Parsing) -> dict[str, Any]:
 
 
 def query_in(settings: Mapping[str, Any]) -> Query | None:
-    """Raises ``ValueError`` or ``InvalidDataset`` where settings are damaged."""
+    """Return the query stored in dataset settings, or None. Raise ``ValueError`` or ``InvalidDataset`` if corrupt."""
     if SETTING not in settings:
         return None
     try:
@@ -166,24 +168,24 @@ def query_in(settings: Mapping[str, Any]) -> Query | None:
 
 
 def keys_of(names: Iterable[str]) -> frozenset[str]:
-    """The fields of a sample in which these names may lie."""
+    """Return every top-level key under which the dotted paths ``names`` could be found."""
     return frozenset(key for name in names for key, _ in paths.splits(name))
 
 
 def as_struct(fields: Iterable[Field]) -> ValueType:
-    return ValueType(STRUCT, tuple((one.name, type_of(one)) for one in fields))
+    return ValueType(STRUCT, tuple((field.name, type_of(field)) for field in fields))
 
 
 def advice_on(name: str, known: Sequence[str]) -> str:
-    """The end of a sentence about a field that there is not."""
-    others = [one for one in known if one != name]
+    """Return a suffix for an unknown-field message, which suggests a close match or lists the known fields."""
+    others = [other for other in known if other != name]
     return meant(name, others) or (f"; there are {labels.shown(others)}" if others else "")
 
 
 def _checked(query: Query) -> Query:
     columns = query.columns
-    if columns and (twice := [one for one in columns if columns.count(one) > 1]):
-        raise InvalidDataset(f"--columns names {twice[0]!r} twice.", field="parsing.columns")
+    if columns and (duplicates := [column for column in columns if columns.count(column) > 1]):
+        raise InvalidDataset(f"--columns names {duplicates[0]!r} twice.", field="parsing.columns")
     used = [*query.filtered, *(columns or ())]
     for name, target in query.casts.items():
         if target not in casts.TYPES:
@@ -201,7 +203,7 @@ def _checked(query: Query) -> Query:
 
 
 def _overlaps(name: str, others: Sequence[str]) -> bool:
-    """Whether it is one of them, lies in one, or holds one."""
+    """Return whether the path ``name`` equals, contains or is nested in one of ``others``."""
     return name in keys_of(others) or not keys_of([name]).isdisjoint(others)
 
 
@@ -210,7 +212,8 @@ def _cast_field(field: Field, member: str, target: str, is_final: bool) -> Field
         raise casts.Lossy("has the labels of classes, which are numbers")
     cast = partial(casts.cast_type, target=target, keeps_null=not is_final)
     type = paths.with_type_at(type_of(field), member, cast) if member else cast(type_of(field))
-    is_told = field.type in _OF_JSON and bool(member or type.parts)
-    is_told |= field.type == "json" and not is_final  # such fields of files are compared leniently
-    changed = field_of(field.name, type, text=field.type if is_told else "")
+    keeps_type_name = field.type in _OF_JSON and bool(member or type.parts)
+    # Fields of the type "json" are compared leniently between files.
+    keeps_type_name |= field.type == "json" and not is_final
+    changed = field_of(field.name, type, text=field.type if keeps_type_name else "")
     return msgspec.structs.replace(field, type=changed.type, detail=changed.detail)

@@ -1,1 +1,1 @@
-"""From an index to samples and batches, with read-ahead in the order of need."""
+"""Reads samples and batches from an indexed dataset, prefetching chunks in the order in which they are needed."""

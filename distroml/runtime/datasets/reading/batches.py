@@ -1,4 +1,4 @@
-"""One rank's batches of a dataset, for a loop of the user's own."""
+"""Iterates over one rank's batches of a dataset, for a user's own training loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ Collate = Callable[[list[Any]], Any]
 
 
 class Batches:
-    """What ``Dataset.batches`` returns. Every rank gets equally many batches, so none waits for another at the end."""
+    """An iterable over one rank's share of each batch, returned by ``Dataset.batches``.
+
+    Every rank gets the same number of batches, so none is left waiting for another at the end.
+    """
 
     def __init__(
         self,
@@ -38,20 +41,20 @@ class Batches:
         start = max(start, epochs.start * schedule.batches_per_epoch)
         self.steps = range(start, epochs.stop * schedule.batches_per_epoch)
         self.step = start - 1
-        """Of the batch that was given last. To resume after it, pass ``start=step + 1``."""
+        """The step of the most recently yielded batch. To resume after it, pass ``start=step + 1``."""
         self._knows_weight = False
 
     @property
     def epoch(self) -> int:
-        """Of the batch that was given last."""
+        """The epoch of the most recently yielded batch."""
         return self._schedule.cursor(max(0, self.step)).epoch
 
     @property
     def weight(self) -> float:
-        """The factor for this rank's mean loss that makes the mean of all ranks that of the whole batch.
+        """The factor for this rank's mean loss, so that averaging over ranks gives the mean of the whole batch.
 
-        It is 1 where the ranks have equal shares. It is 0 where an epoch's last batch has no sample for this rank, which
-        then gets some of another's.
+        The weight is 1 if all ranks have equal shares. It is 0 if an epoch's last batch has no sample for this rank,
+        which then repeats samples of another rank.
         """
         self._knows_weight = True
         return self._weight()
@@ -72,7 +75,7 @@ class Batches:
                 )
 
     def taken_by(self, worker: int, workers: int) -> Iterator[Any]:
-        """The batches that one of several processes makes, which take the steps in turn."""
+        """Yield every ``workers``-th batch, starting with batch number ``worker``."""
         feed = Feed(
             self._dataset, self._schedule, self._seed, end_step=self.steps.stop, stride=workers
         )

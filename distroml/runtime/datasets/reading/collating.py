@@ -1,4 +1,4 @@
-"""Samples joined into a batch. Tensors are made only in a program that has imported torch; others get numpy's arrays."""
+"""Collates samples into a batch of tensors if the program has imported torch, and otherwise of numpy arrays."""
 
 from __future__ import annotations
 
@@ -20,42 +20,50 @@ _NUMBERS = (bool, int, float, np.number, np.bool_)
 _INT64_END = 2**63
 
 Dtypes: TypeAlias = "np.dtype[Any] | dict[str, Dtypes] | None"
-"""What a value is stacked as, or each member of it. None: nothing is known; ``object``: it stays a list."""
+"""The dtype to stack a value as, or a dict of them for its members. None is unknown; ``object`` keeps a list."""
 
 
 def collate(samples: Sequence[Any], dtypes: Dtypes = None) -> Any:
-    """Join dicts field by field and tuples part by part. Numbers, and arrays or lists of one shape, are stacked.
+    """Combine samples into a batch, stacking numbers and equally shaped arrays or lists.
 
-    Python's floats become float32, and its integers int64 or, if they need it, uint64. All else stays a list with an item
-    for each sample: text, and values that differ in shape, are missing, or fit no type.
+    Dicts are collated by field and tuples by position. Python floats become float32, and integers become int64 or, if
+    necessary, uint64. Everything else becomes a list with one item per sample: strings, and values that differ in
+    shape, are missing, or fit no dtype.
     """
-    first, kinds = samples[0], set(map(type, samples))
+    first, types = samples[0], set(map(type, samples))
     if isinstance(dtypes, np.dtype) and dtypes.hasobject:
         return list(samples)
-    if all(issubclass(kind, Mapping) for kind in kinds):
+    if all(issubclass(kind, Mapping) for kind in types):
         known = dtypes if isinstance(dtypes, dict) else {}
-        return {name: collate(some, known.get(name)) for name, some in _fields(samples).items()}
-    if kinds == {tuple}:
+        return {name: collate(column, known.get(name)) for name, column in _fields(samples).items()}
+    if types == {tuple}:
         return tuple(collate(parts) for parts in zip(*samples, strict=True))
     torch = sys.modules.get("torch")
     if torch and isinstance(first, torch.Tensor):
-        is_even = all(getattr(one, "shape", None) == first.shape for one in samples)
+        is_even = all(getattr(sample, "shape", None) == first.shape for sample in samples)
         return torch.stack(list(samples)) if is_even else list(samples)
     if (stacked := _stacked(samples, None if isinstance(dtypes, dict) else dtypes)) is None:
         return list(samples)
-    if stacked.dtype == np.uint64:  # numpy has two types of that name, and torch takes one
+    if stacked.dtype == np.uint64:  # numpy has two uint64 types; torch accepts only one
         stacked = stacked.view(np.uint64)
     return torch.from_numpy(stacked) if torch else stacked
 
 
 def dtypes_of(members: Sequence[Member]) -> dict[str, Dtypes]:
-    fields = [one for member in members for one in member.index.summary.fields]
+    """Return the dtype that each field of a dataset or mix is collated as."""
+    fields = [field for member in members for field in member.index.summary.fields]
     types: dict[str, ValueType] = {}
-    for one in fields:
-        types[one.name] = value_types.joined(types.get(one.name, value_types.NULL), type_of(one))
+    for field in fields:
+        types[field.name] = value_types.joined(
+            types.get(field.name, value_types.NULL), type_of(field)
+        )
     dtypes = {name: _dtypes(type, type.is_large) for name, type in types.items()}
-    mixed = (one for one in fields if one.type == "mixed" and type_of(one).name == value_types.ANY)
-    return dtypes | {one.name: np.dtype(object) for one in mixed}
+    mixed = (
+        field
+        for field in fields
+        if field.type == "mixed" and type_of(field).name == value_types.ANY
+    )
+    return dtypes | {field.name: np.dtype(object) for field in mixed}
 
 
 def _dtypes(type: ValueType, is_large: bool) -> Dtypes:
@@ -76,11 +84,11 @@ def _dtypes(type: ValueType, is_large: bool) -> Dtypes:
 
 
 def _fields(samples: Sequence[Mapping[Any, Any]]) -> dict[Any, list[Any]]:
-    if len(set(map(len, samples))) == 1:  # most likely all have the same, which is twice as fast
+    if len(set(map(len, samples))) == 1:  # fast path, assuming all samples have the same keys
         with suppress(KeyError):
-            return {name: [one[name] for one in samples] for name in samples[0]}
+            return {name: [sample[name] for sample in samples] for name in samples[0]}
     names = dict.fromkeys(chain.from_iterable(samples))
-    return {name: [one.get(name) for one in samples] for name in names}
+    return {name: [sample.get(name) for sample in samples] for name in names}
 
 
 def _stacked(values: Sequence[Any], dtype: np.dtype[Any] | None) -> NDArray[Any] | None:
@@ -99,10 +107,10 @@ def _stacked(values: Sequence[Any], dtype: np.dtype[Any] | None) -> NDArray[Any]
         return stacked.astype(dtype, copy=False)
     if stacked.dtype != np.float64 or isinstance(inner, np.ndarray | np.number):
         return stacked
-    # numpy makes floats of integers too, where only some of them fit int64.
+    # numpy also converts integers to floats if only some of them fit in int64.
     if stacked.max(initial=0) >= _INT64_END:
         exact = np.array(values, object)
-        if all(isinstance(one, int) for one in exact.flat):
+        if all(isinstance(value, int) for value in exact.flat):
             return exact.astype(np.uint64) if stacked.min() >= 0 else None
     return stacked.astype(np.float32)
 

@@ -1,4 +1,4 @@
-"""``Dataset``: what ``distroml.dataset`` returns."""
+"""The ``Dataset`` class that ``distroml.dataset`` returns."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ from distroml.runtime.datasets.schema import labels
 
 WARN_AFTER_BYTES = 2 * 1024**3
 WARN_AT_WASTE = 20
-"""Reading by index is pointed out once it has fetched that much, and this many times what its samples take."""
+"""The ratio of fetched to used bytes above which random access warns, once it has fetched ``WARN_AFTER_BYTES``."""
 
 
 class Dataset:
-    """The samples of a registered dataset, or of a mix of several.
+    """The samples of a registered dataset, or of a mix of several datasets.
 
-    ``batches`` reads them in the order that a job has: shuffled, and with each rank keeping to its own files. It is also
-    a map-style dataset for any DataLoader. Ids count through the members of a mix, one after the other; weights count
-    only in ``batches`` and in jobs.
+    ``batches`` reads them in the same order as a job: shuffled, with each rank reading its own files. The object is
+    also a map-style dataset for any DataLoader. In a mix, sample ids run through the members in sequence, and weights
+    apply only in ``batches`` and in jobs.
 
     Args:
-        classes: by field, the names by which labels are numbered; other names follow them. By default the members of a mix
-            are numbered alike. False: each keeps its own numbers.
+        classes: the class names of each label field, in label order; any other classes are numbered after them. By
+            default, all members of a mix share one numbering. With False, each member keeps its own.
 
     Raises:
         InvalidDataset: there is no member, a weight is not positive, or the transform cannot be called.
@@ -57,53 +57,53 @@ class Dataset:
         classes: Mapping[str, Sequence[str]] | Literal[False] | None = None,
     ) -> None:
         _check(members)
-        own = [labels.classes_of(one.index.summary) for one in members]
-        self.classes = labels.chosen(own, classes)
-        """By field, the name of each label: of image folders and of Hugging Face's ``ClassLabel``."""
+        member_classes = [labels.classes_of(member.index.summary) for member in members]
+        self.classes = labels.chosen(member_classes, classes)
+        """The class names of each label field, from image folders or Hugging Face's ``ClassLabel``."""
         self.members = tuple(
-            replace(one, renumbering=labels.renumbering(names, self.classes))
-            for one, names in zip(members, own, strict=True)
+            replace(member, renumbering=labels.renumbering(names, self.classes))
+            for member, names in zip(members, member_classes, strict=True)
         )
         self.seed = seed
         self.transforms = Transforms(() if transform is None else [transform])
-        self.first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
-        """The id of each member's first sample, and then the number of all."""
+        self.first_ids = np.cumsum([0, *(member.index.extent.samples for member in members)])
+        """The id of each member's first sample, followed by the total number of samples."""
         self.collate: Collate = TypedCollate(() if transform else members)
-        """Joins samples into a batch, in the types of their fields; a transform may have changed those."""
+        """The function that combines samples into a batch, using the fields' types unless a transform is set."""
         self._epoch = 0
         self._access: _RandomAccess | None = None
 
     @property
     def digest(self) -> str:
-        """Names the contents, and for a mix the shares."""
+        """A hash that identifies the dataset's contents and, for a mix, its proportions."""
         if len(self.members) == 1:
             return self.members[0].index.digest
-        shares = shares_of([one.weight for one in self.members])
-        parts = [f"{one.index.digest}*{shares[at]}" for at, one in enumerate(self.members)]
+        shares = shares_of([member.weight for member in self.members])
+        parts = [f"{member.index.digest}*{shares[at]}" for at, member in enumerate(self.members)]
         return hashlib.sha256("+".join(parts).encode()).hexdigest()
 
     @property
     def fields(self) -> tuple[Field, ...]:
-        """Those that all members have, before any transform."""
-        first, *others = (one.index.summary.fields for one in self.members)
+        """The fields that all members have in common, before any transform."""
+        first, *others = (member.index.summary.fields for member in self.members)
         names = [{field.name for field in fields} for fields in others]
-        return tuple(field for field in first if all(field.name in some for some in names))
+        return tuple(field for field in first if all(field.name in other for other in names))
 
     def with_transform(self, transform: Transform) -> Dataset:
-        """The same samples, passed through ``transform(sample)`` or ``transform(sample, seed, epoch, id)`` as well."""
+        """Return a copy that also applies ``transform(sample)`` or ``transform(sample, seed, epoch, id)``."""
         changed = copy.copy(self)
         changed.transforms = Transforms([*self.transforms.functions, transform])
         changed.collate = collating.collate
         return changed
 
     def with_classes(self, classes: Mapping[str, Sequence[str]] | Literal[False]) -> Dataset:
-        """The same samples, with labels that are numbered as in ``classes``, such as those of the training data."""
+        """Return a copy whose labels are numbered as in ``classes``, for example to match the training data."""
         changed, other = copy.copy(self), Dataset(self.members, classes=classes)
         changed.members, changed.classes, changed._access = other.members, other.classes, None
         return changed
 
     def set_epoch(self, epoch: int) -> None:
-        """The epoch that ``batches`` gives without ``epochs``, and that transforms see when samples are read by index."""
+        """Set the epoch that ``batches`` reads by default, and that transforms receive when samples are read by index."""
         self._epoch = epoch
 
     def batches(
@@ -119,15 +119,20 @@ class Dataset:
         collate: Collate = collating.collate,
         workers: int = 0,
     ) -> Batches:
-        """This rank's share of each batch. The batches are the same on any number of ranks.
+        """Return an iterable over this rank's share of each batch.
+
+        The global batches are the same for any number of ranks.
 
         Args:
-            batch_size: samples of all ranks together.
-            rank: by default ``$RANK``, and ``world_size`` ``$WORLD_SIZE``.
-            start: steps that are done, those of earlier epochs included. Nothing before them is read.
-            epochs: passes over the dataset, from step 0. By default only the epoch of ``set_epoch`` is read.
-            seed: by default the dataset's.
-            workers: processes that decode and transform; 0: this one does.
+            batch_size: the number of samples per step, summed over all ranks.
+            rank: this process's rank. Defaults to ``$RANK``.
+            world_size: the number of ranks. Defaults to ``$WORLD_SIZE``.
+            start: the number of completed steps, including earlier epochs. Their samples are not read.
+            epochs: the number of passes, counted from step 0. By default, only the epoch from ``set_epoch`` is read.
+            seed: the seed for shuffling and transforms. Defaults to the dataset's seed.
+            drop_last: whether to drop an epoch's last batch if it is incomplete.
+            collate: the function that combines a list of samples into a batch.
+            workers: the number of subprocesses that decode and transform samples. With 0, this process does.
         """
         return Batches(
             self,
@@ -142,7 +147,7 @@ class Dataset:
         )
 
     def batch(self, ids: Sequence[int] | Numbers) -> Any:
-        """The samples with these ids, joined."""
+        """Read the samples with the given ids and collate them into a batch."""
         return self.collate(self.__getitems__(ids))
 
     def __len__(self) -> int:
@@ -168,7 +173,7 @@ class Dataset:
         )
 
     def ids_at(self, indices: Numbers) -> Numbers:
-        """Return the ids of the samples at these indices. The two differ only in a part of a split."""
+        """Map indices to sample ids. The two differ only in the parts created by a holdout split."""
         return indices
 
     def __iter__(self) -> Iterator[Any]:
@@ -178,27 +183,29 @@ class Dataset:
         return vars(self) | {"_access": None}
 
     def __repr__(self) -> str:
-        return f"<dataset {' + '.join(one.name for one in self.members)}: {len(self):,} samples>"
+        return (
+            f"<dataset {' + '.join(member.name for member in self.members)}: {len(self):,} samples>"
+        )
 
 
 class _RandomAccess:
-    """Samples by id, from the chunks that one process has used last."""
+    """Reads samples by id, through a per-process cache of recently used chunks."""
 
     def __init__(self, dataset: Dataset) -> None:
         self.pid = os.getpid()
         self._chunks = DecodedChunks(dataset.members)
-        size_bytes = sum(one.index.extent.size_bytes for one in dataset.members)
+        size_bytes = sum(member.index.extent.size_bytes for member in dataset.members)
         self._sample_bytes = size_bytes / len(dataset)
         self._used_bytes = 0.0
         self._turn = threading.Lock()
 
     def read(self, ids: Numbers) -> list[Any]:
-        wanted, rows = (one.tolist() for one in self._chunks.find(ids))
+        keys, rows = (array.tolist() for array in self._chunks.find(ids))
         with self._turn:
             try:
-                chunks = self._chunks.get(wanted)
+                chunks = self._chunks.get(keys)
             finally:
-                self._chunks.release(wanted)
+                self._chunks.release(keys)
             self._watch_waste(len(ids))
         return [chunk[row] for chunk, row in zip(chunks, rows, strict=True)]
 
@@ -216,8 +223,10 @@ class _RandomAccess:
 def _check(members: Sequence[Member]) -> None:
     if not members:
         raise InvalidDataset("A mix needs at least one dataset.")
-    for one in members:
-        if not 0 < one.weight < math.inf:
-            raise InvalidDataset(f"The weight of {one.name} must be above 0, not {one.weight}.")
-        if one.index.extent.samples == 0:
-            raise InvalidDataset(f"{one.name} has no sample.")
+    for member in members:
+        if not 0 < member.weight < math.inf:
+            raise InvalidDataset(
+                f"The weight of {member.name} must be above 0, not {member.weight}."
+            )
+        if member.index.extent.samples == 0:
+            raise InvalidDataset(f"{member.name} has no sample.")

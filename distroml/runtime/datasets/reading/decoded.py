@@ -1,4 +1,4 @@
-"""The chunks that a reader has in memory, and the threads that fetch and decode them in the order of need."""
+"""A reader's in-memory chunks, and the threads that fetch and decode them in the order in which they are needed."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.retrying import retried
 
 THREADS = 16
-"""Chunks that are fetched at a time. They end when nothing is left to fetch."""
+"""The maximum number of fetch threads. They exit when nothing is left to fetch."""
 DISK_THREADS, LARGE_CHUNK_BYTES = min(4, max(2, os.cpu_count() or 1)), 256 * 1024
-"""Large chunks of a directory cost work, not waiting. Each further thread touches fresh memory, which takes time."""
+"""The thread limit for large chunks on a local disk, and the mean chunk size from which it applies.
+
+Such chunks are CPU-bound, and each additional thread spends time touching fresh memory.
+"""
 IDLE_BYTES = 256 * 1024**2
-"""Chunks that nobody needs now stay within this much memory, so a small dataset is decoded only once."""
+"""The cache limit for chunks that are not currently needed, so that a small dataset is decoded only once."""
 PASSED_BYTES = 16 * 1024**2
-"""The same for a reader that passes through a larger dataset, and so would not meet them again before they are gone."""
+"""The same cache's limit when streaming a larger dataset, whose chunks would be evicted before their next use."""
 SHARED_BYTES = 64 * 1024**2
-"""The same for what the chunks of a file share, such as its footer."""
+"""The cache limit for the shared sections of files, such as footers."""
 UNPACKED_BYTES = 1024**3
-"""What compressed chunks may take in memory, unless the variable says otherwise. The rest goes to temporary files."""
+"""The default memory limit for decompressed chunks. The excess is spilled to temporary files."""
 UNPACKED_VARIABLE = "DISTROML_UNPACKED_BYTES"
 DECODERS = 4
-"""Chunks that are unpacked at a time."""
+"""The maximum number of chunks that are decoded concurrently."""
 
 
 @dataclass(slots=True, eq=False)
@@ -52,39 +55,48 @@ class _Entry:
 
 
 class DecodedChunks:
-    """A chunk's **key** is its number among the chunks of all members. Thread-safe, but not across a fork.
+    """A cache of decoded chunks that fetches missing ones in background threads.
+
+    A chunk's **key** is its number among the chunks of all members. The cache is thread-safe, but not fork-safe.
 
     Args:
-        in_order: the reader goes through whole epochs.
+        in_order: whether the reader iterates over whole epochs instead of accessing samples at random.
     """
 
     def __init__(self, members: Sequence[Member], *, in_order: bool = False) -> None:
         self._members = members
-        self._first_keys = np.cumsum([0, *(len(one.index.chunks) for one in members)])
-        self._first_ids = np.cumsum([0, *(one.index.extent.samples for one in members)])
+        self._first_keys = np.cumsum([0, *(len(member.index.chunks) for member in members)])
+        self._first_ids = np.cumsum([0, *(member.index.extent.samples for member in members)])
         self.fetched_bytes = 0
         self._changed = threading.Condition()
         self._held: dict[int, _Entry] = {}
         self._given: dict[int, Rows] = {}
-        """Those of the held ones that were asked for."""
-        passes = in_order and sum(one.index.extent.size_bytes for one in members) > IDLE_BYTES
-        self._idle = Recent[int, _Entry](min(PASSED_BYTES, IDLE_BYTES) if passes else IDLE_BYTES)
+        """The held chunks that ``get`` has already returned."""
+        is_streaming = (
+            in_order and sum(member.index.extent.size_bytes for member in members) > IDLE_BYTES
+        )
+        self._idle = Recent[int, _Entry](
+            min(PASSED_BYTES, IDLE_BYTES) if is_streaming else IDLE_BYTES
+        )
         self._queue: deque[_Entry] = deque()
         self._threads, self._most_threads = 0, max(map(_threads_for, members))
         self._problems: dict[_Entry, str] = {}
         self._shared = Recent[tuple[int, int], bytes](SHARED_BYTES)
-        given = given_bytes(os.environ, UNPACKED_VARIABLE)
-        self._budget = Budget(UNPACKED_BYTES if given is None else given)
+        configured = given_bytes(os.environ, UNPACKED_VARIABLE)
+        self._budget = Budget(UNPACKED_BYTES if configured is None else configured)
         self._decoders = threading.Semaphore(DECODERS)
         waits.announce_reader()
 
     def find(self, ids: Numbers) -> tuple[Numbers, Numbers]:
-        """The key of each sample's chunk, and its number there. Ids count through the members."""
+        """Return the chunk key and the row within that chunk for each sample id. Ids run through all members."""
         keys, rows = np.empty_like(ids), np.empty_like(ids)
-        for member, own, numbers in _by_member(self._first_ids, ids):
+        for member, indices, numbers in _by_member(self._first_ids, ids):
             sums = self._members[member].index.ids
             chunks = sums.find(numbers)
-            keys[own], rows[own] = self._first_keys[member] + chunks, numbers - sums.before(chunks)
+            keys[indices], rows[indices] = (
+                self._first_keys[member] + chunks,
+                numbers - sums.before(chunks),
+            )
         return keys, rows
 
     def stored_bytes(self, keys: Sequence[int]) -> int:
@@ -94,29 +106,33 @@ class DecodedChunks:
         )
 
     def hold(self, keys: Iterable[int]) -> None:
-        """Keep these chunks until they are released. Those that are not here are fetched, in this order."""
+        """Pin chunks in memory until they are released, and start fetching missing ones in the given order."""
         with self._changed:
             self._hold(keys)
 
     def get(self, keys: Sequence[int], check: waits.Check | None = None) -> list[Rows]:
-        """Hold these chunks, and wait for them.
+        """Pin chunks in memory, wait until they are decoded, and return them.
 
         Raises:
-            DataAway: one did not come within ``waits.AWAY_LIMIT_S``.
-            InvalidDataset: one cannot be had or read. Only who needs it gets to know that.
+            DataAway: a chunk did not arrive within ``waits.AWAY_LIMIT_S``.
+            InvalidDataset: a requested chunk cannot be fetched or decoded. Prefetch errors surface only here.
         """
         self._budget.trim()
         with self._changed:
-            with suppress(KeyError):  # mostly all were given before
+            with suppress(KeyError):  # fast path: all were returned before
                 return list(map(self._given.__getitem__, keys))
             entries = self._hold(keys)
-        if late := deque(entry for entry in entries if entry.rows is None):
-            have_come = partial(self._have_arrived, late)
-            waits.wait_until(have_come, lambda: self._name_of(late[0].key), self._problem, check)
-        found = [entry.rows for entry in entries if entry.rows is not None]
+        if pending := deque(entry for entry in entries if entry.rows is None):
+            have_arrived = partial(self._have_arrived, pending)
+            waits.wait_until(
+                have_arrived, lambda: self._name_of(pending[0].key), self._problem, check
+            )
+        chunks = [entry.rows for entry in entries if entry.rows is not None]
         with self._changed:
-            self._given.update(one for one in zip(keys, found, strict=True) if one[0] in self._held)
-        return found
+            self._given.update(
+                pair for pair in zip(keys, chunks, strict=True) if pair[0] in self._held
+            )
+        return chunks
 
     def release(self, keys: Iterable[int]) -> None:
         with self._changed:
@@ -130,15 +146,15 @@ class DecodedChunks:
                     self._idle.put(key, entry, entry.rows.size_bytes)
 
     def close(self) -> None:
-        """Fetch nothing more of what is held."""
-        # At the program's end, the interpreter may have ended a thread that holds the lock.
+        """Release all pinned chunks and cancel their pending fetches."""
+        # During interpreter shutdown, a thread may have been killed while holding the lock.
         if not threads.is_ending():
             self.release(list(self._held))
 
     def _hold(self, keys: Iterable[int]) -> list[_Entry]:
         queued = len(self._queue)
         entries = [self._held.get(key) or self._acquire(key) for key in keys]
-        # A thread for each new one: those that are there may be waiting for a request that stalls.
+        # Start a thread per new chunk, since the existing threads may be blocked on stalled requests.
         for _ in range(min(self._most_threads - self._threads, len(self._queue) - queued)):
             threads.start(self._work)
             self._threads += 1
@@ -153,15 +169,15 @@ class DecodedChunks:
 
     # --- waiting -----------------------------------------------------------------------------------------------
 
-    def _have_arrived(self, late: deque[_Entry], timeout_s: float) -> bool:
-        """Take those that have come off the front of ``late``, and wait a moment if any is left."""
+    def _have_arrived(self, pending: deque[_Entry], timeout_s: float) -> bool:
+        """Pop decoded entries off the front of ``pending``. Return True if none remain; else wait up to ``timeout_s``."""
         with self._changed:
-            while late and late[0].rows is not None:
-                late.popleft()
-            if not late:
+            while pending and pending[0].rows is not None:
+                pending.popleft()
+            if not pending:
                 return True
-            if (error := late[0].error) is not None:
-                self.release([late[0].key])  # who asks again has it fetched again
+            if (error := pending[0].error) is not None:
+                self.release([pending[0].key])  # so that the next request fetches it again
                 raise error
             self._changed.wait(timeout_s)
             return False
@@ -171,8 +187,8 @@ class DecodedChunks:
 
     def _name_of(self, key: int) -> str:
         member, chunk = self._place_of(key)
-        one = self._members[member]
-        return f"{one.index.span(chunk).file!r} of {one.name}"
+        dataset = self._members[member]
+        return f"{dataset.index.span(chunk).file!r} of {dataset.name}"
 
     # --- in the threads ----------------------------------------------------------------------------------------
 
@@ -242,18 +258,18 @@ class _Renumbered:
 
 
 def _by_member(firsts: Numbers, numbers: Numbers) -> Iterator[tuple[int, Numbers | slice, Numbers]]:
-    """For numbers that count through the members: each member, where its own are among them, and those from its first on."""
+    """Group mix-wide ``numbers`` by member, yielding the member, their indices, and their member-local values."""
     if len(firsts) == 2:
         yield 0, slice(None), numbers
         return
     members = np.searchsorted(firsts, numbers, "right") - 1
     for member in set(members.tolist()):
-        own = np.flatnonzero(members == member)
-        yield member, own, numbers[own] - firsts[member]
+        indices = np.flatnonzero(members == member)
+        yield member, indices, numbers[indices] - firsts[member]
 
 
 def _threads_for(member: Member) -> int:
     extent, supply = member.index.extent, member.supply
-    is_near = isinstance(supply, DirectSupply) and supply.is_on_disk
+    is_local = isinstance(supply, DirectSupply) and supply.is_on_disk
     is_large = extent.size_bytes >= LARGE_CHUNK_BYTES * extent.chunks
-    return DISK_THREADS if is_near and is_large else THREADS
+    return DISK_THREADS if is_local and is_large else THREADS

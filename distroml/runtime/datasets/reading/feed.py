@@ -1,4 +1,4 @@
-"""The samples of each step, for some logical shards. The order is known, so chunks are fetched before they are needed."""
+"""Reads each step's samples for a set of logical shards, using the known order to prefetch chunks."""
 
 from __future__ import annotations
 
@@ -25,10 +25,12 @@ from distroml.runtime.datasets.reading.waits import Check
 
 AHEAD_STEPS = 32
 AHEAD_BYTES = 256 * 1024**2
-"""Chunks are fetched for so many steps, but beyond the next one no more than this much before their first use."""
+"""The read-ahead limits, in steps and stored bytes. The next step is prefetched regardless of its size."""
 PLANNED_STEPS, PLANNED_SAMPLES, PLANNED_POSITIONS = 64, 16_384, 2**17
-"""Steps are worked out many at a time, within these limits: for few samples numpy's calls cost more than their work.
-Samples are the reader's own, positions those of all ranks."""
+"""Limits on how much is planned at once: steps, this reader's samples, and the positions of all ranks.
+
+Steps are planned in bulk because numpy's call overhead dominates for few samples.
+"""
 
 
 class SampleSource(Protocol):
@@ -48,29 +50,29 @@ class SampleSource(Protocol):
 
 
 class Share(NamedTuple):
-    """What one logical shard has of one batch."""
+    """One logical shard's portion of a batch."""
 
     samples: list[Any]
     ids: Numbers
     is_stand_in: bool
-    """The batch has nothing for this shard; these samples are another's, and must not count."""
+    """Whether the shard is empty in this batch, so that the samples are borrowed placeholders and must not count."""
 
 
 class Place(Struct, frozen=True, gc=False, kw_only=True):
-    """The sample that a logical shard reads next of a dataset."""
+    """The location of the next sample that a logical shard reads from a dataset."""
 
     dataset: str
     shard: int
     epoch: int
     file: str
     sample: int
-    """Its number in the file, from 0."""
+    """The sample's 0-based position in the file."""
     id: int
 
 
 @dataclass(slots=True)
 class _Planned:
-    """One step, for the shards that are read here."""
+    """The samples and chunks that this reader's shards need in one step."""
 
     step: int
     sizes: list[int]
@@ -79,19 +81,19 @@ class _Planned:
     rows: list[int]
     """The number of each sample in its chunk."""
     keys: list[int]
-    """Of each sample's chunk."""
+    """The key of each sample's chunk."""
     needed_until: list[tuple[int, int]]
-    """Keys, each with the last step that may need it. Left out is what an earlier step of the same plan has listed."""
+    """Pairs of chunk key and the last step that may need it, except those listed by an earlier step of the plan."""
     new_bytes: int = 0
-    """Of the chunks that no earlier step holds."""
+    """The stored size of the chunks that no earlier step holds."""
 
 
 class Feed:
-    """Any step may be asked for; it reads ahead for those that follow. For one thread.
+    """Reads the samples of any step, and prefetches chunks for the following steps. Not thread-safe.
 
     Args:
-        end_step: nothing is read ahead for this step and later ones; None: there is no end.
-        stride: from one step to the next, where several processes take them in turn.
+        end_step: the first step that is not prefetched, or None for no limit.
+        stride: the distance between consecutive steps, if several processes take turns.
     """
 
     def __init__(
@@ -111,7 +113,7 @@ class Feed:
         self._chunks = DecodedChunks(members, in_order=True)
         self._shards: tuple[tuple[int, ...], int] = ((), 0)
         self._coming: deque[_Planned] = deque()
-        """The present step and those after it whose chunks are held."""
+        """The current step and the later steps whose chunks are held."""
         self._coming_bytes = 0
         self._planned: Iterator[_Planned] = iter(())
         self._needed_until: dict[int, int] = {}
@@ -120,32 +122,35 @@ class Feed:
     def take(
         self, step: int, shards: Sequence[int], count: int, check: Check | None = None
     ) -> list[Share]:
-        """What ``shards``, of ``count`` logical shards, have of the batch of a step. Raises as ``DecodedChunks.get``."""
-        present, chunks = self._chunks_of(step, shards, count, check)
-        samples, ids = list(map(getitem, chunks, present.rows)), present.ids
+        """Return the transformed samples of ``step`` for each of ``shards``, out of ``count`` logical shards.
+
+        Raises the same errors as ``DecodedChunks.get``.
+        """
+        current, chunks = self._chunks_of(step, shards, count, check)
+        samples, ids = list(map(getitem, chunks, current.rows)), current.ids
         if (transforms := self._dataset.transforms).functions:
-            samples = transforms.apply(samples, self._seed, present.epochs.tolist(), ids.tolist())
-        cuts = accumulate(map(abs, present.sizes), initial=0)
+            samples = transforms.apply(samples, self._seed, current.epochs.tolist(), ids.tolist())
+        cuts = accumulate(map(abs, current.sizes), initial=0)
         return [
             Share(samples[begin:end], ids[begin:end], size < 0)
-            for (begin, end), size in zip(pairwise(cuts), present.sizes, strict=True)
+            for (begin, end), size in zip(pairwise(cuts), current.sizes, strict=True)
         ]
 
     def batch(self, step: int, shard: int, count: int, collate: Callable[[list[Any]], Any]) -> Any:
-        """One shard's samples, joined. The dataset's own ``collate`` takes those of tables by column, which is faster."""
+        """Return one shard's collated batch for ``step``. With ``TypedCollate``, tables take a faster columnar path."""
         if self._dataset.transforms.functions or not isinstance(collate, TypedCollate):
             return collate(self.take(step, [shard], count)[0].samples)
-        present, chunks = self._chunks_of(step, [shard], count, None)
-        if (columns := columns_of(chunks, present.rows)) is None:
-            return collate(list(map(getitem, chunks, present.rows)))
+        current, chunks = self._chunks_of(step, [shard], count, None)
+        if (columns := columns_of(chunks, current.rows)) is None:
+            return collate(list(map(getitem, chunks, current.rows)))
         return collate.columns(columns)
 
     def drawn(self, step: int) -> list[int]:
-        """How far each member has come before a step, in samples over all of its epochs."""
+        """Return the number of samples consumed from each member before ``step``, across all epochs."""
         return self._order.drawn(step)
 
     def places(self, step: int, count: int, shards: Sequence[int] | None = None) -> list[Place]:
-        """The first sample that each logical shard has of each member in a step. Nothing is fetched."""
+        """Locate the first sample that each logical shard reads from each member in ``step``, without fetching data."""
         shards = range(count) if shards is None else shards
         draws = self._order.draws(range(step, step + 1), shards, count)
         places, begin = [], 0
@@ -168,7 +173,7 @@ class Feed:
         return places
 
     def close(self) -> None:
-        """Fetch nothing more. It may still be asked for a step."""
+        """Stop prefetching and release all chunks. The feed can still be used afterwards."""
         self._clear()
         self._chunks.close()
 
@@ -177,10 +182,10 @@ class Feed:
     def _chunks_of(
         self, step: int, shards: Sequence[int], count: int, check: Check | None
     ) -> tuple[_Planned, list[Rows]]:
-        present = self._go_to(step, (tuple(shards), count))
-        chunks = self._chunks.get(present.keys, check)
+        current = self._go_to(step, (tuple(shards), count))
+        chunks = self._chunks.get(current.keys, check)
         self._read_ahead()  # only now, so that the first batch has the store to itself
-        return present, chunks
+        return current, chunks
 
     def _go_to(self, step: int, shards: tuple[tuple[int, ...], int]) -> _Planned:
         coming = self._coming
@@ -192,7 +197,7 @@ class Feed:
         return coming[0]
 
     def _seek(self, step: int, shards: tuple[tuple[int, ...], int]) -> None:
-        """Continue elsewhere, or with other shards, and keep the chunks that are needed there too."""
+        """Jump to another step or set of shards, retaining the chunks that are still needed."""
         before = self._clear()
         self._shards, self._planned = shards, self._plans(step, *shards)
         self._hold_step(next(self._planned))
@@ -215,7 +220,7 @@ class Feed:
             ahead_bytes += self._hold_step(next(self._planned)).new_bytes
 
     def _hold_step(self, planned: _Planned) -> _Planned:
-        """Hold the chunks of a step."""
+        """Pin a planned step's chunks, start fetching them, and queue the step."""
         new = []
         for key, last in planned.needed_until:
             known = self._needed_until.get(key)
@@ -232,22 +237,26 @@ class Feed:
         return planned
 
     def _expire(self, done: int) -> None:
-        """Let go of the chunks that no step after ``done`` needs."""
+        """Release the chunks that no step after ``done`` needs."""
         for step in range(done, done + self._stride):
-            over = [key for key in self._expiring.pop(step, ()) if self._needed_until[key] == step]
-            for key in over:
+            expired = [
+                key for key in self._expiring.pop(step, ()) if self._needed_until[key] == step
+            ]
+            for key in expired:
                 del self._needed_until[key]
-            self._chunks.release(over)
+            self._chunks.release(expired)
 
     def _plans(self, step: int, shards: Sequence[int], count: int) -> Iterator[_Planned]:
         size = self._schedule.batch_size
-        own = max(1, size * len(shards) // count)
-        most = max(1, min(PLANNED_STEPS, PLANNED_SAMPLES // own, PLANNED_POSITIONS // size))
+        local_samples = max(1, size * len(shards) // count)
+        max_steps = max(
+            1, min(PLANNED_STEPS, PLANNED_SAMPLES // local_samples, PLANNED_POSITIONS // size)
+        )
         steps = 1
         while True:
             block = range(step, step + steps * self._stride, self._stride)
             yield from self._plan(block, shards, count)
-            step, steps = block.stop, most
+            step, steps = block.stop, max_steps
 
     def _plan(self, steps: range, shards: Sequence[int], count: int) -> Iterator[_Planned]:
         draws = self._order.draws(steps, shards, count)
@@ -256,10 +265,12 @@ class Feed:
         counts = [sum(map(abs, sizes)) for sizes in draws.sizes]
         step_of = np.repeat(steps, counts)
         lasts = step_of + draws.reach_steps
-        news = _first_pairs(keys, lasts)
-        news = news[np.lexsort((keys[news], step_of[news]))]
-        needed = list(zip(keys[news].tolist(), lasts[news].tolist(), strict=True))
-        new_ranges = pairwise([*np.searchsorted(step_of[news], steps).tolist(), len(news)])
+        first_uses = _first_pairs(keys, lasts)
+        first_uses = first_uses[np.lexsort((keys[first_uses], step_of[first_uses]))]
+        needed = list(zip(keys[first_uses].tolist(), lasts[first_uses].tolist(), strict=True))
+        new_ranges = pairwise(
+            [*np.searchsorted(step_of[first_uses], steps).tolist(), len(first_uses)]
+        )
         spans = pairwise(accumulate(counts, initial=0))
         for step, sizes, (begin, end), (first, last) in zip(
             steps, draws.sizes, spans, new_ranges, strict=True
@@ -275,9 +286,9 @@ class Feed:
             )
 
 
-def _first_pairs(ones: Numbers, others: Numbers) -> Numbers:
-    """The places at which each pair of values is met first."""
-    order = np.lexsort((others, ones))
-    is_new = (np.diff(ones[order], prepend=-1) != 0) | (np.diff(others[order], prepend=-1) != 0)
+def _first_pairs(left: Numbers, right: Numbers) -> Numbers:
+    """Return the index of the first occurrence of each distinct pair ``(left[i], right[i])``."""
+    order = np.lexsort((right, left))
+    is_new = (np.diff(left[order], prepend=-1) != 0) | (np.diff(right[order], prepend=-1) != 0)
     firsts: Numbers = order[is_new]
     return firsts

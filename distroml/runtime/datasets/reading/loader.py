@@ -1,4 +1,4 @@
-"""Batches made in the worker processes of torch's DataLoader, for samples that are costly to decode or transform."""
+"""Produces batches in torch DataLoader workers, for samples that are expensive to decode or transform."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ class _InTurn(IterableDataset[Any]):  # type: ignore[misc]
 
 
 def loaded(batches: BatchSource, workers: int) -> Iterator[Any]:
-    """The same batches in the same order as one process gives."""
+    """Produce batches in ``workers`` subprocesses, in the same order as a single process would."""
     loader = DataLoader(
         _InTurn(batches),
         batch_size=None,
         num_workers=workers,
         multiprocessing_context=_start_method(),
         collate_fn=_as_it_is,
-        generator=torch.Generator(),  # or it would draw from the global one
+        generator=torch.Generator(),  # leaves the global generator untouched
     )
     return iter(loader)
 

@@ -13,15 +13,17 @@ from distroml.runtime.datasets.stores.interface import Supply
 
 @dataclass(frozen=True)
 class Member:
+    """An opened dataset version: its index, the source of its chunks, and its weight in a mix."""
+
     name: str
-    """Such as ``wiki@3``."""
+    """The dataset's display name, such as ``wiki@3``."""
     index: Index
     supply: Supply
     lanes: Lanes | None = None
-    """None: the usual ones for its size."""
+    """The lanes to read the dataset in, or None for the default for its size."""
     weight: float = 1.0
     renumbering: dict[str, dict[int, int]] = field(default_factory=dict)
-    """By field, the labels that are read as other numbers. A ``Dataset`` sets it."""
+    """The mapping from stored to returned labels for each field, set by ``Dataset``."""
 
     @property
     def chosen_lanes(self) -> Lanes:
@@ -29,5 +31,5 @@ class Member:
 
     def order(self, seed: int) -> LaneOrder:
         index, files = self.index, self.index.chunks["file"]
-        digest = index.digest  # first: the memory that it takes meanwhile then adds to less
+        digest = index.digest  # computed first, to lower peak memory
         return LaneOrder(index.ids, files, len(index.names), digest, seed, self.chosen_lanes)

@@ -43,5 +43,5 @@ def _line_of(member: Member, number: int) -> int | None:
     text = encodings.as_utf8(stored, note.get("encoding", encodings.UTF8))
     left_out = set(np.frombuffer(note.get("left_out", b""), "<i8").tolist())
     numbered = enumerate(lines.split(text), first_line)
-    kept = [at for at, line in numbered if at not in left_out and line.strip(lines.BLANK)]
-    return kept[number - index.first_id(chunk)] if len(kept) == samples else None
+    sample_lines = [at for at, line in numbered if at not in left_out and line.strip(lines.BLANK)]
+    return sample_lines[number - index.first_id(chunk)] if len(sample_lines) == samples else None

@@ -1,4 +1,4 @@
-"""Where a process gets the chunks of a dataset: from its node in a job, and else from the store, through a cache."""
+"""Opens a dataset's chunk source: the node inside a job, and otherwise the store behind a local cache."""
 
 from __future__ import annotations
 
@@ -28,50 +28,51 @@ BYTES_VARIABLE: Final = "DISTROML_CACHE_BYTES"
 
 
 def of_job(link: NodeLink, pinned: Sequence[PinnedDataset] | None = None) -> list[Member]:
-    """The datasets that a job has pinned; without ``pinned`` the node is asked for them."""
+    """Open the datasets that a job has pinned, querying the node for them if ``pinned`` is None."""
     return [
         Member(
-            one.dataset.reference,
-            link.index(one.dataset),
-            link.supply(one.dataset),
-            one.lanes,
-            one.weight,
+            pin.dataset.reference,
+            link.index(pin.dataset),
+            link.supply(pin.dataset),
+            pin.lanes,
+            pin.weight,
         )
-        for one in (link.pinned() if pinned is None else pinned)
+        for pin in (link.pinned() if pinned is None else pinned)
     ]
 
 
 def own_supply(url: str | os.PathLike[str], environ: Mapping[str, str] = os.environ) -> Supply:
-    """For a process outside of jobs, with its own credentials. Only buckets are cached.
+    """Create a chunk source for use outside a job, with this process's credentials. Only remote data is cached.
 
     Raises:
-        InvalidDataset: ``url`` names no place.
-        ConfigError: a variable is wrong.
+        InvalidDataset: ``url`` is not a valid location.
+        ConfigError: an environment variable is invalid.
     """
     store = open_store(url)
     if place_of(url).scheme == "file":
         return DirectSupply(store)
     home = Path(environ.get("XDG_CACHE_HOME") or "~/.cache", "distroml")
     directory = Path(os.path.expanduser(environ.get(DIRECTORY_VARIABLE) or home), "chunks")
-    given = given_bytes(environ, BYTES_VARIABLE)
-    budget_bytes = usual_budget_bytes(directory) if given is None else given
+    configured = given_bytes(environ, BYTES_VARIABLE)
+    budget_bytes = usual_budget_bytes(directory) if configured is None else configured
     return OwnSupply(store.url, directory.absolute(), budget_bytes)
 
 
 def given_bytes(environ: Mapping[str, str], variable: str) -> int | None:
-    given = environ.get(variable, "").strip()
-    if given and not given.isdecimal():
+    """Parse an environment variable as a number of bytes, or return None if it is unset."""
+    value = environ.get(variable, "").strip()
+    if value and not value.isdecimal():
         raise ConfigError(
-            f"{variable} must be a number of bytes, such as 50000000000, or 0 for none; it is {given!r}."
+            f"{variable} must be a number of bytes, such as 50000000000, or 0 for none; it is {value!r}."
         )
-    return int(given) if given else None
+    return int(value) if value else None
 
 
 class OwnSupply:
-    """A bucket behind a cache that processes share. It may be pickled, and used after a fork."""
+    """A chunk source that reads a bucket through a disk cache shared between processes. Picklable and fork-safe."""
 
     def __init__(self, url: str, directory: Path, budget_bytes: int, since: float = 0.0) -> None:
-        # The clock of file times lags a little.
+        # File timestamps lag slightly behind the system clock.
         self._given = (url, directory, budget_bytes, since or time.time() - 0.02)
         self._open()
 

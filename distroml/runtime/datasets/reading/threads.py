@@ -1,8 +1,8 @@
-"""The threads that fetch and decode, and how they end with their program.
+"""Starts the fetch and decode threads, and shuts them down safely at exit.
 
-They are daemons, since a store that stalls must not keep the program from ending. But the interpreter ends a daemon
-wherever it is, and within a library in C++, such as pyarrow, that aborts the process. So the program waits for those that
-decode, and a moment for the others.
+They are daemon threads, so that a stalled store cannot block the exit. But the interpreter kills a daemon thread at any
+point, which aborts the process inside a C++ library such as pyarrow. So the exit waits for threads that are decoding,
+and briefly for the others.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ def is_ending() -> bool:
 
 
 def pause(seconds: float) -> None:
-    """Sleep, unless the program ends."""
+    """Sleep for ``seconds``, waking early if the program exits."""
     _ending.wait(seconds)
 
 
 @contextmanager
 def decoding() -> Iterator[None]:
-    """Raises ``DataAway`` once the program ends."""
-    _decoding.add(threading.current_thread())  # first, so that it is either seen or sees the end
+    """Mark this thread as decoding, so that the exit waits for it. Raise ``DataAway`` if the program is exiting."""
+    _decoding.add(threading.current_thread())  # before the check, to avoid a race with _end
     try:
         if is_ending():
             raise DataAway("The program is ending.")
@@ -51,15 +51,15 @@ def decoding() -> Iterator[None]:
 
 def _end() -> None:
     _ending.set()
-    began_s, busy = time.monotonic(), _decoding.copy()
+    started_s, busy = time.monotonic(), _decoding.copy()
     for thread in threading.enumerate():
         if thread.name == _NAME and thread.is_alive():
             grace_s = DECODE_GRACE_S if thread in busy else FETCH_GRACE_S
-            thread.join(max(0.0, began_s + grace_s - time.monotonic()))
+            thread.join(max(0.0, started_s + grace_s - time.monotonic()))
 
 
 def _begin_anew() -> None:
-    """The child of a fork has none of these threads, one of which may have held the event's lock."""
+    """Reset the module's state in a forked child, since a thread of the parent may have held the event's lock."""
     global _ending
     _ending = threading.Event()
     _decoding.clear()

@@ -1,4 +1,4 @@
-"""A user's function of a sample. It sees the sample, the seed, the epoch and the id, and nothing of who reads it."""
+"""Applies users' per-sample transforms, which see only the sample, seed, epoch and id, and never the rank."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ import numpy as np
 from distroml.errors import InvalidDataset
 
 Transform = Callable[..., Any]
-"""``f(sample)`` or ``f(sample, seed, epoch, id)``."""
+"""A function called as ``f(sample)`` or ``f(sample, seed, epoch, id)``."""
 
 
 class Transforms:
-    """Functions that are applied one after the other.
+    """A chain of per-sample transforms.
 
     Raises:
-        InvalidDataset: one can be called in neither way.
+        InvalidDataset: a function accepts neither of the signatures of ``Transform``.
     """
 
     def __init__(self, functions: Sequence[Transform] = ()) -> None:
@@ -32,7 +32,7 @@ class Transforms:
     def apply(
         self, samples: list[Any], seed: int, epochs: Sequence[int], ids: Sequence[int]
     ) -> list[Any]:
-        """What becomes of each sample. The global generators are seeded for each one, and then put back."""
+        """Transform each sample. The global random generators are seeded per sample and restored afterwards."""
         if not self.functions:
             return samples
         with _generators_kept():
@@ -58,7 +58,11 @@ class Transforms:
 
 
 def _sees_all(function: Transform) -> bool:
-    """Whether it asks for seed, epoch and id. One that can do with the sample alone gets that, unless it names them."""
+    """Return whether a transform must be called with seed, epoch and id.
+
+    A function that accepts both signatures gets only the sample, unless its next parameters are named ``seed`` and
+    ``epoch``.
+    """
     try:
         signature = inspect.signature(function)
     except ValueError:  # it is not written in Python
@@ -96,12 +100,12 @@ def _seed_generators(*words: int) -> None:
 @contextmanager
 def _generators_kept() -> Iterator[None]:
     torch = sys.modules.get("torch")
-    own, of_numpy = random.getstate(), np.random.get_state()
-    of_torch = torch.default_generator.get_state() if torch else None
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    torch_state = torch.default_generator.get_state() if torch else None
     try:
         yield
     finally:
-        random.setstate(own)
-        np.random.set_state(of_numpy)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
         if torch:
-            torch.default_generator.set_state(of_torch)
+            torch.default_generator.set_state(torch_state)

@@ -11,7 +11,7 @@ from distroml.runtime.datasets.reading.member import Member
 
 @final
 class TypedCollate:
-    """For samples as these datasets give them: a field has the same type in every batch."""
+    """A collate function for untransformed samples, which gives each field the same dtype in every batch."""
 
     def __init__(self, members: Sequence[Member]) -> None:
         self._dtypes = dtypes_of(members)
@@ -20,5 +20,5 @@ class TypedCollate:
         return collate(samples, self._dtypes)
 
     def columns(self, values: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
-        """The same batch, from the values of each field."""
-        return {name: collate(some, self._dtypes.get(name)) for name, some in values.items()}
+        """Collate a batch that is given as one list of values per field."""
+        return {name: collate(column, self._dtypes.get(name)) for name, column in values.items()}

@@ -24,7 +24,7 @@ POLL_S = 0.1
 LOG_AFTER_S, LOG_EVERY_S = 5.0, 60.0
 
 Check = Callable[[], None]
-"""Is called now and then during a wait; what it raises ends that."""
+"""A callback that is invoked periodically during a wait, and can abort it by raising."""
 
 _T = TypeVar("_T")
 _log = logging.getLogger("distroml.dataset")
@@ -33,7 +33,7 @@ _check: ContextVar[Check | None] = ContextVar("check", default=None)
 
 @contextmanager
 def checking(check: Check) -> Iterator[None]:
-    """Have all waits of this thread call ``check``, also those within the user's code."""
+    """Make every data wait in this thread call ``check``, including waits inside the user's code."""
     before = _check.set(check)
     try:
         yield
@@ -42,7 +42,7 @@ def checking(check: Check) -> Iterator[None]:
 
 
 def announce_reader() -> None:
-    """Let the job's worker know that there are waits to be measured, even if none ever comes."""
+    """Notify the job's worker that this process reports data waits, even if it never has to wait."""
     tell_worker(time.monotonic(), is_over=True)
 
 
@@ -52,24 +52,25 @@ def wait_until(
     problem: Callable[[], str],
     check: Check | None = None,
 ) -> None:
-    """Wait for what another thread fetches.
+    """Wait for data that another thread is fetching, logging the wait and reporting it to the worker.
 
     Args:
-        has_come: waits for at most so many seconds.
-        problem: what is known to be wrong with the store.
+        has_arrived: waits up to the given number of seconds, and returns whether the data is ready.
+        what: returns a description of the data, for messages.
+        problem: returns the store's current error, if any.
 
     Raises:
-        DataAway: it has not arrived within ``AWAY_LIMIT_S``.
+        DataAway: the data has not arrived within ``AWAY_LIMIT_S``.
     """
-    began_s, poll_at_s, log_at_s = time.monotonic(), POLL_S, LOG_AFTER_S
+    started_s, poll_at_s, log_at_s = time.monotonic(), POLL_S, LOG_AFTER_S
     try:
         while not has_arrived(POLL_S):
-            if (waited_s := time.monotonic() - began_s) < poll_at_s:
+            if (waited_s := time.monotonic() - started_s) < poll_at_s:
                 continue
             poll_at_s = waited_s + POLL_S
-            for one in filter(None, (check, _check.get())):
-                one()
-            tell_worker(began_s, problem(), is_over=False)
+            for callback in filter(None, (check, _check.get())):
+                callback()
+            tell_worker(started_s, problem(), is_over=False)
             text = f"{what()} for {waited_s:.0f} s. {problem()}".rstrip()
             if waited_s >= AWAY_LIMIT_S:
                 raise DataAway(f"Gave up after waiting for {text}")
@@ -77,17 +78,17 @@ def wait_until(
                 log_at_s += LOG_EVERY_S
                 _log.warning("Waiting for %s", text)
     finally:
-        tell_worker(began_s, is_over=True)
+        tell_worker(started_s, is_over=True)
 
 
 def with_retries(call: Callable[[], _T], check: Check | None = None, what: str = "a dataset") -> _T:
-    """The result of ``call``, which is repeated while it raises ``DataAway``. Raises as ``wait_until``."""
+    """Run ``call`` in a thread, retrying on ``DataAway``, and wait for its result with ``wait_until``."""
     result: Future[_T] = Future()
-    given_up, problem = threading.Event(), [""]
+    cancelled, problem = threading.Event(), [""]
 
     def work() -> None:
         try:
-            result.set_result(retried(call, lambda: not given_up.is_set(), note))
+            result.set_result(retried(call, lambda: not cancelled.is_set(), note))
         except Exception as error:
             result.set_exception(error)
 
@@ -100,5 +101,5 @@ def with_retries(call: Callable[[], _T], check: Check | None = None, what: str =
     try:
         wait_until(lambda s: bool(wait([result], s).done), lambda: what, lambda: problem[0], check)
     finally:
-        given_up.set()
+        cancelled.set()
     return result.result()

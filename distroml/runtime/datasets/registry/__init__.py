@@ -1,1 +1,1 @@
-"""Finishes the registration of datasets and keeps their indexes; pins the files of those that jobs open by path."""
+"""Completes dataset registrations, stores their indexes, and pins the files of datasets that jobs open by path."""

@@ -1,7 +1,7 @@
-"""The loop that finishes the tasks whose jobs have completed.
+"""The loop that commits the results of dataset tasks whose jobs have completed.
 
-All that it needs is in the log and in the job's folder, and only its last step changes the state. So it can be interrupted
-anywhere and repeated by any node, even by two at once: the first outcome in the log counts.
+All its inputs are in the Raft log and the job's folder, and only its last step changes the state. So it can be
+interrupted at any point and repeated by any node, even by two at once: the first outcome in the log wins.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:  # a node without slots may have no numpy
 
 POLL_INTERVAL_S: Final = 1.0
 MAX_FINISHING: Final = 4
-"""Tasks at a time; each holds an index in memory."""
+"""The maximum number of tasks being finished concurrently, since each holds an index in memory."""
 RETRY_S: Final = 2.0
 MAX_RETRY_S: Final = 60.0
 GIVE_UP_S: Final = 3600.0
-"""How long one node tries while nodes or disks are unavailable."""
+"""How long a node keeps retrying while other nodes or disks are unavailable."""
 PROPOSE_TIMEOUT_S: Final = 10.0
 MAX_REASON_BYTES: Final = 4000
 
@@ -40,18 +40,23 @@ _log = logging.getLogger(__name__)
 
 
 def finisher_of(nodes: Mapping[str, Node], leader: str | None) -> str | None:
-    """The node that finishes tasks: the leader, or in place of one without slots, which may lack numpy, one with them."""
-    able = [name for name, one in nodes.items() if one.slots and one.status is NodeStatus.ALIVE]
-    return leader if leader is None or leader in able else min(able, default=leader)
+    """Choose the node that finishes dataset tasks.
+
+    This is the leader, unless it has no slots (and so may not have numpy) and another live node has some.
+    """
+    candidates = [
+        name for name, node in nodes.items() if node.slots and node.status is NodeStatus.ALIVE
+    ]
+    return leader if leader is None or leader in candidates else min(candidates, default=leader)
 
 
 class Finisher:
-    """Runs on every node.
+    """Commits the results of completed dataset jobs. It runs on every node but acts on only one.
 
     Args:
-        acts: whether it is this node's turn.
-        outcome_of: what a completed job has found; raises as ``results.outcome_of``.
-        store: makes an index durable with the scans of its files, and returns the name of their tree.
+        acts: returns whether this node is currently responsible.
+        outcome_of: reads a completed job's results, raising the same errors as ``results.outcome_of``.
+        store: durably stores an index and its file scans, and returns the name of their blob tree.
     """
 
     def __init__(
@@ -68,16 +73,16 @@ class Finisher:
         self._outcome_of, self._store, self._monotonic = outcome_of, store, monotonic
         self._finishing: set[str] = set()
         self._troubles: dict[str, tuple[float, float]] = {}
-        """By job: since when it cannot be finished, and when it is tried again."""
+        """The time of the first failed attempt and of the next retry, by job id."""
         self._wake = asyncio.Event()
 
     def on_applied(self, job_id: str | None) -> None:
-        """An entry of the log was about this job."""
+        """Wake the loop if an applied log entry concerns the job of a dataset task."""
         if job_id in self._state().dataset_tasks:
             self._wake.set()
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Finish tasks as they become due, until cancelled."""
         async with asyncio.TaskGroup() as attempts:
             while True:
                 self._wake.clear()
@@ -89,11 +94,11 @@ class Finisher:
                 timer.cancel()
 
     def due(self) -> list[tuple[Job, Order]]:
-        """What may be attempted now."""
+        """Return the completed jobs, with their orders, that this node should try to finish now."""
         state, now_s = self._state(), self._monotonic()
         tasks = state.dataset_tasks.values() if self._acts() else ()
-        running = {one.job_id: one.order for one in tasks if one.is_running}
-        self._troubles = {key: one for key, one in self._troubles.items() if key in running}
+        running = {task.job_id: task.order for task in tasks if task.is_running}
+        self._troubles = {key: times for key, times in self._troubles.items() if key in running}
         return [
             (state.jobs[job_id], order)
             for job_id, order in running.items()
@@ -103,7 +108,7 @@ class Finisher:
         ]
 
     async def finish(self, job: Job, order: Order) -> None:
-        """One attempt."""
+        """Make one attempt to commit a task's outcome, and schedule a retry with backoff if it fails."""
         try:
             await self._propose(await self._verdict(job, order), PROPOSE_TIMEOUT_S)
         except DistroMLError as error:
@@ -116,11 +121,11 @@ class Finisher:
             self._finishing.discard(job.job_id)
 
     async def _verdict(self, job: Job, order: Order) -> FinishDatasetTask | FailDatasetTask:
-        """Raises what another attempt may overcome."""
+        """Return the command that finishes or fails a task. Transient errors are raised so that it is retried."""
         try:
-            found = await self._outcome_of(job, order)
-            indexed = None if found.index is None else await self._indexed(found, found.index)
-            return FinishDatasetTask(job_id=job.job_id, indexed=indexed, notes=found.notes)
+            outcome = await self._outcome_of(job, order)
+            indexed = None if outcome.index is None else await self._indexed(outcome, outcome.index)
+            return FinishDatasetTask(job_id=job.job_id, indexed=indexed, notes=outcome.notes)
         except (InvalidDataset, FilesLost) as error:
             reason = error.detail
         except DistroMLError as error:
@@ -128,24 +133,24 @@ class Finisher:
             if now_s - self._troubles.get(job.job_id, (now_s, now_s))[0] < GIVE_UP_S:
                 raise
             reason = f"Its job's results could not be committed for {GIVE_UP_S / 60:.0f} minutes: {error.detail}"
-        except Exception as error:  # one bad task must not end the node, and then the next
+        except Exception as error:  # one bad task must not crash node after node
             _log.exception("the task of job %s cannot be finished", job.job_id)
             reason = f"Its job's output cannot be read ({type(error).__name__}); the nodes' logs have more."
         return FailDatasetTask(job_id=job.job_id, reason=shortened(reason, MAX_REASON_BYTES))
 
-    async def _indexed(self, found: results.Outcome, index: Index) -> Indexed:
+    async def _indexed(self, outcome: results.Outcome, index: Index) -> Indexed:
         if problem := levels.unreadable(
             self._state().level, index.summary.format, index.summary.settings
         ):
             raise InvalidDataset(problem)
-        # Nodes that know no previous version open only trees with a single file.
+        # Older nodes, which cannot reuse scans, open only trees with a single file.
         keeps_scans = self._state().level >= Feature.REUSED_SCANS
         digest, extent = await asyncio.to_thread(lambda: (index.digest, index.extent))
         return Indexed(
-            url=found.url,
+            url=outcome.url,
             format=index.summary.format,
             digest=digest,
-            index=await self._store(index, found.scans if keeps_scans else b""),
+            index=await self._store(index, outcome.scans if keeps_scans else b""),
             extent=extent,
             skipped=index.summary.skipped,
         )

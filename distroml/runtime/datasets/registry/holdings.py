@@ -1,6 +1,6 @@
-"""What each host has of a dataset: by the cluster's placement, or by what the ranks of a job read. Pure.
+"""Computes each host's portion of a dataset, from the cluster's placement or from what a job's ranks read.
 
-The last result of each kind is kept, since its pages are asked for one by one.
+Each function caches its last result, because clients request it page by page.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.runtime.datasets.order.placement import place_files
 
 
 class Holding(NamedTuple):
-    """The files of one host in ascending order, with the bytes and samples that it has of each."""
+    """One host's file numbers in ascending order, with its share of each file's bytes and samples."""
 
     files: Numbers
     sizes_bytes: Numbers
@@ -29,7 +29,7 @@ class Holding(NamedTuple):
 
 @lru_cache(maxsize=1)
 def placed(index: Index, roster: Roster) -> Mapping[str, Holding]:
-    """Each file on one of the roster's hosts."""
+    """Assign each file to one of the roster's hosts, and return the files of each host."""
     if not any(roster.hosts):
         return {}
     posts = place_files(len(index.names), len(roster.hosts), roster.vacant)
@@ -45,7 +45,10 @@ def placed(index: Index, roster: Roster) -> Mapping[str, Holding]:
 
 @lru_cache(maxsize=1)
 def read_by(index: Index, lanes: Lanes, hosts: tuple[str, ...]) -> Mapping[str, Holding]:
-    """What is read where ``hosts[s]`` computes logical shard s. A file at the boundary of two shards may be on two hosts."""
+    """Return the files that each host reads when ``hosts[s]`` computes logical shard s.
+
+    A file at the boundary between two shards may appear on two hosts.
+    """
     chunks = index.chunks
     # The seed orders the chunks within a lane, and moves none to another.
     order = LaneOrder(index.ids, chunks["file"], len(index.names), index.digest, 0, lanes)
@@ -53,11 +56,11 @@ def read_by(index: Index, lanes: Lanes, hosts: tuple[str, ...]) -> Mapping[str, 
     for shard, host in enumerate(hosts):
         by_host.setdefault(host, []).append(order.chunks_of_shard(shard, len(hosts)))
     holdings = {}
-    for host, of_shards in by_host.items():
-        own = np.unique(np.concatenate(of_shards))
-        files, firsts = np.unique(chunks["file"][own], return_index=True)
+    for host, shard_chunks in by_host.items():
+        host_chunks = np.unique(np.concatenate(shard_chunks))
+        files, firsts = np.unique(chunks["file"][host_chunks], return_index=True)
         sizes_bytes, samples = (
-            np.add.reduceat(chunks[column][own], firsts) for column in ("length", "rows")
+            np.add.reduceat(chunks[column][host_chunks], firsts) for column in ("length", "rows")
         )
         holdings[host] = Holding(files, sizes_bytes, samples)
     return holdings

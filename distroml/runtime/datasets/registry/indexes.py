@@ -1,6 +1,6 @@
-"""The indexes of datasets on one node: stored as trees, fetched from other nodes, and kept in memory.
+"""A node's dataset indexes: stored as blob trees, fetched from other nodes, and cached in memory.
 
-Beside the index a tree may have the scans of its files, which only the registration of the next version needs.
+A tree may also hold the scans of the dataset's files, which only the registration of the next version needs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Index
 
 MAX_CACHED_BYTES: Final = 256 * 1024**2
-"""Of decoded indexes. The one that was used last stays, however large it is."""
+"""The memory limit for decoded indexes. The most recently used one stays cached regardless of its size."""
 _PATH: Final = "index"
 _SCANS_PATH: Final = "scans"
 _LISTING_PATH: Final = "listing"
@@ -32,7 +32,7 @@ _BYTES_PER_INDEX: Final = 16 * 1024
 
 
 def can_read_indexes() -> bool:
-    """A node without slots may be installed without numpy, so this module loads it only when it is needed."""
+    """Return whether numpy, which decoding an index needs, is installed. A node without slots may not have it."""
     try:
         return find_spec("numpy") is not None
     except ImportError:
@@ -40,16 +40,19 @@ def can_read_indexes() -> bool:
 
 
 class Indexes:
-    """Methods that read raise ``FilesAway`` and ``FilesLost``; all raise ``StoreError`` where this node's disk fails."""
+    """Stores, replicates and loads dataset indexes on a node.
+
+    Reads may raise ``FilesAway`` and ``FilesLost``. All methods raise ``StoreError`` if this node's disk fails.
+    """
 
     def __init__(self, blobs: Blobs, limit_bytes: int = MAX_CACHED_BYTES) -> None:
         self._blobs, self._disk = blobs, blobs.disk
         self._cached: Recent[str, Index] = Recent(limit_bytes)
-        """By tree."""
+        """The decoded indexes by tree name."""
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def index(self, version: DatasetVersion) -> Index:
-        """The index of a version. Callers that ask at the same time share one fetch.
+        """Return the decoded index of a dataset version. Concurrent callers share one fetch.
 
         Raises:
             NotBuilt: this node has no numpy.
@@ -62,12 +65,12 @@ class Indexes:
         async with self._turns.setdefault(version.index, asyncio.Lock()):
             if (cached := self._cached.get(version.index)) is not None:
                 return cached
-            found = await asyncio.to_thread(_decoded, await self.encoded(version))
-            self._cached.put(version.index, *found)
-            return found[0]
+            decoded = await asyncio.to_thread(_decoded, await self.encoded(version))
+            self._cached.put(version.index, *decoded)
+            return decoded[0]
 
     async def encoded(self, version: DatasetVersion) -> bytes:
-        """The same as ``runtime.datasets.index.decode`` reads it."""
+        """Return the serialized index of a dataset version, fetching it from another node if necessary."""
         try:
             return await self._read(version.index, _PATH)
         except FilesAway:
@@ -82,17 +85,17 @@ class Indexes:
             ) from None
 
     async def scans(self, version: DatasetVersion) -> bytes:
-        """Empty where it has none, or they cannot be had now: the files themselves give the same result."""
+        """Return a version's cached file scans, or empty bytes if unavailable, since rescanning gives the same result."""
         try:
             return await self._read(version.index, _SCANS_PATH)
         except (FilesAway, FilesLost, MissingBlob):
             return b""
 
     async def store(self, index: Index, scans: bytes = b"") -> str:
-        """Keep an index so that it survives this node, and return the name of its tree.
+        """Store and replicate an index so that it survives this node, and return the name of its tree.
 
         Raises:
-            Unavailable: no other node takes a copy.
+            Unavailable: no other node accepted a replica.
         """
         return await self._store(
             {_PATH: await asyncio.to_thread(_encoded, index), _SCANS_PATH: scans}
@@ -103,7 +106,7 @@ class Indexes:
         return await self._read(tree, _LISTING_PATH)
 
     async def store_listing(self, listing: bytes) -> str:
-        """Keep a list of files as ``store`` keeps an index."""
+        """Store and replicate a file listing, and return the name of its tree."""
         return await self._store({_LISTING_PATH: listing})
 
     async def _store(self, files: dict[str, bytes]) -> str:
@@ -122,7 +125,7 @@ class Indexes:
         return name
 
     async def _read(self, tree: str, path: str) -> bytes:
-        """One file of a tree; empty if it has no such."""
+        """Read one file of a blob tree, or return empty bytes if the tree has no such file."""
         try:
             return await self._read_once(tree, path)
         except MissingBlob:  # it was damaged and has been dropped; another node may have it
@@ -130,7 +133,7 @@ class Indexes:
 
     async def _read_once(self, tree: str, path: str) -> bytes:
         contents = await self._blobs.bring(tree, None, only=path)
-        blob = next((one.blob for one in contents.entries if one.path == path), None)
+        blob = next((entry.blob for entry in contents.entries if entry.path == path), None)
         if blob is None:
             return b""
         return await self._disk.run(lambda: b"".join(self._disk.blobs.chunks(blob)))
@@ -143,7 +146,7 @@ def _encoded(index: Index) -> bytes:
 
 
 def _decoded(data: bytes) -> tuple[Index, int]:
-    """The index, and about how much memory it takes."""
+    """Decode an index, and return it with its approximate memory use."""
     from distroml.runtime.datasets.index import decode
 
     index = decode(data)

@@ -1,4 +1,4 @@
-"""The notes for users about a preparation that has packed whole documents. Pure."""
+"""Summarizes, for the user, a preparation that packed whole documents or chats."""
 
 from __future__ import annotations
 

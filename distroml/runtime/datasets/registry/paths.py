@@ -1,7 +1,7 @@
-"""Opens a dataset by path or URL. In a job it pins the files, because a step is a place in their order and in no other.
+"""Opens a dataset by path or URL. In a job, it pins the files so that a restart sees the same sample order.
 
-The node keeps the list of files and the digest of their index. A restart indexes the listed files again, and uses them if the
-digest is the same. Where that fails, the path is read as it is now, with a warning: a pin never fails a job.
+The node stores the file list and the digest of the index. After a restart, the listed files are indexed again and used
+if the digest matches. Otherwise the path's current contents are read, with a warning: pinning never fails a job.
 """
 
 from __future__ import annotations
@@ -49,18 +49,18 @@ _log = logging.getLogger("distroml.dataset")
 _opens: Counter[str] = Counter()
 """How often this process has opened each path."""
 _first_seen: dict[str, int] = {}
-"""For each path, a hash of the files that were there when this process first read its pinned ones."""
+"""A hash of each path's file listing at the time when this process first read its pinned files."""
 
 
 class _Listing(Struct, frozen=True):
     format: int
     url: str
-    """For a repository, it names the commit."""
+    """The URL that was listed. For a Hub repository, it includes the commit."""
     sizes: dict[str, int]
 
 
 def as_it_is(place: str, parsing: Parsing) -> Member:
-    """Index the files that an absolute path or a URL has now."""
+    """Index and open the current files at an absolute path or URL, without pinning them."""
     url = once_available(lambda: at_commit(place))
     return Member(url, build_index(open_store(url), parsing), own_supply(url))
 
@@ -70,29 +70,28 @@ def pinned(place: str, parsing: Parsing, link: NodeLink) -> Member:
     in_run = _within(place, link.address.run_dir)
     key = _key(in_run or place, parsing)
     try:
-        known = msgspec.msgpack.decode(_ask(link, wire.PinOf(key)), type=wire.PinState | None)
+        pin_state = msgspec.msgpack.decode(_ask(link, wire.PinOf(key)), type=wire.PinState | None)
     except DistroMLError as error:
         _log.warning("%s is not pinned: %s %s", place, error.detail, _RISK)
-        known = None
-    if known is None:
+        pin_state = None
+    if pin_state is None:
         return as_it_is(place, parsing)
-    pin, opens, problem = known.pin, _opens[key] + 1, ""
-    if pin and known.applies and pin.varies:
+    pin, opens, problem = pin_state.pin, _opens[key] + 1, ""
+    if pin and pin_state.applies and pin.varies:
         _log.warning(
             "%s is not pinned: the job has opened it with different files. %s", place, _RISK
         )
-    elif pin and known.applies and opens <= pin.opens:
+    elif pin and pin_state.applies and opens <= pin.opens:
         try:
             earlier = unpack(_ask(link, wire.PinnedFiles(key)), _Listing)
             now = _listed(place if place_of(place).scheme == "file" else earlier.url)
             seen = hash(tuple(now.sizes.items()))
             if _first_seen.setdefault(key, seen) != seen:
-                opens = (
-                    pin.opens + 1
-                )  # as for the survivors of a recovery, this is a look for new files
+                # The caller is looking for new files, which the survivors of a recovery would also see.
+                opens = pin.opens + 1
                 raise InvalidDataset("Its files have changed since this process last opened it.")
             member = _as_before(
-                place, parsing, earlier, now, pin.digest, known.formed_at if in_run else None
+                place, parsing, earlier, now, pin.digest, pin_state.formed_at if in_run else None
             )
         except (DistroMLError, OSError, *UNDECODABLE) as error:
             problem = str(error)
@@ -117,7 +116,7 @@ def pinned(place: str, parsing: Parsing, link: NodeLink) -> Member:
         )
     try:
         encoded = zstandard.compress(msgspec.msgpack.encode(listing))
-        _ask(link, wire.PinFiles(key, digest, known.generation, opens), encoded)
+        _ask(link, wire.PinFiles(key, digest, pin_state.generation, opens), encoded)
     except DistroMLError as error:
         _log.warning("%s is not pinned: %s %s", place, error.detail, _RISK)
     return member
@@ -131,11 +130,11 @@ def _as_before(
     digest: str,
     own_since: float | None,
 ) -> Member:
-    """Index the pinned files. Raises ``InvalidDataset`` where they cannot stand for the dataset any longer.
+    """Index the pinned files. Raise ``InvalidDataset`` if they no longer represent the dataset.
 
     Args:
-        own_since: for a path in the run's directory, the time of the restart. What is newer there the script has just
-            written, and means to read.
+        own_since: the time of the restart, for a path in the run's directory. Newer files there were just written by
+            the script, which intends to read them.
     """
     added = [name for name, size in now.sizes.items() if size > earlier.sizes.get(name, -1)]
     if own_since is not None:
@@ -143,14 +142,14 @@ def _as_before(
             if os.path.getmtime(place if os.path.isfile(place) else Path(place, name)) > own_since:
                 raise InvalidDataset(f"The job has written {name!r} since its restart.")
     # A file that is gone may have had no samples, so only the digest decides.
-    kept = {
+    sizes = {
         name: min(size, now.sizes[name])
         for name, size in earlier.sizes.items()
         if name in now.sizes
     }
-    has_grown = not kept.keys().isdisjoint(added)
+    has_grown = not sizes.keys().isdisjoint(added)
     with contextlib.suppress(InvalidDataset):
-        member = _indexed(_Listing(FORMAT, now.url, kept), parsing, has_grown=has_grown)
+        member = _indexed(_Listing(FORMAT, now.url, sizes), parsing, has_grown=has_grown)
         if member.index.digest == digest:
             if added:
                 _log.warning(
@@ -176,7 +175,7 @@ def _listed(url: str) -> _Listing:
 
 def _indexed(listing: _Listing, parsing: Parsing, *, has_grown: bool = False) -> Member:
     store = EarlierStore(open_store(listing.url), listing.sizes)
-    # The cache in front of a bucket takes a longer file for a replaced one.
+    # The cache in front of a bucket would treat a file that has grown as replaced.
     supply = DirectSupply(store) if has_grown or is_on_disk(store.url) else own_supply(listing.url)
     return Member(listing.url, build_index(store, parsing), supply)
 
@@ -191,18 +190,20 @@ def _within(place: str, run_dir: str) -> str:
 
 
 def _key(place: str, parsing: Parsing) -> str:
-    """Name a path and its options. Defaults are left out, so that a release with more options finds the same pin."""
-    usual = msgspec.structs.asdict(Parsing())
-    given = {
-        name: one for name, one in msgspec.structs.asdict(parsing).items() if one != usual[name]
+    """Return the pin key for a path and its options. Defaults are omitted, so new options do not change the key."""
+    defaults = msgspec.structs.asdict(Parsing())
+    options = {
+        name: value
+        for name, value in msgspec.structs.asdict(parsing).items()
+        if value != defaults[name]
     }
     return blake3(
-        msgspec.msgpack.encode((os.fsencode(place), given), order="deterministic")
+        msgspec.msgpack.encode((os.fsencode(place), options), order="deterministic")
     ).hexdigest(16)
 
 
 def _ask(link: NodeLink, request: wire.Request, data: bytes = b"") -> bytes:
-    """Send a request, and repeat it through an election or a restart of the node."""
+    """Send a request to the node, retrying through an election or a restart of the node."""
     failed_s: float | None = None
 
     def attempt() -> bytes:

@@ -1,4 +1,4 @@
-"""From the files that a completed dataset job has left to what its task comes to."""
+"""Derives a dataset task's outcome from the result files of its completed job."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ from distroml.spec.store_urls import parse_data_url
 
 MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
 MAX_NAMED = 10
-"""Files of one kind in a sentence."""
+"""The maximum number of file names listed in one message."""
 MAX_FINDINGS = 3
 MAX_SCANS_BYTES = 2**30
-"""Larger scans are not kept, and the next version reads all files."""
+"""The size limit for stored file scans. Above it none are stored, and the next version reads all files."""
 
 _T = TypeVar("_T")
 
@@ -50,34 +50,36 @@ _T = TypeVar("_T")
 class Outcome:
     url: str
     index: Index | None
-    """None for ``verify``."""
+    """The new dataset's index, or None for ``verify``."""
     notes: tuple[str, ...]
     scans: bytes = b""
-    """What is kept of each file for the next version."""
+    """The serialized file scans that the next version can reuse."""
 
 
 async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
-    """What a completed job has found.
+    """Fetch a completed dataset job's result files and compute the task's outcome.
 
     Raises:
         InvalidDataset: the task has failed.
-        StoreError: its files cannot be fetched, as for ``Blobs.bring``.
+        StoreError: the files cannot be fetched (see ``Blobs.bring``).
     """
-    found: dict[str, Entry] = {}
-    # No file of these is ever deleted, and one that is written again is as good, so the order of the trees does not matter.
+    results: dict[str, Entry] = {}
+    # Result files are never deleted, and rewritten ones are equivalent, so the order of the trees does not matter.
     for name in job.folder.working_trees if job.folder else ():
         entries = (await blobs.bring(name, job)).entries
-        found |= {one.path: one for one in entries if one.blob and one.path.startswith(RESULTS)}
-    scans = {path: found.pop(path) for path in list(found) if path.endswith(reuse.SCANS_SUFFIX)}
-    if sum(one.size_bytes for one in found.values()) > MAX_INDEX_BYTES:
+        results |= {
+            entry.path: entry for entry in entries if entry.blob and entry.path.startswith(RESULTS)
+        }
+    scans = {path: results.pop(path) for path in list(results) if path.endswith(reuse.SCANS_SUFFIX)}
+    if sum(entry.size_bytes for entry in results.values()) > MAX_INDEX_BYTES:
         raise InvalidDataset(
             "The index would be too large. Register the files in several parts, or with a larger --chunk-bytes."
         )
-    if sum(one.size_bytes for one in scans.values()) <= MAX_SCANS_BYTES:
-        found |= scans
+    if sum(entry.size_bytes for entry in scans.values()) <= MAX_SCANS_BYTES:
+        results |= scans
     chunks = blobs.disk.blobs.chunks
     files = await blobs.disk.run(
-        lambda: {path: b"".join(chunks(one.blob)) for path, one in found.items()}
+        lambda: {path: b"".join(chunks(entry.blob)) for path, entry in results.items()}
     )
     outcome = await asyncio.to_thread(outcome_from, order, files)
     if order.kind == "prepare" and outcome.index is not None:
@@ -86,7 +88,9 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
 
 
 def check_shared(url: str, names: Iterable[str], node: str) -> None:
-    """A source may be copied to each node's own disk. Then each has only the new files that it wrote itself.
+    """Check that this node sees all prepared files in a local output directory.
+
+    If the directory is on each node's own disk, each node has only the files that it wrote itself.
 
     Raises:
         InvalidDataset: this node does not see a file that was written into a directory.
@@ -101,19 +105,19 @@ def check_shared(url: str, names: Iterable[str], node: str) -> None:
                 "that all nodes share, or a bucket."
             ) from None
         except OSError:
-            return  # the project's user may have rights that the node's has not
+            return  # the project's user may have permissions that the node's user does not
 
 
 def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
-    """The same, of the contents by their paths. The user's transform may have written them, so they are checked."""
+    """Compute a task's outcome from its result files, which are validated because user code could have written them."""
     plans = [
         _decoded(path, data, Plan) for path, data in files.items() if path.endswith(PLAN_SUFFIX)
     ]
     if len(plans) > 1:
         raise InvalidDataset(_disagreement(plans[0], plans[1], order.url))
     lots = [_decoded(path, data, Lot) for path, data in files.items() if path.endswith(LOT_SUFFIX)]
-    lots.sort(key=lambda one: one.number)
-    is_whole = lots and [(one.number, one.count) for one in lots] == [
+    lots.sort(key=lambda lot: lot.number)
+    is_whole = lots and [(lot.number, lot.count) for lot in lots] == [
         (number, len(lots)) for number in range(len(lots))
     ]
     if not is_whole or (order.kind == "index" and not plans):
@@ -144,8 +148,10 @@ def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
     summary, notes = index.summary, []
     if summary.skipped:
         notes.append(f"Left out ({counted(summary.skipped, 'broken sample')}):")
-        for one in summary.findings[:MAX_FINDINGS]:
-            notes.append(f"  {one.file}{f', line {one.line}' if one.line else ''}: {one.reason}")
+        for finding in summary.findings[:MAX_FINDINGS]:
+            notes.append(
+                f"  {finding.file}{f', line {finding.line}' if finding.line else ''}: {finding.reason}"
+            )
     return index, [*notes, *summary.warnings]
 
 
@@ -180,11 +186,11 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
         [name for lot in lots for name in lot.files.get(what, ())]
         for what in ("replaced", "missing", "new")
     )
-    beside = (
+    new_files_note = (
         [f"Not in this version (new, or not chosen): {first_of(new, MAX_NAMED)}."] if new else []
     )
     if not replaced and not missing:
-        return [f"{reference}: {files} verified; nothing has changed.", *beside]
+        return [f"{reference}: {files} verified; nothing has changed.", *new_files_note]
     differences = [
         f"{what}: {first_of(names, MAX_NAMED)}."
         for what, names in (("Replaced", replaced), ("Missing", missing))
@@ -199,14 +205,14 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
                 f"The files of {reference} in {order.url} have changed.",
                 *differences,
                 advice,
-                *beside,
+                *new_files_note,
             ]
         )
     )
 
 
-def _disagreement(one: Plan, other: Plan, url: str) -> str:
-    names = sorted({file.name for file in set(one.files) ^ set(other.files)})
+def _disagreement(first: Plan, second: Plan, url: str) -> str:
+    names = sorted({file.name for file in set(first.files) ^ set(second.files)})
     what = first_of(names, MAX_NAMED) if names else "the files that describe the others"
     return (
         f"The workers did not find the same files in {url}; they differ in {what}. All nodes must see the same "
@@ -219,8 +225,8 @@ def _bounded(notes: Sequence[str]) -> tuple[str, ...]:
         more = len(notes) - MAX_NOTES + 1
         notes = [*notes[: MAX_NOTES - 1], f"'distroml dataset show' has {more} more warnings."]
     return tuple(
-        one if len(one) <= MAX_NOTE_CHARACTERS else f"{one[: MAX_NOTE_CHARACTERS - 1]}…"
-        for one in notes
+        note if len(note) <= MAX_NOTE_CHARACTERS else f"{note[: MAX_NOTE_CHARACTERS - 1]}…"
+        for note in notes
     )
 
 

@@ -1,4 +1,4 @@
-"""What a task reports about the files that it did not read again. Pure."""
+"""Reports which files a registration reused from the previous version, and why it read the others."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.indexing.reusing import Why
 
 SCANS_SUFFIX: Final = ".scans"
-"""Of the file in which a job leaves the scans of a lot."""
+"""The suffix of the result file that holds a lot's file scans."""
 REUSED: Final = "reused"
 REUSED_BYTES: Final = "reused_bytes"
 READ_BYTES: Final = "read_bytes"
-"""In the tally of a lot, which also counts the files that were read by why they were."""
+"""Keys in a lot's tally, which also counts the scanned files by the reason for scanning them."""
 
 _WHY: Final[dict[Why, str]] = {
     "new": "new",
@@ -31,7 +31,7 @@ _WHY: Final[dict[Why, str]] = {
 
 
 def reuse_notes(previous: DatasetVersion, tally: Mapping[str, int]) -> list[str]:
-    """What was reused and what that assumes, and why the rest was read."""
+    """Return messages on how many files were reused, on what assumption, and why the rest were read."""
     notes, reference = [], previous.reference
     if reused := tally.get(REUSED):
         same = (

@@ -1,4 +1,4 @@
-"""What follows from the fields of a dataset: which are a writer's bookkeeping, and of what type their values are. Pure."""
+"""Helpers for dataset fields: recognizing row indexes, and deriving value types."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from distroml.runtime.datasets.schema.value_types import Seen, ValueType, joined
 MAX_REPORTED_FIELDS = 5
 
 _INDEX: Final = re.compile(r"__index_level_\d+__|__null_dask_index__|Unnamed: 0(?:\.\d+)*")
-"""These names stay when a table is converted, and its metadata are lost."""
+"""Matches the names of row index columns, which survive conversions that lose a table's metadata."""
 
 
 def is_index(field: Field) -> bool:
-    """Whether it numbers or names the rows, as pandas' index does."""
+    """Return whether a field is a row index, such as pandas writes."""
     return field.is_index or bool(_INDEX.fullmatch(field.name))
 
 
 def index_warnings(fields: Iterable[Field]) -> list[str]:
-    names = [repr(one.name[:40]) for one in fields if is_index(one)][:MAX_REPORTED_FIELDS]
+    names = [repr(field.name[:40]) for field in fields if is_index(field)][:MAX_REPORTED_FIELDS]
     warning = (
         f"Taken for the index of the rows, as pandas writes it: {', '.join(names)}. Samples have it, but a job learns "
         "from it only if dataset_options.inputs names it."
@@ -35,22 +35,22 @@ def type_of(field: Field) -> ValueType:
 
 
 def field_of(name: str, type: ValueType, *, text: str = "", is_index: bool = False) -> Field:
-    """``text`` is what is shown to people, if not ``type`` itself."""
+    """Create a ``Field`` of the given type. ``text`` overrides the type name shown to users."""
     text = text or str(type)
     return Field(name, text, None if type == ValueType(text) else type, is_index)
 
 
 def all_fields(files: Iterable[Iterable[Field]]) -> list[Field]:
-    """Each field that any of the files has, where all decode it alike."""
-    found: dict[str, Field] = {}
-    for one in (one for fields in files for one in fields):
-        type = joined(type_of(found.get(one.name, one)), type_of(one))
-        found[one.name] = field_of(one.name, type, text=one.type)
-    return list(found.values())
+    """Return the union of several files' fields, assuming that equally named fields are decoded the same way."""
+    by_name: dict[str, Field] = {}
+    for field in (field for fields in files for field in fields):
+        type = joined(type_of(by_name.get(field.name, field)), type_of(field))
+        by_name[field.name] = field_of(field.name, type, text=field.type)
+    return list(by_name.values())
 
 
 class SeenFields:
-    """What only the values show about the fields of a binary format: the types within JSON, and how large integers are."""
+    """Infers what a binary format's schema omits: the types inside JSON values, and whether integers exceed int64."""
 
     TYPES: Final = ("json", "uint64")
 
@@ -64,6 +64,6 @@ class SeenFields:
     def field(self, name: str, type: str) -> Field:
         if name not in self._seen:
             return Field(name, type)
-        found = self._seen[name].value_type()
-        detail = found if type == "json" else ValueType(type, is_large=found.is_large)
+        inferred = self._seen[name].value_type()
+        detail = inferred if type == "json" else ValueType(type, is_large=inferred.is_large)
         return field_of(name, detail, text=type)

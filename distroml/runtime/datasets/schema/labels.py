@@ -1,4 +1,4 @@
-"""Labels are numbers that each dataset gives to the names of its classes. Where datasets meet, the names count. Pure."""
+"""Class labels. Each dataset numbers its own classes, so combined datasets are matched by class name."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from distroml.runtime.datasets.index import Field, Summary
 
 Names = tuple[str, ...]
 Classes = Mapping[str, Names]
-"""By field: the name of each label."""
+"""The class names of each label field, in label order."""
 MAX_SHOWN = 8
 
 
 def named(fields: tuple[Field, ...], features: Mapping[str, Any]) -> tuple[Field, ...]:
-    """The fields of a file with the classes that Hugging Face's features name."""
+    """Return a file's fields with the class names from its Hugging Face features attached."""
     return tuple(
-        replace(one, classes=names) if (names := _named_by(features.get(one.name))) else one
-        for one in fields
+        replace(field, classes=names) if (names := _named_by(features.get(field.name))) else field
+        for field in fields
     )
 
 
 def _named_by(feature: Any) -> Names:
-    """Of a ``ClassLabel``, or lists of them."""
+    """Return the class names of a ``ClassLabel`` feature, which may be nested in lists, or an empty tuple."""
     while isinstance(feature, list | dict) and feature:
         if isinstance(feature, dict) and feature.get("_type") == "ClassLabel":
             names = feature.get("names")
@@ -42,31 +42,35 @@ def _as_text(name: object) -> str:
 def of_files(
     fields: tuple[Field, ...], schemas: Mapping[tuple[Field, ...], str]
 ) -> tuple[Field, ...]:
-    """A dataset's fields with the classes that its files name. Raises ``InvalidDataset`` where those disagree."""
+    """Attach the files' class names to a dataset's fields. Raise ``InvalidDataset`` if the files disagree."""
     longest: dict[str, tuple[Names, str]] = {}
     for schema, file in schemas.items():
-        for one in (one for one in schema if one.classes):
-            known, first = longest.setdefault(one.name, (one.classes, file))
-            if any(mine != other for mine, other in zip(one.classes, known, strict=False)):
+        for field in (field for field in schema if field.classes):
+            known, first = longest.setdefault(field.name, (field.classes, file))
+            if any(name != other for name, other in zip(field.classes, known, strict=False)):
                 raise InvalidDataset(
-                    f"The files {first!r} and {file!r} number the classes of {one.name!r} differently: {shown(known)}; and "
-                    f"{shown(one.classes)}. Register them as separate datasets (--include, --exclude): a mix goes by the names."
+                    f"The files {first!r} and {file!r} number the classes of {field.name!r} differently: {shown(known)}; and "
+                    f"{shown(field.classes)}. Register them as separate datasets (--include, --exclude): a mix goes by the names."
                 )
-            if len(one.classes) > len(known):
-                longest[one.name] = one.classes, file
+            if len(field.classes) > len(known):
+                longest[field.name] = field.classes, file
     return tuple(
-        replace(one, classes=longest[one.name][0]) if one.name in longest else one for one in fields
+        replace(field, classes=longest[field.name][0]) if field.name in longest else field
+        for field in fields
     )
 
 
 def classes_of(summary: Summary) -> Classes:
     if folders := summary.settings.get("classes"):
         return {"label": tuple(folders)}
-    return {one.name: one.classes for one in summary.fields if one.classes}
+    return {field.name: field.classes for field in summary.fields if field.classes}
 
 
 def united(parts: Iterable[Classes]) -> Classes:
-    """The classes of a mix, however it is written: those of a part that has them all, and else all in sorted order."""
+    """Merge the classes of a mix's members, independently of the members' order.
+
+    If a member has all classes of a field, its numbering is used. Otherwise the names are sorted.
+    """
     by_field: dict[str, list[Names]] = {}
     for part in parts:
         for field, names in part.items():
@@ -82,39 +86,42 @@ def _united(lists: list[Names]) -> Names:
 def chosen(
     parts: Sequence[Classes], given: Mapping[str, Sequence[str]] | Literal[False] | None
 ) -> Classes:
-    """As ``Dataset`` takes ``classes``. Raises ``InvalidDataset`` where ``given`` does not fit."""
-    found = dict(united(parts))
+    """Resolve the ``classes`` argument of ``Dataset`` against the members' classes, or raise ``InvalidDataset``."""
+    classes = dict(united(parts))
     if given is False:
         return {
             field: names
-            for field, names in found.items()
+            for field, names in classes.items()
             if not any(disagree(names, part.get(field, ())) for part in parts)
         }
     if given is not None and not isinstance(given, Mapping):
         raise InvalidDataset("classes has names by field, such as {'label': ['cat', 'dog']}.")
     for field, names in (given or {}).items():
-        if field not in found:
+        if field not in classes:
             raise InvalidDataset(
                 f"The dataset does not name the classes of {field!r}, so they cannot be numbered by name. It names those "
-                f"of: {', '.join(found) or 'no field'}."
+                f"of: {', '.join(classes) or 'no field'}."
             )
         if isinstance(names, str) or not all(isinstance(name, str) for name in names):
             raise InvalidDataset(
                 f"The classes of {field!r} are a list of names, not {names!r:.60}."
             )
         known = set(names)
-        found[field] = (*names, *(name for name in found[field] if name not in known))
-    return found
+        classes[field] = (*names, *(name for name in classes[field] if name not in known))
+    return classes
 
 
-def disagree(one: Names, other: Names) -> bool:
-    """Whether a class that both have has two numbers."""
-    known = set(one)
-    return any(name in known and one[at : at + 1] != (name,) for at, name in enumerate(other))
+def disagree(first: Names, second: Names) -> bool:
+    """Return whether two lists of class names assign different labels to the same class."""
+    known = set(first)
+    return any(name in known and first[at : at + 1] != (name,) for at, name in enumerate(second))
 
 
 def renumbering(own: Classes, wanted: Classes) -> dict[str, dict[int, int]]:
-    """By field, the labels that change. ``wanted`` has all names of those fields that it has."""
+    """Map, per field, each label that differs in ``wanted`` to its new value.
+
+    For each field that it has, ``wanted`` must include all class names in ``own``.
+    """
     changes = {}
     for field in own.keys() & wanted.keys():
         names = wanted[field]
@@ -129,15 +136,16 @@ def renumbering(own: Classes, wanted: Classes) -> dict[str, dict[int, int]]:
 
 
 def renumbered(value: Any, moved: Mapping[int, int]) -> Any:
-    """A label or lists of them. What is no class stays, such as -1 and None."""
+    """Apply the mapping ``moved`` to a label or nested labels. Other values, such as -1 and None, are unchanged."""
     if isinstance(value, np.ndarray):
         return np.array(renumbered(value.tolist(), moved), value.dtype)
     if isinstance(value, list):
-        return [renumbered(one, moved) for one in value]
+        return [renumbered(item, moved) for item in value]
     return moved.get(value, value)
 
 
 def told(what: str, classes: Classes) -> str:
+    """Return a message which tells the user that the labels of ``what`` were renumbered."""
     fields = "; ".join(
         f"{field!r} counts through {shown(names)}" for field, names in classes.items()
     )

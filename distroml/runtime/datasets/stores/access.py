@@ -1,4 +1,4 @@
-"""What to try when a bucket denies access. Its response does not show whether it is public or requester-pays. Pure."""
+"""Advice for when a bucket denies access, since its response does not show if it is public or requester-pays."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from distroml.spec.store_urls import StoreUrl, data_url
 
 
 class BucketStore(ABC):
-    """The objects below a prefix; where there are none, the one object that has the prefix as its key."""
+    """The base class of stores that hold the objects under a prefix or, failing that, the one object with that key."""
 
     def __init__(self, place: StoreUrl) -> None:
         self.url = data_url(place)
@@ -25,10 +25,10 @@ class BucketStore(ABC):
 
     def list(self) -> Iterator[Listed]:
         is_empty = True
-        for found in self._below(self._folder):
-            if names.is_listed(name := found.name.removeprefix(self._folder)):
+        for entry in self._below(self._folder):
+            if names.is_listed(name := entry.name.removeprefix(self._folder)):
                 is_empty = False
-                yield found._replace(name=name)
+                yield entry._replace(name=name)
         if is_empty and self._prefix and (only := self._object(self._prefix)) is not None:
             yield only._replace(name=self._base)
         elif is_empty and "*" in self._base:
@@ -50,18 +50,18 @@ class BucketStore(ABC):
 
     @abstractmethod
     def _below(self, prefix: str) -> Iterator[Listed]:
-        """Objects, with their keys as names."""
+        """Yield the objects under ``prefix``, named by their full keys."""
 
     @abstractmethod
     def _object(self, key: str) -> Listed | None:
-        """None if there is no such object."""
+        """Return the listing entry of the object ``key``, or None if it does not exist."""
 
 
 class ObjectDataStore(BucketStore):
-    """A dataset in an ``ObjectStore``. Opening it sends no request.
+    """A dataset store backed by an ``ObjectStore``. Creating it sends no request.
 
     Args:
-        name: of the store in messages.
+        name: the store's name in error messages.
     """
 
     def __init__(self, place: StoreUrl, objects: ObjectStore, name: str) -> None:
@@ -71,10 +71,10 @@ class ObjectDataStore(BucketStore):
     def read(self, name: str, offset: int, length: int) -> Range:
         key = self._key_to_read(name)
         with self._errors(f"read {name!r} in"):
-            found = self._read(key, offset, length)
-        if found is None:
+            result = self._read(key, offset, length)
+        if result is None:
             raise names.missing(name, self._name)
-        return found
+        return result
 
     def write(self, name: str, data: bytes) -> None:
         with self._errors(f"write {name!r} to"):
@@ -99,8 +99,8 @@ class ObjectDataStore(BucketStore):
 
     @abstractmethod
     def _read(self, key: str, offset: int, length: int) -> Range | None:
-        """As ``ObjectStore.read``, by a faster path where the backend has one."""
+        """Read a byte range of an object by the backend's fastest path, or return None if it does not exist."""
 
     @abstractmethod
     def _error(self, action: str, refused: Refused) -> DistroMLError:
-        """``DataAway`` if a later attempt may succeed, else ``InvalidDataset``."""
+        """Convert a failed request to ``DataAway`` if a retry may succeed, and otherwise to ``InvalidDataset``."""

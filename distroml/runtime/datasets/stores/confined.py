@@ -1,4 +1,4 @@
-"""A directory that root reads for a project whose user may change anything in it, at any moment."""
+"""Lets root safely read a directory that a project's user can modify at any moment."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.stores.local import READING, LocalStore
 
 MAX_LINKS = 40
-"""As in the kernel."""
+"""The maximum number of symbolic links to follow, as in the Linux kernel."""
 
 
 class ConfinedStore(LocalStore):
-    """Reads no file outside of its directory. On the way to that, only links of this process's user are followed."""
+    """A local store that refuses to read files outside its directory.
+
+    In the path to the directory itself, only symbolic links owned by this process's user are followed.
+    """
 
     def _open(self, path: Path) -> int:
         root = self._real_root()
-        # Not opened for reading until it is known where it is: opening a device has effects.
+        # Check the real location before opening for reading, since opening a device has side effects.
         handle = os.open(path, os.O_PATH)
         try:
             pinned = Path(f"/proc/self/fd/{handle}")
@@ -47,10 +50,10 @@ class ConfinedStore(LocalStore):
     def _target_of(self, path: Path) -> str | None:
         handle = os.open(path, os.O_PATH | os.O_NOFOLLOW)
         try:
-            found = os.fstat(handle)
-            if not stat.S_ISLNK(found.st_mode):
+            status = os.fstat(handle)
+            if not stat.S_ISLNK(status.st_mode):
                 return None
-            if found.st_uid != os.geteuid():
+            if status.st_uid != os.geteuid():
                 raise self._leaves(path)
             return os.readlink("", dir_fd=handle)
         finally:

@@ -1,4 +1,4 @@
-"""Chunks straight from their store, verified."""
+"""Reads chunks directly from their store and verifies them."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
 
 READS = 2
-"""Bytes corrupted in transit must not be mistaken for a replaced file."""
+"""The number of reads before a hash mismatch counts as a replaced file and not as corruption in transit."""
 
 
 class DirectSupply:
+    """A chunk source that reads from a store without caching, and verifies each chunk's hash."""
+
     def __init__(self, store: DataStore) -> None:
         self._store = store
 
@@ -41,5 +43,5 @@ class DirectSupply:
 
 
 def has_hash(data: bytes, digest: bytes) -> bool:
-    """Whether ``index.hash_of`` gives ``digest``. A node without numpy cannot import that."""
+    """Return whether ``data`` has the hash ``digest``. Unlike ``index.hash_of``, this does not need numpy."""
     return blake3(data).digest(len(digest)) == digest

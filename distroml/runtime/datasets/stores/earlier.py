@@ -1,4 +1,4 @@
-"""A view of a store without the files, and the ends of files, that were added since it was listed."""
+"""A view of a store that hides the files and appended bytes added since an earlier listing."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range
 
 
 class EarlierStore:
-    """Shows the files in ``sizes``, each up to that size. Whether their bytes have changed is for the reader to check."""
+    """A view of a store with only the files in ``sizes``, truncated to those sizes. Readers must verify the bytes."""
 
     def __init__(self, store: DataStore, sizes: Mapping[str, int]) -> None:
         self.url, self._store, self._sizes = store.url, store, sizes

@@ -1,4 +1,4 @@
-"""Google Cloud Storage and Azure Blob Storage as stores of datasets, with the libraries and credentials of checkpoints."""
+"""Dataset stores on Google Cloud Storage and Azure, using the same libraries and credentials as checkpoints."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.spec.store_urls import StoreUrl, data_url
 
 _NOT_AS_A_RANGE = (400, 416)
-"""Zonal buckets are read by gRPC alone, and no range starts past the end."""
+"""The HTTP statuses on which a range read falls back to gcsfs: a gRPC-only zonal bucket, or a start past the end."""
 
 _log = logging.getLogger(__name__)
 
 
 class FsspecDataStore(ObjectDataStore):
-    """Timeouts and retries are those of gcsfs and adlfs.
+    """A dataset store accessed through gcsfs or adlfs, with their timeouts and retries.
 
     Args:
-        connect: makes the file system, in each process that uses it; None: the one of the URL's scheme.
+        connect: creates the fsspec file system in each process. By default, the URL's scheme selects it.
     """
 
     def __init__(self, place: StoreUrl, connect: Callable[[], Any] | None = None) -> None:
@@ -36,7 +36,7 @@ class FsspecDataStore(ObjectDataStore):
         super().__init__(place, self._fsspec, data_url(place))
 
     def _read(self, key: str, offset: int, length: int) -> Range | None:
-        """From Google in one request where possible: gcsfs sends a listing with each size lookup."""
+        """Read a byte range. On Google Cloud, try a single GET first, since gcsfs also lists to look up the size."""
         if self._url.scheme == "gs" and length > 0:
             with self._fsspec.using() as files:
                 address, wanted = (
@@ -58,7 +58,7 @@ class FsspecDataStore(ObjectDataStore):
 
     def _error(self, action: str, refused: Refused) -> DistroMLError:
         kind = refused.failure.kind
-        # The text of gcsfs advises an argument of its own.
+        # The message from gcsfs recommends a gcsfs argument, which does not apply here.
         why = "its readers pay" if kind is Kind.REQUESTER_PAYS else refused.failure.detail
         message = f"Cannot {action} {self.url}: {why.rstrip('.')}."
         if kind in (Kind.CREDENTIALS, Kind.REQUESTER_PAYS):

@@ -23,11 +23,11 @@ class DataStore(Protocol):
     url: str
 
     def list(self) -> Iterator[Listed]:
-        """All files at any depth, in any order, without those in or below a name that begins with a dot."""
+        """List all files recursively, in any order, except hidden files and the contents of hidden folders."""
         ...
 
     def read(self, name: str, offset: int, length: int) -> Range:
-        """``length`` bytes, or fewer at the file's end."""
+        """Read up to ``length`` bytes at ``offset``, and return them with the file's size."""
         ...
 
     def write(self, name: str, data: bytes) -> None:
@@ -36,14 +36,14 @@ class DataStore(Protocol):
 
 
 class Supply(Protocol):
-    """Gives the chunks of one dataset, from wherever is nearest."""
+    """A source of one dataset's chunks, such as a store, a cache or the local node."""
 
     def fetch(self, span: Span) -> bytes:
-        """The bytes that were registered, verified by their hash.
+        """Return the bytes of a span, verified against its hash.
 
         Raises:
-            DatasetChanged: the file was replaced or removed since; names it.
-            DataAway: it is unavailable now. The caller decides how long to retry.
-            InvalidDataset: the store refuses.
+            DatasetChanged: the file was replaced or removed after registration. The message names it.
+            DataAway: the data is temporarily unavailable. The caller decides how long to retry.
+            InvalidDataset: the store refused the request.
         """
         ...

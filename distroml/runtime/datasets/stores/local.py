@@ -1,6 +1,6 @@
-"""A directory, or one file, as the store of a dataset.
+"""A dataset store for a local directory or a single file.
 
-Symbolic links are followed, since Hugging Face's cache has nothing else. Anything but a regular file is skipped.
+Symbolic links are followed, since Hugging Face's cache consists of them. Special files are skipped.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.spec.store_urls import StoreUrl, data_url
 
 READING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
-"""A pipe that has taken a file's place must not make ``open`` wait."""
+"""The flags for opening a file, such that ``open`` does not block if a pipe has replaced it."""
 
 FINE_TICK_NS = 50_000_000
 COARSE_TICK_NS = 3_000_000_000
@@ -40,16 +40,16 @@ _PERMANENT = {
         "Correct the path.",
     ),
 }
-"""All other errors may be transient: those of NFS, a full disk, too many open files."""
+"""Advice for each permanent errno. Other errors, such as NFS failures or a full disk, may be transient."""
 _Folder = tuple[str, frozenset[tuple[int, int]]]
-"""The beginning of its files' names, and device and inode of the directories above it."""
+"""A folder's name prefix, and the (device, inode) pairs on its path, which detect link cycles."""
 
 
 class LocalStore:
-    """Opening it touches nothing.
+    """A store for the files in a local directory. Creating it does not access the disk.
 
     Args:
-        node: whose file system this is, for messages; empty outside of a node and its jobs.
+        node: the node's name for error messages, or an empty string outside a node and its jobs.
     """
 
     def __init__(self, directory: str | Path, node: str = "") -> None:
@@ -60,33 +60,37 @@ class LocalStore:
     def list(self) -> Iterator[Listed]:
         began_ns = time.time_ns()
         try:
-            found = self._root.stat()
+            status = self._root.stat()
         except (FileNotFoundError, NotADirectoryError):
             raise InvalidDataset(self._missing_root_message()) from None
         except OSError as error:
             raise self._failed("list", "", error) from None
-        if stat.S_ISREG(found.st_mode):
-            yield Listed(self._root.name, found.st_size, stamp_of(found, began_ns, time.time_ns()))
+        if stat.S_ISREG(status.st_mode):
+            yield Listed(
+                self._root.name, status.st_size, stamp_of(status, began_ns, time.time_ns())
+            )
             return
-        folders: list[_Folder] = [("", frozenset({(found.st_dev, found.st_ino)}))]
+        folders: list[_Folder] = [("", frozenset({(status.st_dev, status.st_ino)}))]
         while folders:
             prefix, above = folders.pop()
-            for name, found in self._entries(prefix):
-                identity = (found.st_dev, found.st_ino)
-                if stat.S_ISREG(found.st_mode):
-                    stamp = stamp_of(found, began_ns, time.time_ns())
-                    yield Listed(self._checked_utf8(name), found.st_size, stamp)
-                elif stat.S_ISDIR(found.st_mode) and identity not in above:
+            for name, status in self._entries(prefix):
+                identity = (status.st_dev, status.st_ino)
+                if stat.S_ISREG(status.st_mode):
+                    stamp = stamp_of(status, began_ns, time.time_ns())
+                    yield Listed(self._checked_utf8(name), status.st_size, stamp)
+                elif stat.S_ISDIR(status.st_mode) and identity not in above:
                     folders.append((f"{name}/", above | {identity}))
 
     def read(self, name: str, offset: int, length: int) -> Range:
         try:
             with open(self._open(self._path_of(name)), "rb") as file:
-                found = os.fstat(file.fileno())
-                if not stat.S_ISREG(found.st_mode):
+                status = os.fstat(file.fileno())
+                if not stat.S_ISREG(status.st_mode):
                     raise names.missing(name, self.url, self._where)
                 file.seek(offset)
-                return Range(file.read(max(0, min(length, found.st_size - offset))), found.st_size)
+                return Range(
+                    file.read(max(0, min(length, status.st_size - offset))), status.st_size
+                )
         except (FileNotFoundError, NotADirectoryError):
             if not os.path.exists(self._root):
                 raise InvalidDataset(self._missing_root_message()) from None
@@ -102,8 +106,8 @@ class LocalStore:
             path.parent.mkdir(parents=True, exist_ok=True)
             _write_durably(temporary, data)
             temporary.replace(path)
-            for made in (path, *new):
-                sync_directory(made.parent)
+            for created in (path, *new):
+                sync_directory(created.parent)
         except OSError as error:
             with contextlib.suppress(OSError):
                 temporary.unlink()
@@ -122,14 +126,14 @@ class LocalStore:
         return self._root / names.checked(name, self.url)
 
     def _entries(self, prefix: str) -> Iterator[tuple[str, os.stat_result]]:
-        """What is in one directory, with links followed."""
+        """Yield the name and stat result of each non-hidden entry in a directory, following links."""
         try:
             with os.scandir(self._root / prefix) as entries:
                 for entry in entries:
-                    if not entry.name.startswith(".") and (found := self._followed(prefix, entry)):
-                        yield prefix + entry.name, found
+                    if not entry.name.startswith(".") and (status := self._followed(prefix, entry)):
+                        yield prefix + entry.name, status
         except OSError as error:
-            # Each ext4 file system has one, and a dataset may have a disk to itself.
+            # A dataset may have a whole ext4 file system to itself, with its unreadable lost+found.
             if (prefix, error.errno) != ("lost+found/", errno.EACCES):
                 raise self._failed("list", prefix, error) from None
 
@@ -170,21 +174,21 @@ class LocalStore:
 
 
 def stamp_of(found: os.stat_result, began_ns: int, now_ns: int) -> str:
-    """The stamp of a file whose ``stat`` was taken between these two times.
+    """Return a stamp that changes whenever the file does, from a ``stat`` taken between the two given times.
 
-    No program can set the time of the last change back, as it can that of the last modification. The inode distinguishes files
-    that were written at once and have changed places. A file that was written just now has no stamp: within the same tick of
-    the clock it could be written again, after it was read, and keep its times.
+    The stamp includes the ctime, which unlike the mtime cannot be set back, and the inode, which distinguishes files
+    that were written together and then swapped. A recently written file gets an empty stamp, because it could be
+    modified again within the same clock tick without its times changing.
     """
     times = (found.st_mtime_ns, found.st_ctime_ns)
     tick_ns = FINE_TICK_NS if found.st_ctime_ns % 10**9 else COARSE_TICK_NS
-    if not any(times) or any(began_ns - tick_ns < one < now_ns + tick_ns for one in times):
+    if not any(times) or any(began_ns - tick_ns < time_ns < now_ns + tick_ns for time_ns in times):
         return ""
     return f"{found.st_mtime_ns}-{found.st_ctime_ns}-{found.st_ino}"
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """Where the file system allows it, the file has no name until it is complete, so a rank that is killed leaves nothing."""
+    """Write and fsync a new file. If possible it stays unnamed until complete, so a killed rank leaves nothing."""
     with contextlib.suppress(OSError, AttributeError):  # a real fault shows again below
         with open(os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), "wb") as file:
             _fill(file, data)

@@ -1,4 +1,4 @@
-"""The names of files in stores. Pure."""
+"""Validates file names in stores, and builds the related error messages."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from distroml.errors import DatasetChanged, InvalidDataset
 
 
 def checked(name: str, url: str) -> str:
-    """``name``, unless it leads out of the store. An index may come from a job, so its names are not trusted."""
+    """Return ``name``, or raise ``InvalidDataset`` if it could escape the store. Names in an index are untrusted."""
     if "\0" in name or not {"", ".", ".."}.isdisjoint(name.split("/")):
         raise InvalidDataset(f"{name!r} is not the name of a file in {url}.")
     return name
 
 
 def is_listed(name: str) -> bool:
-    """False for what is hidden, and for the objects with which consoles mark folders."""
+    """Return whether an object belongs in a listing, that is, is neither hidden nor a folder marker."""
     return all(part and not part.startswith(".") for part in name.split("/"))
 
 
 def as_pattern(path: str) -> str:
-    """What to do if a place that does not exist looks like a pattern; else nothing."""
+    """Return advice for a nonexistent path that looks like a glob pattern, or an empty string."""
     if "*" not in path:
         return ""
     pattern = path[path.rfind("/", 0, path.index("*")) + 1 :]

@@ -11,7 +11,7 @@ from distroml.spec.store_urls import HUB, StoreSettings, StoreUrl, parse_data_ur
 
 
 def place_of(url: str | os.PathLike[str]) -> StoreUrl:
-    """What a URL or a path means in this process; raises ``InvalidDataset`` if it is neither."""
+    """Parse a URL or local path into an absolute ``StoreUrl``. Raise ``InvalidDataset`` if it is neither."""
     text = os.fspath(url)
     if text and "://" not in text:
         text = os.path.abspath(os.path.expanduser(text))
@@ -22,7 +22,7 @@ def place_of(url: str | os.PathLike[str]) -> StoreUrl:
 
 
 def at_commit(url: str) -> str:
-    """A URL that always names the same files: a repository is pinned to its commit. Raises as a ``DataStore``."""
+    """Pin a Hub URL to its current commit, and return other URLs unchanged. Raises the errors of a ``DataStore``."""
     place = place_of(url)
     if place.scheme != HUB:
         return url
@@ -34,10 +34,10 @@ def at_commit(url: str) -> str:
 def open_store(
     url: str | os.PathLike[str], settings: StoreSettings | None = None, *, node: str = ""
 ) -> DataStore:
-    """The store at a path or URL, which may name one file. No request is sent yet.
+    """Open the store at a path or URL, which may name a single file, without sending any request.
 
     Args:
-        node: on which this process runs, for messages.
+        node: the name of the node that this process runs on, for error messages.
     """
     place = place_of(url)
     if place.scheme == "file":

@@ -23,13 +23,14 @@ def retried(
     note: Callable[[str], None],
     sleep: Callable[[float], object] = time.sleep,
 ) -> _T:
-    """Call it until the store is available. The caller sets the limit, by ``is_wanted`` or by what ``note`` raises.
+    """Run ``call``, retrying on ``DataAway`` with jittered exponential backoff, and return its result.
 
     Args:
-        note: is called for each failure.
+        is_wanted: returns whether to make another attempt.
+        note: receives the message of each failure, and may raise to stop the retries.
 
     Raises:
-        DataAway: the result is no longer wanted.
+        DataAway: ``is_wanted`` returned False.
     """
     pause_s = FIRST_PAUSE_S
     while is_wanted():

@@ -1,5 +1,6 @@
-"""The program of the jobs that index, verify and prepare datasets (``distroml.model.datasets.task_jobs``). It needs no torch.
+"""The program run by jobs that index, verify and prepare datasets (``distroml.model.datasets.task_jobs``).
 
-Ranks never talk to each other. Each cuts the work into the same ``lots``, takes its own, and leaves a file for each
-(``rank``). ``indexing``, ``verifying`` and ``preparing`` are the three kinds of work; ``prefetch`` waits for stores.
+It needs no torch, and its ranks never communicate. Each rank divides the work into the same units (``lots``), processes
+its share, and writes one result file per lot (``rank``). ``indexing``, ``verifying`` and ``preparing`` implement the
+three tasks, and ``prefetch`` handles slow stores.
 """

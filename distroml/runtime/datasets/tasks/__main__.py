@@ -1,4 +1,4 @@
-"""``python -m distroml.runtime.dataset_jobs``: one rank, as a node starts it."""
+"""The entry point of one rank of a dataset job, which nodes run as ``python -m distroml.runtime.dataset_jobs``."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from distroml.runtime.datasets.tasks.verifying import verify
 
 
 def carry_out(order: Order, rank: Rank, link: NodeLink) -> None:
+    """Run this rank's share of an index, verify or prepare task."""
     source, store = order.source, RetryingStore(with_retries(lambda: link.store(order.url)))
     if source is None:
         scans = (
@@ -53,7 +54,10 @@ def main() -> int:
 
 
 def _refuse(why: str) -> int:
-    """torchrun's error file carries more of a message into the job's incident than a printed line does."""
+    """Report a permanent failure and return the exit code for it.
+
+    The message also goes to torchrun's error file, which carries more of it into the job's incident than stderr does.
+    """
     if path := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         Path(path).write_text(json.dumps({"message": {"message": why}}))
     print(why, file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Whole documents in samples that keep their boundaries, so that attention need not cross them."""
+"""Packs whole documents into samples and records their boundaries, so that attention need not cross them."""
 
 from __future__ import annotations
 
@@ -28,15 +28,18 @@ from distroml.runtime.datasets.tasks import packing
 from distroml.runtime.datasets.tasks.packing import Packer, Unfit, batches
 
 WINDOW_TOKENS = 2**23
-"""Documents are packed among so many tokens at a time."""
+"""The number of tokens that are buffered and bin-packed together."""
 
 Document = NDArray[np.int32]
-"""Its ids, each inverted (``~id``) unless it is learned. They wait as bytes, which millions of short ones can afford."""
+"""A document's token ids, inverted (``~id``) where they are excluded from the loss.
+
+Buffered documents are stored as bytes, which stays cheap for millions of short ones.
+"""
 
 
 @dataclass(frozen=True)
 class Source:
-    """What is tokenized of the sample with this id."""
+    """The texts to tokenize for the source sample with the id ``number``."""
 
     number: int
     texts: Sequence[str]
@@ -46,11 +49,11 @@ class Source:
 
 
 def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
-    """The numbers of the items in each bin: from the longest on, each goes where it leaves the least space."""
+    """Pack items into bins of size ``room`` by best-fit decreasing, and return the item indices in each bin."""
     bins: list[list[int]] = []
     with_room: defaultdict[int, list[list[int]]] = defaultdict(list)
     rooms: list[int] = []
-    for item in sorted(range(len(lengths)), key=lambda one: -lengths[one]):
+    for item in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
         at = bisect_left(rooms, lengths[item])
         if at == len(rooms):
             left, chosen = room, list[int]()
@@ -69,6 +72,8 @@ def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
 
 
 class DocumentPacker(Packer):
+    """The base class of packers that tokenize documents and bin-pack them into fixed-length samples."""
+
     suffix = ".samples"
     parsing = Parsing()
 
@@ -82,16 +87,16 @@ class DocumentPacker(Packer):
 
     @abstractmethod
     def documents(self, source: Any, encodings: Sequence[Any]) -> list[Document]:
-        """Of what ``taken`` gave, with an encoding for each of its texts. Raises ``Unfit``."""
+        """Build the documents of a ``source`` from ``taken``, given one encoding per text. May raise ``Unfit``."""
 
     def files(self, taken: Iterable[Source], tally: Counter[str]) -> Iterator[bytes]:
         windows = batches(self._pieces(taken, tally), 4 * WINDOW_TOKENS)
         records = (
-            self._record([window[one] for one in some], tally)
+            self._record([window[index] for index in indices], tally)
             for window in windows
-            for some in best_fit([len(one) // 4 for one in window], self._context)
+            for indices in best_fit([len(piece) // 4 for piece in window], self._context)
         )
-        return (b"".join([samples.MAGIC, *some]) for some in batches(records, packing.FILE_BYTES))
+        return (b"".join([samples.MAGIC, *batch]) for batch in batches(records, packing.FILE_BYTES))
 
     def planned(self, store: DataStore) -> Plan:
         row, text = list_of(ValueType("int64")), f"int64[{self._context}]"
@@ -105,13 +110,15 @@ class DocumentPacker(Packer):
         return Plan(format=PREPARED, files=list(store.list()), settings=settings)
 
     def _pieces(self, taken: Iterable[Source], tally: Counter[str]) -> Iterator[bytes]:
-        for some in batches(taken, packing.BATCH_CHARACTERS):
-            texts = [text for source in some for text in source.texts]
+        for batch in batches(taken, packing.BATCH_CHARACTERS):
+            texts = [text for source in batch for text in source.texts]
             encodings = iter(packing.tokenized(self._tokenizer, texts))
-            for source in some:
+            for source in batch:
                 try:
                     documents = self.documents(source, [next(encodings) for _ in source.texts])
-                    pieces = [piece for one in documents for piece in self._fitted(one, tally)]
+                    pieces = [
+                        piece for document in documents for piece in self._fitted(document, tally)
+                    ]
                 except Unfit as error:
                     raise Unfit(str(error), source.number) from None
                 tally[tasks.EMPTY] += not documents
@@ -141,26 +148,27 @@ class DocumentPacker(Packer):
         return pieces
 
     def _record(self, pieces: list[bytes], tally: Counter[str]) -> bytes:
-        lengths = [len(one) // 4 for one in pieces]
+        lengths = [len(piece) // 4 for piece in pieces]
         used = sum(lengths)
         row = np.full(self._context, ~self._padding, np.int32)
         row[:used] = np.frombuffer(b"".join(pieces), np.int32)
         ids, learned = np.where(row < 0, ~row, row).astype(self._dtype), row >= 0
-        learned[np.cumsum(lengths) - lengths] = False  # or the document before would predict it
+        learned[np.cumsum(lengths) - lengths] = False  # never predict across documents
         tally[tasks.TOKENS] += used
         tally[tasks.LEARNED] += int(learned.sum())
         tally[tasks.PADDING] += self._context - used
-        # As one more document: kernels for sequences of varying length are slow with many short ones.
+        # Padding counts as one document, since variable-length attention kernels are slow with many short ones.
         lengths += [self._context - used] * (used < self._context)
         return samples.framed(packed.encoded(ids, learned, lengths))
 
 
 def _teaches(document: Document) -> bool:
+    """Return whether any token after a document's first counts toward the loss."""
     return bool((document[1:] >= 0).any())
 
 
 class TextPacker(DocumentPacker):
-    """Each text is followed by the end token, and all of it is learned.
+    """Packs plain texts as documents, each followed by the end token and with no tokens masked.
 
     Raises:
         InvalidDataset: the tokenizer cannot be loaded, or has no such end token.
@@ -176,4 +184,4 @@ class TextPacker(DocumentPacker):
         return Source(number, [packing.text_of(sample, self._field)])
 
     def documents(self, source: Source, encodings: Sequence[Any]) -> list[Document]:
-        return [np.array([*one.ids, self._end], np.int32) for one in encodings]
+        return [np.array([*encoding.ids, self._end], np.int32) for encoding in encodings]

@@ -1,4 +1,4 @@
-"""``index``: each rank lists the files, and scans those of its lots that the previous version does not have as they are."""
+"""The ``index`` task: each rank lists the files, and scans the new or changed ones in its lots."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ from distroml.runtime.datasets.tasks.lots import cut_for_reading
 from distroml.runtime.datasets.tasks.rank import Rank, Reached
 
 NAME_CHARACTERS = 16
-"""Of a plan's digest, in the names of files."""
+"""The length of the plan digest's prefix in the names of result files."""
 
 
 def index(rank: Rank, store: DataStore, parsing: Parsing, scans: bytes = b"") -> None:
-    """Leave the plan, and a part of the index for each lot. Whether all ranks had the same plan is seen at the end.
+    """Index this rank's lots, writing the plan and one partial index per lot as result files.
+
+    Whether all ranks had the same plan is checked when the task is finished.
 
     Args:
-        scans: those that were kept with the previous version.
+        scans: the file scans stored with the previous version.
     """
     earlier = EarlierScans(scans, parsing)
     planned = _kept_plan(rank, store) or plan(store, parsing, earlier.is_unchanged)
@@ -42,11 +44,11 @@ def index(rank: Rank, store: DataStore, parsing: Parsing, scans: bytes = b"") ->
     comparison, done = Comparison(planned.format, planned.settings), set[int]()
 
     def scanned(number: int, reached: Reached) -> Lot:
-        found, tally = _found(store, planned, lots[number], parsing, earlier, reached)
-        part = part_of(found)
+        results, tally = _found(store, planned, lots[number], parsing, earlier, reached)
+        part = part_of(results)
         comparison.add(part.remarks.schemas, has_all_before=len(done) == number)
         done.add(number)
-        rank.leave(f"{name}-{number:04}{reuse.SCANS_SUFFIX}", earlier.section(planned, found))
+        rank.leave(f"{name}-{number:04}{reuse.SCANS_SUFFIX}", earlier.section(planned, results))
         return Lot(number=number, count=len(lots), parts=(encode_part(part),), tally=tally)
 
     sizes = [sum(file.size_bytes for file in lot) for lot in lots]
@@ -61,18 +63,18 @@ def _found(
     earlier: EarlierScans,
     reached: Reached,
 ) -> tuple[list[tuple[Listed, Scanned]], dict[str, int]]:
-    """What is in each file, and a tally of how that is known."""
+    """Scan files or reuse their cached scans. Return the results and a tally of what was reused or read, and why."""
     known, tally = earlier.of(planned, files), Counter[str]()
-    found, unknown = dict[Listed, Scanned](), list[Listed]()
+    results, unknown = dict[Listed, Scanned](), list[Listed]()
     for file in files:
         if isinstance(before := known[file.name], Scanned):
-            found[file] = before
+            results[file] = before
             tally.update({reuse.REUSED: 1, reuse.REUSED_BYTES: file.size_bytes})
         else:
             unknown.append(file)
             tally.update({before: 1, reuse.READ_BYTES: file.size_bytes})
     reused_bytes = tally[reuse.REUSED_BYTES]
-    found.update(
+    results.update(
         scan_each(
             store,
             planned,
@@ -81,18 +83,18 @@ def _found(
             lambda _, size_bytes: reached(reused_bytes + size_bytes),
         )
     )
-    return [(file, found[file]) for file in files], dict(tally)
+    return [(file, results[file]) for file in files], dict(tally)
 
 
 def _kept_plan(rank: Rank, store: DataStore) -> Plan | None:
-    """After a restart the first listing still counts, so a file that has come since does not void what is done.
+    """Load the plan written before a restart, if any, so that files added since do not invalidate finished work.
 
-    The stamps are those of now: the plan may be from another node, with its own copy of a directory.
+    File stamps are refreshed, because the plan may come from another node with its own copy of a directory.
     """
-    kept = min(rank.results.glob(f"*{PLAN_SUFFIX}"), default=None)
-    if kept is None:
+    path = min(rank.results.glob(f"*{PLAN_SUFFIX}"), default=None)
+    if path is None:
         return None
-    planned = msgspec.msgpack.decode(kept.read_bytes(), type=Plan)
+    planned = msgspec.msgpack.decode(path.read_bytes(), type=Plan)
     stamped = {(file.name, file.size_bytes): file for file in store.list()}
     files = [stamped.get((file.name, file.size_bytes), file) for file in planned.files]
     return msgspec.structs.replace(planned, files=files)

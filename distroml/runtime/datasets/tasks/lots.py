@@ -1,4 +1,4 @@
-"""How work is cut into lots, and which rank takes which. Pure."""
+"""Divides a task into lots, its units of work and recovery, and assigns them to ranks."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 MAX_LOTS = 4096
-"""Each leaves a file in the job's working directory."""
+"""The maximum number of lots, since each writes a file to the job's working directory."""
 SPREAD_LOTS = 256
-"""Even little work is cut into about so many, so that all ranks have some."""
+"""The target number of lots for a small task, so that every rank gets some."""
 MAX_LOT_BYTES = 256 * 2**20
-"""What a failure costs a rank, while there are not too many lots and no file is larger."""
+"""The lot size that bounds the work a rank loses in a failure, unless ``MAX_LOTS`` or a large file forces more."""
 MIN_LOT_BYTES = 2**20
 REQUEST_BYTES = 64 * 1024
-"""Reading anything at all takes about as long as reading so much."""
+"""The fixed cost of a read request, expressed in bytes."""
 
 
 def cut(sizes: ArrayLike, lot_bytes: int) -> list[range]:
-    """Runs of consecutive items of about ``lot_bytes`` each, or more where there would be over ``MAX_LOTS``."""
+    """Split items into consecutive ranges of about ``lot_bytes`` each, or larger to stay within ``MAX_LOTS``."""
     weights = np.asarray(sizes, np.int64)
     if not len(weights):
         return []
@@ -32,21 +32,22 @@ def cut(sizes: ArrayLike, lot_bytes: int) -> list[range]:
 
 
 def cut_for_reading(sizes: ArrayLike) -> list[range]:
-    """Lots for work whose outcome does not depend on them."""
+    """Split files into lots sized for load balancing, for tasks whose result does not depend on the lots."""
     weights = np.asarray(sizes, np.int64) + REQUEST_BYTES
     return cut(weights, min(MAX_LOT_BYTES, max(MIN_LOT_BYTES, int(weights.sum()) // SPREAD_LOTS)))
 
 
 def dealt(sizes: Sequence[int], rank: int, world_size: int) -> list[int]:
-    """The lots of one rank. The largest are dealt first, each to the rank that has least.
+    """Return the lots of ``rank``, assigning the largest lots first, each to the least loaded rank.
 
-    Finished lots are dealt too: ranks on one node share a directory, and would not agree on which those are.
+    Finished lots are assigned too, because ranks on one node share a directory and could disagree on which are
+    finished.
     """
-    loads = [(0, one) for one in range(world_size)]
-    own = []
-    for number in sorted(range(len(sizes)), key=lambda one: -sizes[one]):
+    loads = [(0, worker) for worker in range(world_size)]
+    assigned = []
+    for number in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
         load, taker = loads[0]
         heapq.heapreplace(loads, (load + sizes[number] + 1, taker))
         if taker == rank:
-            own.append(number)
-    return sorted(own)
+            assigned.append(number)
+    return sorted(assigned)

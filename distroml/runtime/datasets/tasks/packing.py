@@ -1,4 +1,4 @@
-"""From samples to the bytes of files: JSON Lines, records, or documents as one stream of tokens. The same samples give the same bytes."""
+"""Serializes samples deterministically as JSON Lines, binary records, or a continuous token stream."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ from distroml.runtime.datasets.indexing.planning import Plan, plan
 from distroml.runtime.datasets.stores.interface import DataStore
 
 FILE_BYTES = 64 * 2**20
-"""A file ends with the sample that reaches this size."""
+"""The target size of an output file, which ends with the sample that reaches it."""
 BATCH_CHARACTERS = 2**20
-"""Of text that is tokenized at a time, on all CPUs."""
+"""The number of characters tokenized per batch, in parallel on all CPUs."""
 END_TOKENS: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
 
 _JSON_TYPES: Final = frozenset({"string", "int64", "float64", "bool", "null"})
 _KEPT: Final = ("classes", "vocabulary", "context", "eos")
-"""The settings that say what samples mean."""
+"""The settings that are copied from the source dataset because they define what its samples mean."""
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
 _Sized = TypeVar("_Sized", bound=Sized)
 
 
 class Unfit(Exception):
-    """A sample cannot be written; the rest of a sentence that begins with it.
+    """Raised when a sample cannot be written. The message is a clause to follow the sample's name.
 
     Args:
-        number: its id, where later samples may have been read.
+        number: the sample's id, needed if later samples may have been read already.
     """
 
     def __init__(self, why: str, number: int | None = None) -> None:
@@ -48,18 +48,23 @@ class Unfit(Exception):
 
 
 class Packer(ABC):
+    """Converts samples into the output files of ``prepare``."""
+
     suffix: str
     parsing: Parsing
-    """How its files are read."""
+    """The options for reading the output files."""
     beside: dict[str, bytes]
-    """Files that describe them."""
+    """The sidecar files that describe the output, by name."""
 
     def read(self, rows: Rows, row: int) -> Sample:
         return rows[row]
 
     @abstractmethod
     def taken(self, sample: Sample, number: int) -> Any:
-        """What is written of a sample that was made of the one that was read last, with this id. Raises ``Unfit``."""
+        """Convert a sample to the item that ``files`` consumes, or raise ``Unfit``.
+
+        The sample must derive from the most recent ``read``, whose source id is ``number``.
+        """
 
     @abstractmethod
     def files(self, taken: Iterable[Any], tally: Counter[str]) -> Iterator[bytes]: ...
@@ -69,26 +74,29 @@ class Packer(ABC):
 
 
 def fits_lines(source: Summary) -> bool:
-    """Whether JSON Lines give the samples of a dataset back as they are."""
+    """Return whether a dataset's samples survive a round trip through JSON Lines unchanged."""
     if source.settings.get("query", {}).get("casts"):
         return False
     if source.format in ("jsonl", "text"):
         return True
     return all(
-        (source.format == "csv" or one.type in _JSON_TYPES) and not (one.classes or one.is_index)
-        for one in source.fields
+        (source.format == "csv" or field.type in _JSON_TYPES)
+        and not (field.classes or field.is_index)
+        for field in source.fields
     )
 
 
 def has_files(sample: Sample) -> bool:
-    """Whether it has bytes, or what looks like an image."""
+    """Return whether a sample contains bytes or a multi-dimensional array, such as an image."""
     shapes = (getattr(value, "shape", ()) for value in sample.values())
     return _has_bytes(sample) or any(len(shape) > 1 for shape in shapes)
 
 
 class RecordPacker(Packer):
-    """Args:
-    is_unchanged: there is no transform, so the samples keep the fields of ``source``.
+    """Writes samples as MessagePack records, preserving arrays, bytes and encoded images.
+
+    Args:
+        is_unchanged: whether there is no transform, so that the samples keep the fields of ``source``.
     """
 
     suffix = ".samples"
@@ -117,7 +125,7 @@ class RecordPacker(Packer):
             raise Unfit(f"cannot be written: {error}") from None
 
     def files(self, taken: Iterable[bytes], tally: Counter[str]) -> Iterator[bytes]:
-        return (b"".join([samples.MAGIC, *some]) for some in batches(taken, self._file_bytes))
+        return (b"".join([samples.MAGIC, *batch]) for batch in batches(taken, self._file_bytes))
 
     def planned(self, store: DataStore) -> Plan:
         return Plan(format=PREPARED, files=list(store.list()), settings=self._settings)
@@ -126,13 +134,15 @@ class RecordPacker(Packer):
         file = next((file for pixels, file in self._images if pixels is value), None)
         if file is None or self._is_unchanged:
             return file
-        # A transform may have painted on it.
+        # A transform may have modified the pixels in place.
         return file if np.array_equal(value, self._taking.run(pictures.pixels_of, file)) else None
 
 
 class LinePacker(Packer):
-    """Args:
-    is_unchanged: there is no transform, so NaN and the like are written as they were read.
+    """Writes samples as JSON Lines.
+
+    Args:
+        is_unchanged: whether there is no transform, so that values such as NaN are written as they were read.
     """
 
     suffix = ".jsonl"
@@ -169,7 +179,7 @@ class LinePacker(Packer):
 
 
 class TokenPacker(Packer):
-    """Each document is followed by the end token; nothing else is added.
+    """Writes documents as one continuous token stream, adding only the end token after each.
 
     Raises:
         InvalidDataset: the tokenizer cannot be loaded, or has no such end token.
@@ -258,7 +268,7 @@ def batches(items: Iterable[_Sized], size: int) -> Iterator[list[_Sized]]:
 
 
 def _has_bytes(value: Any) -> bool:
-    """At any depth. The encoder would write them as base64, and they would be read as text."""
+    """Return whether a value contains bytes at any depth, which JSON would turn into a base64 string."""
     waiting = [value]
     while waiting:
         value = waiting.pop()
@@ -271,7 +281,7 @@ def _has_bytes(value: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    """Arrays, tensors and their numbers."""
+    """Convert an array, tensor or numpy scalar to Python values for the JSON encoder."""
     if not hasattr(value, "tolist"):
         raise TypeError(f"it has a value of type {type(value).__name__}")
     return value.tolist()

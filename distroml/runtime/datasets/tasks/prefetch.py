@@ -1,4 +1,4 @@
-"""Reading from a store that may be slow or unavailable. The worker is notified of each wait, so that none is taken for a hang."""
+"""Retries and read-ahead for slow stores. Waits are reported to the worker so that they do not count as hangs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 class RetryingStore:
-    """A store whose calls wait while it is unavailable."""
+    """A store wrapper that retries calls while the store is unavailable."""
 
     def __init__(self, store: DataStore) -> None:
         self._store, self.url = store, store.url
@@ -40,18 +40,18 @@ class RetryingStore:
 
 
 def ahead(fetch: Callable[[Span], _T], spans: Iterable[Span]) -> Iterator[_T]:
-    """``map``, with the next spans already in flight."""
-    under_way: deque[tuple[int, Future[_T]]] = deque()
+    """Yield ``fetch(span)`` for each span in order, prefetching later spans in threads."""
+    in_flight: deque[tuple[int, Future[_T]]] = deque()
     threads = ThreadPoolExecutor(AHEAD_SPANS, "ahead")
     try:
         for span in spans:
-            while under_way and (
-                len(under_way) >= AHEAD_SPANS
-                or span.length + sum(length for length, _ in under_way) > AHEAD_BYTES
+            while in_flight and (
+                len(in_flight) >= AHEAD_SPANS
+                or span.length + sum(length for length, _ in in_flight) > AHEAD_BYTES
             ):
-                yield under_way.popleft()[1].result()
-            under_way.append((span.length, threads.submit(fetch, span)))
-        while under_way:
-            yield under_way.popleft()[1].result()
+                yield in_flight.popleft()[1].result()
+            in_flight.append((span.length, threads.submit(fetch, span)))
+        while in_flight:
+            yield in_flight.popleft()[1].result()
     finally:
         threads.shutdown(wait=False, cancel_futures=True)

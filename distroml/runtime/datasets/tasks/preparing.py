@@ -1,7 +1,7 @@
-"""``prepare``: each lot of the source's chunks becomes files, which are indexed as they are written.
+"""The ``prepare`` task: converts each lot of source chunks into new files, and indexes them as they are written.
 
-The lots and the names of their files follow from the source and the order alone, so any number of ranks, and any number of
-attempts, write the same bytes. The new version has the files that finished lots name, whatever else lies beside them.
+Lots and file names depend only on the source and the task's options, so any number of ranks or attempts writes the same
+bytes. The new version consists of the files listed by finished lots, regardless of other files at the location.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from distroml.runtime.datasets.tasks.rank import Rank, Reached
 from distroml.runtime.datasets.tasks.transforming import Expand, expander
 
 MARK: Final = ".prepared"
-"""A file with the key of the preparation that a place belongs to."""
+"""The marker file that holds the key of the preparation which owns an output location."""
 MAX_PROBED = 1000
-"""Samples that are tried to see what a transform makes of images and bytes."""
+"""The maximum number of samples probed to see whether a transform outputs images or bytes."""
 
 
 def prepare(rank: Rank, order: Order, target: DataStore, source: Index, supply: Supply) -> None:
-    """Write this rank's files, and leave a part of the index for each. The job's code is beside ``rank.results``."""
+    """Write this rank's output files and a partial index for each. User code is in the parent of ``rank.results``."""
     how, code = order.preparation, rank.results.parent
     assert how is not None
     assert order.source is not None
@@ -103,20 +103,22 @@ def _token_packer(code: Path, how: Preparation, source: Index) -> Packer:
 
 
 def _probed(source: Index, supply: Supply, expand: Expand) -> tuple[int, bool]:
-    """What a transform makes of a dataset with images or bytes. Alike on all ranks.
+    """Run the transform on the first samples of a dataset with images or bytes, to choose the output format.
+
+    The result is the same on all ranks.
 
     Returns:
-        How many samples it was seen to drop at the beginning, and whether the first that it makes has images or bytes too.
+        The number of leading samples that the transform dropped, and whether its output may contain images or bytes.
     """
     kinds = ("image", "audio", "bytes")
-    if not any(kind in one.type for one in source.summary.fields for kind in kinds):
+    if not any(kind in field.type for field in source.summary.fields for kind in kinds):
         return 0, False
     first = _samples(source, supply, range(len(source.chunks)), lambda _: None, operator.getitem)
     dropped = 0
     with contextlib.suppress(Unfit):  # the lot that has this sample reports it
         for number, sample in islice(first, MAX_PROBED):
-            if made := expand(sample, number):
-                return dropped, any(map(has_files, made))
+            if outputs := expand(sample, number):
+                return dropped, any(map(has_files, outputs))
             dropped += 1
     return dropped, True
 
@@ -126,7 +128,10 @@ def _skipping(dropped: int, expand: Expand) -> Expand:
 
 
 def _claim(target: DataStore, key: str) -> None:
-    """Never replace the files of anything else. The mark is read last, since another rank may write it meanwhile."""
+    """Mark the output location as this preparation's, or raise ``InvalidDataset`` if it holds other files.
+
+    The marker is read after the listing, since another rank may write it in between.
+    """
     mark, other = f"{key}\n".encode(), None
     with contextlib.suppress(InvalidDataset):  # there is no such directory yet
         other = next(target.list(), None)
@@ -152,7 +157,7 @@ def _samples(
     reached: Reached,
     read: Callable[[Rows, int], Sample],
 ) -> Iterator[tuple[int, Sample]]:
-    """Each with its id."""
+    """Yield the id and contents of each sample in ``chunks``, reporting progress to ``reached``."""
 
     def fetch(span: Span) -> bytes:
         return with_retries(lambda: supply.fetch(span), what=repr(span.file))
@@ -181,10 +186,10 @@ def _files(
     def taken() -> Iterator[Any]:
         nonlocal number
         for number, sample in samples:
-            some = [packer.taken(one, number) for one in expand(sample, number)]
+            items = [packer.taken(output, number) for output in expand(sample, number)]
             tally[READ] += 1
-            tally[DROPPED] += not some
-            yield from some
+            tally[DROPPED] += not items
+            yield from items
 
     try:
         yield from packer.files(taken(), tally)
@@ -195,7 +200,7 @@ def _files(
 
 
 class _InMemory:
-    """Files that are about to be written, as a store."""
+    """An in-memory store, used to index files before they are written."""
 
     def __init__(self, files: dict[str, bytes], url: str) -> None:
         self.files, self.url = files, url

@@ -1,4 +1,4 @@
-"""One rank of a dataset job: it does those of its lots that have left no file yet, and reports its progress."""
+"""One rank of a dataset job, which processes its unfinished lots and reports progress."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from distroml.runtime.datasets.tasks.lots import dealt
 REPORT_INTERVAL_S = 0.5
 
 Reached = Callable[[int], None]
-"""Is called with how many bytes of a lot are done."""
+"""A progress callback that receives the number of bytes completed in the current lot."""
 
 
 class Rank:
-    """Its step is the number of bytes of its lots that are done.
+    """Processes one rank's lots, and reports the bytes completed as its step.
 
     Args:
-        results: the directory for what it leaves.
+        results: the directory for result files.
     """
 
     def __init__(self, number: int, world_size: int, results: Path) -> None:
@@ -36,26 +36,31 @@ class Rank:
     def work(
         self, sizes: Sequence[int], files: int, do: Callable[[int, Reached], Lot], of: str = "lot"
     ) -> None:
-        """Do this rank's share of lots of these sizes.
+        """Call ``do`` for each of this rank's lots that has no result file yet, and write its result.
 
         Args:
-            of: names the files of these lots.
+            sizes: the size in bytes of every lot of the task.
+            of: the prefix of the result files' names.
         """
-        own = dealt(sizes, self.number, self.world_size)
-        names = {number: f"{of}-{number:04}{LOT_SUFFIX}" for number in own}
-        left = [number for number in own if not (self.results / names[number]).exists()]
-        self._finished_bytes = sum(sizes[one] for one in own) - sum(sizes[one] for one in left)
+        assigned = dealt(sizes, self.number, self.world_size)
+        names = {number: f"{of}-{number:04}{LOT_SUFFIX}" for number in assigned}
+        remaining = [number for number in assigned if not (self.results / names[number]).exists()]
+        self._finished_bytes = sum(sizes[lot] for lot in assigned) - sum(
+            sizes[lot] for lot in remaining
+        )
         self._totals = {TOTAL_BYTES: sum(sizes), TOTAL_FILES: files}
-        print(f"Lots: {len(sizes)} in all, {len(own)} here, {len(own) - len(left)} of these done.")
+        print(
+            f"Lots: {len(sizes)} in all, {len(assigned)} here, {len(assigned) - len(remaining)} of these done."
+        )
         self._reached(0)
-        for number in left:
+        for number in remaining:
             self.leave(names[number], msgspec.msgpack.encode(do(number, self._reached)))
             self._finished_bytes += sizes[number]
             self._reached(0)
         distroml.log(self._totals, step=self._finished_bytes)
 
     def leave(self, name: str, data: bytes) -> None:
-        """Write a file that is kept whole or not at all."""
+        """Write a result file atomically."""
         with replacing(self.results / name, self.results / f"{name}.{self.number}.tmp") as draft:
             draft.write_bytes(data)
 

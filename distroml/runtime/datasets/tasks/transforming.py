@@ -1,4 +1,4 @@
-"""The user's function in ``prepare``: unlike a transform in a job, it may make none or several samples of one."""
+"""Loads the user's transform for ``prepare``, which, unlike a job's, may return no sample or several."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from distroml.runtime.datasets.reading.transforms import Transforms
 from distroml.runtime.datasets.tasks.packing import Unfit
 
 Expand = Callable[[Sample, int], list[Sample]]
-"""Of a sample and its id. Raises ``Unfit``."""
+"""A function from a sample and its id to the output samples. It may raise ``Unfit``."""
 _TRANSIENT_ERRORS = (MemoryError, ConnectionError, TimeoutError)
-"""After these the job starts again; after any other it would only fail again."""
+"""The errors after which the job restarts. Any other error would only recur."""
 
 
 def expander(name: str | None, code: Path) -> Expand:
-    """The transform ``module:function``. It sees seed 0 and epoch 0, and the global generators are seeded for each sample.
+    """Load the transform ``module:function`` as an ``Expand`` function, or return the identity for None.
+
+    The transform receives seed 0 and epoch 0, and the global random generators are seeded for each sample.
 
     Raises:
-        InvalidDataset: it cannot be imported or called.
+        InvalidDataset: the transform cannot be imported or called.
     """
     if name is None:
         return lambda sample, _: [sample]
@@ -34,9 +36,11 @@ def expander(name: str | None, code: Path) -> Expand:
     @functools.wraps(function)
     def several(*arguments: Any) -> list[Sample]:
         try:
-            made = function(*arguments)
-            is_several = isinstance(made, Iterable) and not isinstance(made, Mapping | str | bytes)
-            found = list(made) if is_several else [] if made is None else [made]
+            result = function(*arguments)
+            is_several = isinstance(result, Iterable) and not isinstance(
+                result, Mapping | str | bytes
+            )
+            outputs = list(result) if is_several else [] if result is None else [result]
         except _TRANSIENT_ERRORS:
             raise
         except Exception as error:
@@ -44,18 +48,18 @@ def expander(name: str | None, code: Path) -> Expand:
             raise Unfit(
                 f"made the transform {name} raise {type(error).__name__}: {error}. The job's log has the traceback"
             ) from None
-        return [_checked(one, name) for one in found]
+        return [_checked(output, name) for output in outputs]
 
     transforms = Transforms([several])
     return lambda sample, number: transforms.apply([sample], 0, [0], [number])[0]
 
 
-def _checked(made: object, name: str) -> Sample:
-    if not isinstance(made, Mapping):
+def _checked(output: object, name: str) -> Sample:
+    if not isinstance(output, Mapping):
         raise Unfit(
-            f"became {type(made).__name__} in the transform {name}. It must return a dict, several dicts, or None"
+            f"became {type(output).__name__} in the transform {name}. It must return a dict, several dicts, or None"
         )
-    return dict(made)
+    return dict(output)
 
 
 def _load(name: str, code: Path) -> Callable[..., Any]:
@@ -75,5 +79,5 @@ def _load(name: str, code: Path) -> Callable[..., Any]:
         raise InvalidDataset(
             f"The transform {name} is not a function; name one that takes a sample."
         )
-    found: Callable[..., Any] = function
-    return found
+    transform: Callable[..., Any] = function
+    return transform

@@ -1,4 +1,4 @@
-"""``verify``: every chunk is read from the store again, and compared with its hash in the index."""
+"""The ``verify`` task: reads every chunk from the store again and compares it with its hash in the index."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from distroml.runtime.datasets.tasks.rank import Rank, Reached
 
 
 def verify(rank: Rank, store: DataStore, index: Index) -> None:
-    """Leave which files differ. The log names each of them."""
+    """Verify this rank's lots, and record and log the files that are missing, replaced or new."""
     present = {file.name: file.size_bytes for file in store.list()}
     lots = cut_for_reading(index.files["size_bytes"])
 
     def check(number: int, reached: Reached) -> Lot:
         names = [index.names[file] for file in lots[number]]
-        found = {
+        differences = {
             "missing": [name for name in names if name not in present],
             "replaced": _replaced(store, index, lots[number], present, reached),
             "new": _new(index, present) if number == 0 else [],
         }
         for span in metadata.sources_of(index) if number == 0 else ():
             if span.file not in present:
-                found["missing"].append(span.file)
+                differences["missing"].append(span.file)
             elif not _is_same(DirectSupply(store), span):
-                found["replaced"].append(span.file)
-        for what, files in found.items():
+                differences["replaced"].append(span.file)
+        for what, files in differences.items():
             for name in files:
                 print(f"{what}: {name!r}")
-        return Lot(number=number, count=len(lots), files=found)
+        return Lot(number=number, count=len(lots), files=differences)
 
     sizes = [int(index.files["size_bytes"][lot.start : lot.stop].sum()) for lot in lots]
     rank.work(sizes, len(index.names), check)
@@ -48,12 +48,12 @@ def _replaced(
     store: DataStore, index: Index, files: range, present: Mapping[str, int], reached: Reached
 ) -> list[str]:
     supply, sizes = DirectSupply(store), index.files["size_bytes"]
-    there = [file for file in files if index.names[file] in present]
-    replaced = {file for file in there if present[index.names[file]] != sizes[file]}
+    existing = [file for file in files if index.names[file] in present]
+    replaced = {file for file in existing if present[index.names[file]] != sizes[file]}
     names, done_bytes = {index.names[file] for file in replaced}, 0
 
-    spans = (span for file in there if file not in replaced for span in _spans(index, file))
-    for span, is_same in ahead(lambda one: (one, _is_same(supply, one)), spans):
+    spans = (span for file in existing if file not in replaced for span in _spans(index, file))
+    for span, is_same in ahead(lambda span: (span, _is_same(supply, span)), spans):
         if not is_same:
             names.add(span.file)
         reached(done_bytes := done_bytes + span.length)
@@ -69,14 +69,14 @@ def _is_same(supply: DirectSupply, span: Span) -> bool:
 
 
 def _spans(index: Index, file: int) -> Iterator[Span]:
-    first, end = (bisect_left(index.chunks["file"], one) for one in (file, file + 1))
+    first, end = (bisect_left(index.chunks["file"], number) for number in (file, file + 1))
     yield from map(index.span, range(first, end))
     if shared := index.shared_span(file):
         yield shared
 
 
 def _new(index: Index, present: Mapping[str, int]) -> list[str]:
-    """Files that are named like the dataset's own; not a README, nor what describes the others."""
+    """Return the files that are not in the index but have the same suffix as a file that is."""
     kinds = {_kind(name) for name in index.names}
     return sorted(name for name in present.keys() - set(index.names) if _kind(name) in kinds)
 

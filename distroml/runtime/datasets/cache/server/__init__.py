@@ -1,1 +1,1 @@
-"""What a node keeps of datasets for its workers: the cache, the socket that serves it, and chunks from other nodes."""
+"""The node's dataset service: the chunk cache, the socket that serves it, and fetching from other nodes."""

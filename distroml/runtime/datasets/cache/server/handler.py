@@ -1,4 +1,4 @@
-"""Handles the requests of the processes of this node's jobs, each in the thread of its connection."""
+"""Handles dataset requests from the processes of this node's jobs, each in its connection's thread."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ from distroml.spec.store_urls import is_on_disk
 
 PAGE_FILES = 1000
 INDEX_BYTES_PER_CHUNK = 32
-"""About, as it is encoded."""
+"""The approximate size of one chunk's entry in an encoded index."""
 
 
 class RequestHandler:
-    """Args:
-    current: whether the state has all that was acknowledged before this node began.
-    propose: returns when this node has applied the command.
-    uids: of projects; None where workers run as the node's user.
+    """Authorizes and serves the requests that arrive on the dataset socket.
+
+    Args:
+        current: returns whether the state includes everything that was acknowledged before this node started.
+        propose: proposes a command and blocks until this node has applied it.
+        uids: the Unix user id of each project, or None if workers run as the node's user.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class RequestHandler:
                 yield from self._of_store(state, job, request, body)
 
     def _pinned(self, state: ClusterState, job: Job, reference: str) -> DatasetVersion:
-        """Nothing is read of a version before the log says that the job has it."""
+        """Resolve a reference and pin the version to the job in the Raft log, before the job reads any of it."""
         version = permissions.version_of(state, job, reference)
         if reference in job.opened or not levels.knows(state.level, OpenDataset):
             return version
@@ -98,20 +100,23 @@ class RequestHandler:
         return permissions.version_of(state, state.jobs.get(job.job_id, job), reference)
 
     def _pin_path(self, job: Job, files: wire.PinFiles, body: Body) -> None:
+        """Store the file listing that a job found at a path, and record the pin in the Raft log if it changed."""
         pin = job.path_pins.get(files.key)
         if pin is None and len(job.path_pins) >= MAX_PINS:
             raise InvalidDataset(f"A job pins at most {MAX_PINS} paths.")
         if body.size_bytes > wire.MAX_LISTING_BYTES:
             raise InvalidDataset(f"The list of its files exceeds {wire.MAX_LISTING_BYTES:,} bytes.")
-        found = PathPin(
+        new_pin = PathPin(
             digest=files.digest, tree="", generation=files.generation, opens=files.opens
         )
-        if updated_pin(pin, found) == pin:
+        if updated_pin(pin, new_pin) == pin:
             return
         with self._gate(job).admitting(body.size_bytes):
-            found = msgspec.structs.replace(found, tree=self._indexes.store_listing(body.take()))
+            new_pin = msgspec.structs.replace(
+                new_pin, tree=self._indexes.store_listing(body.take())
+            )
         try:
-            self._propose(PinPath(job_id=job.job_id, path_key=files.key, found=found))
+            self._propose(PinPath(job_id=job.job_id, path_key=files.key, found=new_pin))
         except DistroMLError as error:
             raise DataAway(error.detail) from None
 
@@ -132,6 +137,7 @@ class RequestHandler:
         request: wire.List | wire.Read | wire.Write,
         body: Body,
     ) -> Replies:
+        """Serve a dataset task's request to list, read or write files in its bucket."""
         writes = isinstance(request, wire.Write)
         store = self._sources.store(permissions.place_of(state, job, request.url, writes=writes))
         size_bytes = request.length if isinstance(request, wire.Read) else body.size_bytes
@@ -158,7 +164,8 @@ def _pin_state(state: ClusterState, job: Job, key: str) -> wire.PinState | None:
     if job.generation is None or not levels.knows(state.level, PinPath):
         return None
     pin, number = job.path_pins.get(key), job.generation.number
-    # Until its restart a script sees what it would under torchrun. An adapter's ranks and spares must always agree.
+    # Until it restarts, a script sees the current files, as under torchrun. An adapter's ranks and spares must always
+    # see the same files.
     applies = (
         pin is not None
         and not pin.is_inherited

@@ -1,7 +1,7 @@
-"""The keys under which nodes cache chunks, and ask each other for them. Pure.
+"""The keys under which nodes cache chunks and request them from each other. No I/O.
 
-An index is written by a job, so it can claim any hash. In a cluster with projects, a chunk's key therefore includes the URL
-that it was read from: a dataset gets from the caches only what its own location has held.
+An index is written by a job, so it can claim any hash. In a cluster with projects, a chunk's key therefore includes its
+source URL, so that a dataset gets only cached data that came from its own location.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _COMMIT = re.compile("@[0-9a-f]{40}")
 
 
 def scope_of(state: ClusterState, url: str) -> bytes:
-    """Name the datasets that share their chunks with the one at ``url``. Empty means all."""
+    """Return the cache namespace of the dataset at ``url``. The empty namespace is shared by all datasets."""
     if not state.projects:
         return b""
     # The commits of a repository have most of their files in common.
@@ -25,5 +25,5 @@ def scope_of(state: ClusterState, url: str) -> bytes:
 
 
 def key_of(digest: bytes, scope: bytes) -> bytes:
-    """Return the key of the chunk with this hash, which is as long as the hash."""
+    """Return the cache key of a chunk within ``scope``. The key has the same length as the hash."""
     return blake3(digest + scope).digest(len(digest)) if scope else digest

@@ -9,20 +9,22 @@ from contextlib import contextmanager
 from distroml.errors import DataAway
 
 MAX_BYTES = 512 * 1024**2
-"""A larger request goes alone."""
+"""The limit on one job's bytes in flight. A larger request runs alone."""
 LEAST_BYTES = MAX_BYTES // 128
-"""What a request counts for at least, which limits their number."""
+"""The minimum size charged for a request, which bounds the number of concurrent requests."""
 WAIT_S = 120.0
 
 
 class Gate:
+    """A semaphore, weighted by bytes, for the requests of one job."""
+
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._held_bytes = 0
 
     @contextmanager
     def admitting(self, size_bytes: int) -> Iterator[None]:
-        """Raises ``DataAway`` if the request is not admitted in time."""
+        """Reserve ``size_bytes`` for the ``with`` block. Raise ``DataAway`` if that takes longer than ``WAIT_S``."""
         size_bytes = min(MAX_BYTES, max(LEAST_BYTES, size_bytes))
         with self._changed:
             if not self._changed.wait_for(

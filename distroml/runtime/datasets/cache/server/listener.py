@@ -1,4 +1,4 @@
-"""The Unix socket at which the processes of jobs ask for datasets: frames in, frames out, nothing decided here.
+"""The Unix socket server for dataset requests. It handles only connections and framing.
 
 Each connection has a thread, so disks, stores and the copying of chunks stay out of the event loop that runs Raft.
 """
@@ -20,7 +20,7 @@ from distroml.runtime.datasets.cache import wire
 from distroml.runtime.datasets.cache.wire import Envelope, Reply
 
 MAX_CONNECTIONS = 1024
-"""Of one user. Further ones are closed, and their processes ask again."""
+"""The connection limit per Unix user. Excess connections are closed, and their clients retry."""
 IDLE_S = 30
 ACCEPT_PAUSE_S = 0.1
 MAX_DETAIL_BYTES = 4096
@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 class Body:
-    """The bytes that follow a request. They stay in the socket until the request is known to be allowed."""
+    """The payload of a request, left unread in the socket until the request is authorized."""
 
     def __init__(self, connection: socket.socket, size_bytes: int) -> None:
         self._connection, self.size_bytes = connection, size_bytes
@@ -48,8 +48,10 @@ Replies = Generator[tuple[Reply, bytes], None, None]
 
 
 class ChunkServer:
-    """Args:
-    handle: is called with a request, the sender's uid, and the body; blocks.
+    """A Unix socket server that serves each connection in its own thread.
+
+    Args:
+        handle: a blocking callback that takes a request, the sender's uid and the body, and yields the responses.
     """
 
     def __init__(
@@ -62,7 +64,7 @@ class ChunkServer:
         self._by_user: Counter[int] = Counter()
 
     def start(self) -> None:
-        """Raises ``OSError`` where the socket cannot be made."""
+        """Bind the socket and start accepting connections. Raise ``OSError`` if the socket cannot be created."""
         self.path.unlink(missing_ok=True)
         with contextlib.ExitStack() as stack:
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -74,12 +76,12 @@ class ChunkServer:
         threading.Thread(target=self._accept, args=(listener,), name="chunks", daemon=True).start()
 
     def stop(self) -> None:
-        """Wake all threads that wait for a socket; wait for none."""
+        """Shut down all sockets to wake their threads, without joining the threads."""
         self._stopped.set()
         with self._lock:
-            for one in self._open:
+            for sock in self._open:
                 with contextlib.suppress(OSError):
-                    one.shutdown(socket.SHUT_RDWR)
+                    sock.shutdown(socket.SHUT_RDWR)
         self.path.unlink(missing_ok=True)
 
     def _accept(self, listener: socket.socket) -> None:
@@ -96,8 +98,8 @@ class ChunkServer:
         with self._lock, contextlib.ExitStack() as stack:
             stack.enter_context(connection)
             if self._by_user[uid] < MAX_CONNECTIONS and not self._stopped.is_set():
-                given = (connection, uid)
-                threading.Thread(target=self._serve, args=given, name="chunks", daemon=True).start()
+                args = (connection, uid)
+                threading.Thread(target=self._serve, args=args, name="chunks", daemon=True).start()
                 self._open.add(connection)
                 self._by_user[uid] += 1
                 stack.pop_all()
@@ -126,8 +128,8 @@ class ChunkServer:
         except OSError:
             raise
         except DistroMLError as error:
-            may_pass = isinstance(error, FilesAway | Unavailable)
-            slug, detail = DataAway.slug if may_pass else error.slug, error.detail
+            is_transient = isinstance(error, FilesAway | Unavailable)
+            slug, detail = DataAway.slug if is_transient else error.slug, error.detail
         except Exception as error:
             _log.exception("datasets: a request of job %s failed", envelope.job_id)
             slug, detail = DistroMLError.slug, f"{type(error).__name__} in the node; see its log."

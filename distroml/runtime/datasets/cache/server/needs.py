@@ -1,4 +1,4 @@
-"""Which chunks the jobs on a node will read again, so that its cache drops others first."""
+"""Predicts which chunks the jobs on a node will read again, so that the cache evicts others first."""
 
 from __future__ import annotations
 
@@ -20,23 +20,24 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Index
 
 AT_ONCE = 8192
-"""Hashes that one call converts: the node's event loop does not run meanwhile."""
+"""The number of hashes converted per numpy call, during which the node's event loop cannot run."""
 UNKNOWN_WORKING_SET_PARTS = 16
-"""At least this part of the cache counts as the working set: a job may read datasets that it has not pinned."""
+"""The divisor of the cache limit that gives the minimum working set, since jobs may also read unpinned datasets."""
 
 
 class Share(NamedTuple):
-    """What one job does on a node."""
+    """The datasets and logical shards that one job reads on a node."""
 
     job_id: str
     pinned: tuple[PinnedDataset, ...]
     shards_here: tuple[int, ...]
     shards: int
     is_planned: bool
-    """It reads the chunks of these shards. Of other jobs only what they have read is known."""
+    """Whether the job reads exactly these shards' chunks. Otherwise only its past reads are known."""
 
 
 def shares_of(state: ClusterState, node: str) -> list[Share]:
+    """Return a ``Share`` for each active job that has ranks on ``node``."""
     shares = []
     for job in state.active_jobs():
         members = job.generation.members if job.generation else ()
@@ -51,7 +52,7 @@ def shares_of(state: ClusterState, node: str) -> list[Share]:
 
 
 def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> Iterator[bytes]:
-    """The hashes of all that a share reads of a dataset. The seed changes their order only."""
+    """Yield the hashes of all chunks of a dataset that a job reads on this node. The seed affects only their order."""
     from distroml.runtime.datasets.order.lanes import (
         LaneOrder,  # a node without slots may lack numpy
     )
@@ -61,16 +62,16 @@ def chunks_of(index: Index, pinned: PinnedDataset, share: Share) -> Iterator[byt
     for shard in share.shards_here:
         chunks = order.chunks_of_shard(shard, share.shards)
         for first in range(0, len(chunks), AT_ONCE):
-            some = chunks[first : first + AT_ONCE]
-            yield from index.chunks["hash"][some].tolist()
-            yield from index.files["shared_hash"][files[some]].tolist()
+            batch = chunks[first : first + AT_ONCE]
+            yield from index.chunks["hash"][batch].tolist()
+            yield from index.files["shared_hash"][files[batch]].tolist()
 
 
 class Needs:
-    """Keeps a cache informed.
+    """Keeps the cache's eviction priorities in line with the jobs that run on this node.
 
     Args:
-        index: blocks.
+        index: a blocking callback that returns the index of a dataset version.
     """
 
     def __init__(
@@ -87,10 +88,12 @@ class Needs:
         self._has_projects = False
 
     def refresh(self, *, anew: bool = False) -> None:
-        """Call it before a chunk is written; it blocks only when jobs have begun, ended or moved here.
+        """Update eviction priorities if jobs have started, finished or moved on this node.
+
+        Call this before writing a chunk. It blocks only if something changed.
 
         Args:
-            anew: the cache has found chunks on its disk.
+            anew: force an update, because the cache has discovered chunks on its disk.
         """
         with self._lock:
             state = self._state()
@@ -104,26 +107,26 @@ class Needs:
 
     def _update_cache(self, shares: list[Share]) -> None:
         planned = ByHash[None]()
-        others = set()
+        unplanned_jobs = set()
         for share in shares:
-            others.add(share.job_id)
-            with contextlib.suppress(DistroMLError):  # without an index, it is one of the others
+            unplanned_jobs.add(share.job_id)
+            with contextlib.suppress(DistroMLError):  # without an index, the job stays unplanned
                 if share.is_planned:
                     for digest in self._planned(share):
                         planned.part(digest)[digest] = None
-                    others.remove(share.job_id)
+                    unplanned_jobs.remove(share.job_id)
         working_set_bytes = sum(
-            cached_working_set_bytes(one.pinned, len(one.shards_here), one.shards) for one in shares
+            cached_working_set_bytes(job.pinned, len(job.shards_here), job.shards) for job in shares
         )
         self._cache.reconsider(
-            lambda digest, user: digest in planned or user in others,
+            lambda digest, user: digest in planned or user in unplanned_jobs,
             max(working_set_bytes, self._cache.budget_bytes // UNKNOWN_WORKING_SET_PARTS),
         )
-        planned.clear()  # or it would be freed in one call
+        planned.clear()  # freeing it all in one call would block other threads
 
     def _planned(self, share: Share) -> Iterator[bytes]:
-        for one in share.pinned:
-            if not is_on_disk(one.dataset.url):
-                scope = scope_of(self._state(), one.dataset.url)
-                for digest in chunks_of(self._index(one.dataset), one, share):
+        for pin in share.pinned:
+            if not is_on_disk(pin.dataset.url):
+                scope = scope_of(self._state(), pin.dataset.url)
+                for digest in chunks_of(self._index(pin.dataset), pin, share):
                     yield key_of(digest, scope)

@@ -1,4 +1,4 @@
-"""What a job may have from its node. Pure: all of it follows from the log, and nothing from what a process claims."""
+"""Authorization of a job's dataset requests, based on the replicated state and never on the caller's claims."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 def job_of(state: ClusterState, job_id: str, uid: int, uids: Mapping[str, int] | None) -> Job:
-    """The job for which a process of this user asks.
+    """Return the active job ``job_id``, or raise ``PermissionDenied`` if Unix user ``uid`` may not act for it.
 
     Args:
-        uids: by project; None where all workers run as the node's user, who alone can connect.
+        uids: the Unix user id of each project, or None if all workers run as the node's user, who alone can connect.
     """
     job = state.jobs.get(job_id)
     if job is None or job.terminal or (uids is not None and uids.get(job.project) != uid):
@@ -29,30 +29,38 @@ def job_of(state: ClusterState, job_id: str, uid: int, uids: Mapping[str, int] |
 
 
 def version_of(state: ClusterState, job: Job, reference: str) -> DatasetVersion:
-    """Raises ``NotFound`` for what the job's project does not have."""
-    own = [one.dataset for one in job.datasets]
+    """Resolve a dataset reference for a job. Raise ``NotFound`` if the job's project has no such version."""
+    own = [pin.dataset for pin in job.datasets]
     if (task := state.dataset_tasks.get(job.job_id)) and task.order.source:
         own.append(task.order.source)
     for version in own:
         if version.reference == reference:
             return version
-    meant = job.opened.get(reference, reference)
-    return resolve(state.datasets, job.project, meant, job.submit_index)
+    pinned_reference = job.opened.get(reference, reference)
+    return resolve(state.datasets, job.project, pinned_reference, job.submit_index)
 
 
 def indexed_version_of(state: ClusterState, job: Job, reference: str) -> DatasetVersion:
-    """The same, or one of its lineage: that may have been removed, and its index is kept."""
-    earlier = (one for versions in job.lineage for one in versions if one.reference == reference)
+    """Resolve a reference to a version whose index the job may read.
+
+    Unlike ``version_of``, this also finds removed versions in the job's lineage, whose indexes are retained.
+    """
+    earlier = (
+        version
+        for versions in job.lineage
+        for version in versions
+        if version.reference == reference
+    )
     try:
         return version_of(state, job, reference)
     except NotFound:
-        if (found := next(earlier, None)) is None:
+        if (ancestor := next(earlier, None)) is None:
             raise
-        return found
+        return ancestor
 
 
 def previous_of(state: ClusterState, job: Job) -> DatasetVersion:
-    """The version that a registration builds on. It may have been removed since, and its index is kept."""
+    """Return the version that a registration job builds on. Its index is retained even if the version was removed."""
     task = state.dataset_tasks.get(job.job_id)
     if task is None or task.order.previous is None:
         raise PermissionDenied(f"Job '{job.job_id}' builds on no version of a dataset.")
@@ -60,23 +68,23 @@ def previous_of(state: ClusterState, job: Job) -> DatasetVersion:
 
 
 def place_of(state: ClusterState, job: Job, url: str, *, writes: bool) -> StoreUrl:
-    """The place in a bucket that a job may open with the node's credentials."""
-    wanted, task = parse_data_url(url, "url"), state.dataset_tasks.get(job.job_id)
+    """Parse a bucket URL, raising ``PermissionDenied`` unless the job may access it with the node's credentials."""
+    location, task = parse_data_url(url, "url"), state.dataset_tasks.get(job.job_id)
     if (
         task is None
-        or wanted.scheme == "file"  # for those, the job has the rights of its own user
-        or not is_within(wanted, parse_data_url(task.order.url, "url"))
+        or location.scheme == "file"  # a job opens local files with its own user's permissions
+        or not is_within(location, parse_data_url(task.order.url, "url"))
         or (writes and task.order.kind != "prepare")
     ):
         raise PermissionDenied(
-            f"Job '{job.job_id}' may not {'write to' if writes else 'read'} {data_url(wanted)} through its node. "
+            f"Job '{job.job_id}' may not {'write to' if writes else 'read'} {data_url(location)} through its node. "
             "Register the files with 'distroml dataset add', and read the dataset."
         )
-    return wanted
+    return location
 
 
 def span_in(index: Index, file: str, offset: int, digest: bytes) -> Span:
-    """The chunk, or the shared part of a file, that the index has at this place and with this hash."""
+    """Look up the chunk or shared file section with this location and hash, or raise ``InvalidDataset``."""
     number = bisect_left(index.names, file)
     if index.names[number : number + 1] == [file]:
         shared = index.shared_span(number)

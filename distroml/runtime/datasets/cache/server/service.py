@@ -1,4 +1,4 @@
-"""All of this package on one node: builds its parts, starts and stops them."""
+"""Builds, starts and stops the components of a node's dataset service."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PROPOSE_TIMEOUT_S = 10.0
 
 
 class ChunkSettings(Struct, frozen=True, kw_only=True):
-    """What a node's settings say of datasets."""
+    """The node settings that the dataset service uses."""
 
     node: str
     data_dir: Path
@@ -48,26 +48,26 @@ class ChunkSettings(Struct, frozen=True, kw_only=True):
 
     @property
     def chunks_dir(self) -> Path:
-        """Nodes of one host may be given the same ``cache_dir``, and each has its own budget."""
+        """This node's own cache directory. Nodes on one host may share ``cache_dir``, but each has its own budget."""
         is_own = self.cache_dir == self.data_dir
         return self.cache_dir / ("chunks" if is_own else f"chunks-{self.node}")
 
 
 class Confined(Struct, frozen=True):
-    """What matters here of a node that keeps jobs apart."""
+    """The dataset service's settings on a node that isolates jobs from each other."""
 
     control_path: Path
-    """The agent's socket, whose directory sandboxes show."""
+    """The agent's socket, whose directory is visible inside sandboxes."""
     uids: dict[str, int]
-    """By project."""
+    """The Unix user id of each project."""
 
 
 class ChunkService:
-    """Gives the chunks of datasets to this node's jobs, to its API and to other nodes.
+    """Serves dataset chunks to this node's jobs, to its API and to other nodes.
 
     Args:
-        current: whether the state has all that was acknowledged before this node began.
-        confined: None where workers run as the node's user.
+        current: returns whether the state includes everything that was acknowledged before this node started.
+        confined: the isolation settings, or None if workers run as the node's user.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class ChunkService:
         )
 
     def start(self) -> None:
-        """Call it in the event loop. Raises ``OSError`` where the socket cannot be made."""
+        """Start serving; call this in the event loop. Raise ``OSError`` if the socket cannot be created."""
         self._loop.open()
         self.server.start()
         self.peers.start()
@@ -118,12 +118,15 @@ class ChunkService:
         await self.peers.stop()
 
     def supply(self, version: DatasetVersion) -> Supply:
-        """For the node's own reads, such as previews. Its ``fetch`` blocks, and must not be called in the event loop."""
+        """Return a chunk source for the node's own reads, such as previews.
+
+        Its ``fetch`` blocks, so it must not be called in the event loop.
+        """
         place = place_of(version.url)
         if place.scheme != "file":
             return _ForNode(self.sources, version.url)
-        kind = ConfinedStore if self._is_confined else LocalStore
-        return DirectSupply(kind(place.place, self._node))
+        store_type = ConfinedStore if self._is_confined else LocalStore
+        return DirectSupply(store_type(place.place, self._node))
 
     def _count(self) -> None:
         self.cache.count()

@@ -1,4 +1,4 @@
-"""A chunk of a bucket from wherever is nearest: this node's cache, another node's, the bucket."""
+"""Fetches a remote chunk from the nearest source: this node's cache, a peer's cache, or the bucket."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
 
 MAX_OPENED = 256
-"""Stores; they own no connections."""
+"""The maximum number of cached store objects. They own no connections, so they need no closing."""
 
 
 class Sources:
-    """Methods block, and may be called from many threads."""
+    """Reads chunks from the local cache, a peer or the bucket. Methods block and are thread-safe."""
 
     def __init__(
         self,
@@ -52,7 +52,10 @@ class Sources:
         return self._opened(data_url(place))
 
     def fetch(self, url: str, span: Span, user: str) -> bytes:
-        """As ``Supply.fetch``. A chunk that was fetched for another caller counts as served by the cache."""
+        """Return a verified chunk from the nearest source, raising the same errors as ``Supply.fetch``.
+
+        Concurrent requests for a chunk share one fetch, and all but the first count as cache hits.
+        """
         source, key = "cache", key_of(span.hash, scope_of(self._state(), url))
 
         def nearest() -> bytes:
@@ -61,7 +64,7 @@ class Sources:
                 data, source = self._fetch_uncached(url, span, key, user)
             return data
 
-        # By place too: what is wrong with one bucket is nothing to the readers of another.
+        # The key includes the URL so that an error in one bucket does not reach the readers of another.
         data = self._flights.share((url, span.hash), nearest)
         self._count(self.bytes_by_source, source, len(data))
         return data

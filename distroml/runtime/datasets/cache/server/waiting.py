@@ -1,4 +1,4 @@
-"""How the threads that serve chunks wait for what lives in the node's event loop."""
+"""Lets the threads that serve chunks make blocking calls into the node's event loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 
 
 class Indexes(Protocol):
-    """The indexes of this node."""
+    """Asynchronous access to the dataset indexes, file scans and file listings that a node stores."""
 
     async def index(self, version: DatasetVersion) -> Index: ...
     async def encoded(self, version: DatasetVersion) -> bytes: ...
@@ -32,7 +32,10 @@ class Indexes(Protocol):
 
 
 class NodeLoop:
-    """``open`` and ``close`` are called in the loop, ``run`` in other threads."""
+    """Runs coroutines in the node's event loop on behalf of other threads.
+
+    Call ``open`` and ``close`` in the loop, and ``run`` from other threads.
+    """
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -46,7 +49,7 @@ class NodeLoop:
         await cancel_all(self._calls)
 
     def run(self, work: Callable[[], Awaitable[_T]]) -> _T:
-        """Raises ``DataAway`` where the node is not running, or it takes too long."""
+        """Run ``work`` in the loop and return its result. Raise ``DataAway`` on timeout or if the node is not running."""
         loop = self._loop
         if loop is None:
             raise DataAway("The node is starting or stopping.")
@@ -69,16 +72,18 @@ class NodeLoop:
 
 
 class BlockingIndexes:
+    """A blocking wrapper around ``Indexes``, for use outside the event loop."""
+
     def __init__(self, indexes: Indexes, loop: NodeLoop) -> None:
         self._indexes, self._loop = indexes, loop
         self._known: WeakValueDictionary[str, Index] = WeakValueDictionary()
-        """As long as ``indexes`` keeps them, so that a chunk from the cache costs the loop nothing."""
+        """Weak references to loaded indexes, so that serving a cached chunk needs no call into the loop."""
 
     def index(self, version: DatasetVersion) -> Index:
-        if (known := self._known.get(version.index)) is None:
-            known = self._loop.run(partial(self._indexes.index, version))
-            self._known[version.index] = known
-        return known
+        if (index := self._known.get(version.index)) is None:
+            index = self._loop.run(partial(self._indexes.index, version))
+            self._known[version.index] = index
+        return index
 
     def encoded(self, version: DatasetVersion) -> bytes:
         return self._loop.run(partial(self._indexes.encoded, version))

@@ -1,4 +1,4 @@
-"""Joining the rows of metadata to the images or audio files that they name, as in Hugging Face's folders."""
+"""Joins metadata rows to the image or audio files that they name, as in Hugging Face's folder datasets."""
 
 from __future__ import annotations
 
@@ -35,11 +35,13 @@ _ELSEWHERE: Final = re.compile(r"/|[A-Za-z]:/|\w+://|\.\./")
 
 
 class Described(NamedTuple):
+    """The result of joining metadata tables to a folder's files."""
+
     selection: Selection | None = None
-    """None: there are no metadata, and the format selects."""
+    """The selected files, or None if there is no metadata and the format selects the files."""
     metadata: Metadata | None = None
     told_of: Sequence[str] = ()
-    """Files that are no samples, and that the warnings account for."""
+    """The files that are not samples and are already covered by ``warnings``."""
     warnings: Sequence[str] = ()
 
 
@@ -50,27 +52,29 @@ def described(
     listed: Sequence[Listed],
     parsing: Parsing,
 ) -> Described:
-    """The files among ``names`` that metadata name, with their rows.
+    """Read a folder's metadata tables, and select the files in ``names`` that their rows refer to.
 
     Raises:
-        InvalidDataset: the metadata cannot be read, or do not fit the files.
+        InvalidDataset: the metadata is unreadable or does not match the files.
     """
     if not isinstance(format, Folder):
         return Described()
     classes, level, loose = folders.classes_in(names, parsing)  # refuses mixed splits first
-    found = metadata_files.beside(names, listed, parsing)
-    files = [one for one in found if metadata_files.may_name_files(store, one, parsing)]
+    candidates = metadata_files.beside(names, listed, parsing)
+    files = [file for file in candidates if metadata_files.may_name_files(store, file, parsing)]
     metadata_files.check_options(files, format.name, parsing)
     tables = [Table(store, file, parsing, _own_fields(format)) for file in files]
-    tables = [one for one in tables if one.scanned.cuts and _key_in(one.scanned.fields, format)]
-    told_of = [file.name for file in found]
+    tables = [
+        table for table in tables if table.scanned.cuts and _key_in(table.scanned.fields, format)
+    ]
+    reported = [file.name for file in candidates]
     warnings = []
-    if unread := sorted(set(told_of) - {one.name for one in tables}):
+    if unread := sorted(set(reported) - {table.name for table in tables}):
         warnings.append(
             f"Not read as metadata, for want of rows with a {FILE_NAME}: {first_of(unread, _MOST_NAMED)}."
         )
     if not tables:
-        return Described(told_of=told_of, warnings=warnings)
+        return Described(told_of=reported, warnings=warnings)
     join = _Join(format, names, listed, parsing)
     rows = join.metadata(tables)
     if without := sorted(set(names).difference(rows.names)):
@@ -84,24 +88,26 @@ def described(
         classes = []
     settings = folders.with_metadata(classes, level if classes else 0) | format.settings_of(parsing)
     selection = Selection(rows.names, settings)
-    return Described(selection, rows, [*told_of, *without], [*join.warnings, *warnings])
+    return Described(selection, rows, [*reported, *without], [*join.warnings, *warnings])
 
 
 def _own_fields(format: Folder) -> set[str]:
-    return {one.name for one in format.fields_of({})}
+    return {field.name for field in format.fields_of({})}
 
 
 def _key_in(fields: Iterable[Field], format: Folder) -> str:
-    """The column that names the files; empty if none does."""
+    """Return the name of the column that holds file names, or an empty string if there is none."""
     names = [
-        one.name for one in fields if one.name == FILE_NAME or one.name.endswith(f"_{FILE_NAME}")
+        field.name
+        for field in fields
+        if field.name == FILE_NAME or field.name.endswith(f"_{FILE_NAME}")
     ]
-    usual = [one for one in (FILE_NAME, f"{format.field}_{FILE_NAME}") if one in names]
+    usual = [name for name in (FILE_NAME, f"{format.field}_{FILE_NAME}") if name in names]
     return next(iter(usual or names), "")
 
 
 def _why_no_classes(classes: list[str], loose: str, fields: Iterable[Field]) -> str:
-    if any(one.name == LABEL for one in fields):
+    if any(field.name == LABEL for field in fields):
         return f"the metadata have a column {LABEL!r}"
     if loose:
         return f"{loose} is in none of them"
@@ -114,7 +120,7 @@ class _Join:
     ) -> None:
         self._format, self._names, self._parsing = format, names, parsing
         self._numbers = dict.fromkeys((file.name for file in listed), -1)
-        """The place of each file among ``names``; -1 for those that were not chosen."""
+        """The position of each listed file in ``names``, or -1 if it was not selected."""
         self._numbers.update((name, number) for number, name in enumerate(names))
         self._rows, self._ends, self._owners = bytearray(), array("q", [0]), array("q")
         self._broken = Scanned()
@@ -123,14 +129,16 @@ class _Join:
     def metadata(self, tables: Sequence[Table]) -> Metadata:
         fields, settings = metadata_files.settled(tables)
         key = _key_in(fields, self._format)
-        columns = [one.name for one in fields if one.name != key]
+        columns = [field.name for field in fields if field.name != key]
         for table in tables:
             self._broken.skipped += table.scanned.skipped
             self._broken.findings += table.scanned.findings
             self._add(table, table.rows(fields, settings), key, columns)
-        sources = first_of([one.name for one in tables], _MOST_NAMED)
+        sources = first_of([table.name for table in tables], _MOST_NAMED)
         if not self._owners:
-            why = "".join(f" (row {one.line}: {one.reason})" for one in self._broken.findings[:1])
+            why = "".join(
+                f" (row {finding.line}: {finding.reason})" for finding in self._broken.findings[:1]
+            )
             raise InvalidDataset(
                 f"No row of {sources} names one of the files, such as {self._names[0]!r}{why}. Correct {key}, or leave "
                 "the metadata out with --exclude."
@@ -139,8 +147,12 @@ class _Join:
             f"Read as metadata: {sources}, with the fields {first_of(columns, _MOST_COLUMNS) or 'none'}. For the files "
             f"alone, give --exclude {posixpath.basename(tables[0].name)}."
         )
-        self.warnings += [text for one in tables for text in one.scanned.warnings][:MAX_WARNINGS]
-        return self._in_order(tables, self._renamed([one for one in fields if one.name != key]))
+        self.warnings += [text for table in tables for text in table.scanned.warnings][
+            :MAX_WARNINGS
+        ]
+        return self._in_order(
+            tables, self._renamed([field for field in fields if field.name != key])
+        )
 
     def _add(self, table: Table, rows: Iterable[Sample], key: str, columns: list[str]) -> None:
         folder = posixpath.dirname(table.name)
@@ -178,7 +190,7 @@ class _Join:
 
     @cached_property
     def _composed(self) -> dict[str, int]:
-        """macOS stores the accents of names apart from their letters."""
+        """The positions of non-ASCII files by NFC-normalized name, since macOS stores names decomposed."""
         return {_composed(name): at for name, at in self._numbers.items() if not name.isascii()}
 
     @cached_property
@@ -186,15 +198,19 @@ class _Join:
         return {_stem(name): name for name in self._names}
 
     def _renamed(self, fields: list[Field]) -> tuple[Field, ...]:
-        names = metadata_files.field_names({one.name for one in fields}, _own_fields(self._format))
-        for place, one in enumerate(fields):
-            if (name := names[one.name]) != one.name:
-                fields[place] = replace(one, name=name)
+        names = metadata_files.field_names(
+            {field.name for field in fields}, _own_fields(self._format)
+        )
+        for place, field in enumerate(fields):
+            if (name := names[field.name]) != field.name:
+                fields[place] = replace(field, name=name)
                 self.warnings.append(
-                    f"The column {one.name!r} is the field {name!r}, since samples have one of that name."
+                    f"The column {field.name!r} is the field {name!r}, since samples have one of that name."
                 )
         if others := [
-            one.name for one in fields if one.name.endswith((f"_{FILE_NAME}", f"{FILE_NAME}s"))
+            field.name
+            for field in fields
+            if field.name.endswith((f"_{FILE_NAME}", f"{FILE_NAME}s"))
         ]:
             self.warnings.append(
                 f"A sample has one file. Those in {first_of(others, _MOST_NAMED)} are not read, and it has their paths."
@@ -213,7 +229,7 @@ class _Join:
                 f"{self._names[several[0]]}."
             )
         return Metadata(
-            sources=tuple(one.span for one in tables),
+            sources=tuple(table.span for table in tables),
             fields=fields,
             names=[self._names[number] for number in numbers],
             counts=counts.astype("<i8").tobytes(),

@@ -1,4 +1,4 @@
-"""Which files are the metadata of a folder of images or audio, and their rows, as the formats of tables read them."""
+"""Finds and reads the metadata tables of an image or audio folder."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ from distroml.runtime.datasets.schema.value_types import ANY
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
 MAX_BYTES = 2**29
-"""Of the metadata of a dataset, as files and as rows. Each reader has the rows in memory."""
+"""The size limit for metadata, per file and as packed rows, since every reader holds the rows in memory."""
 
 
 def beside(names: Sequence[str], listed: Sequence[Listed], parsing: Parsing) -> list[Listed]:
-    """Those in the folders of these files, and above them. An ``include`` that picks the files need not pick them too."""
+    """Return the metadata tables in the folders of ``names`` and their parents. ``include`` does not apply."""
     above = {""}
     for folder in {name.rpartition("/")[0] for name in names}:
         while folder not in above:
             above.add(folder)
             folder = folder.rpartition("/")[0]
-    found = [
+    candidates = [
         file
         for file in listed
         if "metadata." in file.name and detection.is_metadata(file.name) and file.size_bytes
         if posixpath.dirname(file.name) in above
     ]
-    return choosing.matching(found, replace(parsing, include=()))
+    return choosing.matching(candidates, replace(parsing, include=()))
 
 
 def may_name_files(store: DataStore, file: Listed, parsing: Parsing) -> bool:
-    """A table of something else need not be readable."""
+    """Return whether a table may have a ``file_name`` column, without parsing it: unrelated tables may be invalid."""
     return detection.may_name_files(read_range(store, file, 0, HEAD_BYTES), parsing.encoding)
 
 
 def check_options(files: Sequence[Listed], format: str, parsing: Parsing) -> None:
-    """Refuse an option for metadata that none of these files would read."""
+    """Raise ``InvalidDataset`` if a metadata option is set that applies to none of ``files``."""
     read = {
         option for file in files for option in format_named(detection.by_name(file.name)).options
     }
@@ -70,13 +70,14 @@ def too_large(name: str) -> InvalidDataset:
 
 
 class Table:
-    """One file of metadata, scanned.
+    """A metadata table that has been read and scanned.
 
     Args:
-        own: the fields that samples have of their files.
+        own: the names of the fields that come from the image or audio file itself.
 
     Raises:
-        InvalidDataset: it cannot be read. That is so with ``on_error: skip`` too, since all its files would be lost.
+        InvalidDataset: the table is unreadable, even with ``on_error: skip``, since skipping it would drop all its
+            files.
     """
 
     def __init__(self, store: DataStore, file: Listed, parsing: Parsing, own: Set[str]) -> None:
@@ -85,17 +86,17 @@ class Table:
         stored = read_range(store, file, 0, file.size_bytes)
         self.name, self.format = file.name, format_named(detection.by_name(file.name))
         self.span = Span(file.name, len(stored), 0, len(stored), hash_of(stored))
-        given = {option: getattr(parsing, option) for option in metadata.OPTIONS}
-        self._parsing = Parsing(on_error=parsing.on_error, **given)
+        options = {option: getattr(parsing, option) for option in metadata.OPTIONS}
+        self._parsing = Parsing(on_error=parsing.on_error, **options)
         try:
             self._data = _unpacked(file.name, stored)
             if problem := detection.problem_of(self._data[:HEAD_BYTES], self.format.name):
                 raise BrokenFile(file.name, problem)
             self.scanned = self._scan()
-            columns = {one.name for one in self.scanned.fields}
+            columns = {field.name for field in self.scanned.fields}
             casts, names = parsing.casts or {}, field_names(columns, own)
-            self._casts = {one: casts[name] for one, name in names.items() if name in casts}
-            if self._casts and self.format.name == "csv":  # which is cast from its text
+            self._casts = {column: casts[name] for column, name in names.items() if name in casts}
+            if self._casts and self.format.name == "csv":  # CSV casts start from the raw text
                 self._parsing = replace(self._parsing, casts=self._casts)
                 self.scanned = self._scan()
         except BrokenFile as error:
@@ -107,9 +108,9 @@ class Table:
         return self.format.scan(self.name, io.BytesIO(self._data), self._parsing, {})
 
     def rows(self, fields: tuple[Field, ...], settings: dict[str, object]) -> Iterator[Sample]:
-        """``fields`` and ``settings`` are those of ``settled``. Values are as their casts take them, and not cast yet."""
+        """Yield the table's rows before casting, using the ``fields`` and ``settings`` returned by ``settled``."""
         settings = settings | query.settings_of(self._parsing)
-        fields = tuple(one for one in fields if self._casts.get(one.name, ANY) == ANY)
+        fields = tuple(field for field in fields if self._casts.get(field.name, ANY) == ANY)
         data, note, shared = self._data, self.scanned.note, self.scanned.shared
         footer = data[shared.offset : shared.offset + shared.length] if shared else b""
         for offset, length, count, _, detail in self.scanned.cuts:
@@ -122,7 +123,7 @@ class Table:
 
 
 def field_names(columns: Set[str], own: Set[str]) -> dict[str, str]:
-    """By column. One that is named like a field of the format gets another name."""
+    """Map column names to field names, prefixing ``metadata_`` to those that collide with the fields in ``own``."""
     names = {}
     for column in columns:
         name = column
@@ -133,17 +134,17 @@ def field_names(columns: Set[str], own: Set[str]) -> dict[str, str]:
 
 
 def settled(tables: Sequence[Table]) -> tuple[tuple[Field, ...], dict[str, object]]:
-    """The fields that all have together, and the settings with which each is read."""
+    """Return the merged fields of all tables and the settings for decoding them."""
     first, folders = tables[0], dict[str, Table]()
     schemas: dict[tuple[Field, ...], str] = {}
-    for one in tables:
-        twin = folders.setdefault(posixpath.dirname(one.name), one)
-        if twin is not one or one.format is not first.format:
+    for table in tables:
+        twin = folders.setdefault(posixpath.dirname(table.name), table)
+        if twin is not table or table.format is not first.format:
             raise InvalidDataset(
-                f"There are metadata in {(first if twin is one else twin).name} and in {one.name}. Keep one format, and one "
+                f"There are metadata in {(first if twin is table else twin).name} and in {table.name}. Keep one format, and one "
                 "file in a folder, or leave one out with --exclude."
             )
-        schemas.setdefault(one.scanned.fields, one.name)
+        schemas.setdefault(table.scanned.fields, table.name)
     fields, settings = first.format.settle({}, schemas)
     return labels.of_files(fields, schemas), settings
 

@@ -1,7 +1,7 @@
-"""Columns, casts and a filter where images or audio have metadata. Pure.
+"""Applies column selection, casts and filters to image or audio datasets with metadata.
 
-The scan of a file knows nothing of its rows, so these are judged when the plan is made. The index then has only those that
-are kept, and a file without any is not read.
+File scans do not see metadata, so its rows are filtered during planning. The index holds only the retained rows, and
+files without any are never read.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from distroml.runtime.datasets.queries.query import Query, query_in
 def kept(
     rows: Metadata, format: Format, settings: dict[str, Any], parsing: Parsing
 ) -> tuple[Metadata, list[str]]:
-    """The rows that are samples, and the warnings about that. Raises ``InvalidDataset`` where the query does not fit."""
+    """Filter metadata rows, and return the rest with warnings. Raise ``InvalidDataset`` if the query does not fit."""
     if (query := query_in(settings)) is None:
         return rows, []
     assert isinstance(format, Folder)
@@ -68,8 +68,8 @@ def kept(
 
 
 def _checked(query: Query, rows: Metadata, format: Folder, planned: dict[str, Any]) -> Summary:
-    """The fields and settings that the dataset would have without the query."""
-    if own := [one.name for one in format.fields_of(planned) if one.name in query.judged]:
+    """Validate the query's field names, and return the summary that the dataset would have without the query."""
+    if own := [field.name for field in format.fields_of(planned) if field.name in query.judged]:
         raise InvalidDataset(
             f"With metadata, a filter or a cast cannot name {own[0]!r}, since files are chosen before they are read. "
             "Use a transform, or `distroml dataset prepare`."
@@ -85,18 +85,18 @@ def _checked(query: Query, rows: Metadata, format: Folder, planned: dict[str, An
 def _samples(
     rows: Metadata, format: Folder, settings: dict[str, Any]
 ) -> Iterator[tuple[str, int, bytes, Sample]]:
-    """Of each row: its file, its number among the rows of that, its bytes, and all fields but those of the file's contents."""
+    """Yield each metadata row's file name, number within that file, packed bytes, and sample without file contents."""
     borders, places = np.frombuffer(rows.borders, "<i8").tolist(), count()
-    columns = [one.name for one in rows.fields]
+    columns = [field.name for field in rows.fields]
     is_csv = detection.by_name(rows.sources[0].file) == "csv"
-    for name, many in zip(rows.names, np.frombuffer(rows.counts, "<i8").tolist(), strict=True):
+    for name, row_count in zip(rows.names, np.frombuffer(rows.counts, "<i8").tolist(), strict=True):
         label = format.settings_for(name, settings).get(LABEL)
         constants = partitions.constants_for(name, settings) | (
             {} if label is None else {LABEL: label}
         )
-        for number, at in zip(range(1, many + 1), places, strict=False):
+        for number, at in zip(range(1, row_count + 1), places, strict=False):
             data = rows.rows[borders[at] : borders[at + 1]]
             values = metadata.unpacked_row(data)
             if is_csv:  # to a filter, an empty cell is null
-                values = [None if one == "" else one for one in values]
+                values = [None if value == "" else value for value in values]
             yield name, number, data, constants | dict(zip(columns, values, strict=True))

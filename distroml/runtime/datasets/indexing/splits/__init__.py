@@ -1,1 +1,1 @@
-"""Which files belong to which split and subset."""
+"""Assigns a dataset's files to splits and subsets."""

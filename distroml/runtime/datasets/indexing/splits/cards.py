@@ -1,4 +1,4 @@
-"""The splits and configurations that the card of a Hugging Face repository gives its files. Pure."""
+"""Parses the splits and configurations declared in a Hugging Face dataset card."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ class _Card(Struct, frozen=True):
 
 
 class Config(Struct, frozen=True, kw_only=True):
-    """A subset."""
+    """One configuration (subset) declared in a dataset card."""
 
     name: str = "default"
     is_default: bool = True
     folder: str = ""
     splits: dict[str, list[str]] = {}
-    """Their patterns, from the top. None at all: the names of the files in ``folder`` decide."""
+    """The file patterns of each split, relative to the root. If empty, the file names in ``folder`` decide."""
     options: tuple[str, ...] = ()
-    """The names of its other options for the readers of ``datasets``, such as ``sep``."""
+    """The names of the configuration's reader options for ``datasets``, such as ``sep``."""
 
 
 class _Group(NamedTuple):
@@ -62,22 +62,22 @@ class _Group(NamedTuple):
 
 
 def check(card: bytes, names: Sequence[str], parsing: Parsing) -> list[str]:
-    """Warnings about files that the card does not put together.
+    """Return warnings about files that the dataset card does not assign to one configuration and split.
 
     Raises:
-        InvalidDataset: they are of several of its splits, and ``include`` does not ask for each.
+        InvalidDataset: the files belong to several splits, and ``include`` does not request each.
     """
     if (known := configs_of(card)) is None:
         return [
             f"The splits in {CARD} cannot be read, and are not checked. Choose the files of one with --include."
         ]
     groups = [
-        _Group(one.name, split, patterns)
-        for one in known
-        if parsing.subset in (None, one.name)
-        for split, patterns in (one.splits or _all_in(one.folder)).items()
+        _Group(config.name, split, patterns)
+        for config in known
+        if parsing.subset in (None, config.name)
+        for split, patterns in (config.splits or _all_in(config.folder)).items()
     ]
-    matched = [(one, matching(one.patterns, names)) for one in groups]
+    matched = [(group, matching(group.patterns, names)) for group in groups]
     present = [(group, files) for group, files in matched if files]
     listed = {name for _, files in present for name in files}
     splits: dict[str, set[str]] = {}
@@ -105,7 +105,7 @@ def check(card: bytes, names: Sequence[str], parsing: Parsing) -> list[str]:
 
 
 def configs_of(card: bytes) -> list[Config] | None:
-    """None if they cannot be read."""
+    """Parse the configurations in a dataset card's front matter, or return None if they are invalid."""
     front = _FRONT_MATTER.match(card.decode("utf-8-sig", errors="replace"))
     if front is None or "configs" not in front[1]:
         return []
@@ -122,8 +122,8 @@ def _config(written: dict[str, Any]) -> Config:
     if isinstance(files, dict):
         files = [_Files(split, path) for split, path in files.items()]
     splits: dict[str, list[str]] = {}
-    for one in [files] if isinstance(files, str) else files:
-        split, path = ("train", one) if isinstance(one, str) else (str(one.split), one.path)
+    for entry in [files] if isinstance(files, str) else files:
+        split, path = ("train", entry) if isinstance(entry, str) else (str(entry.split), entry.path)
         paths = [path] if isinstance(path, str) else path
         splits.setdefault(split, []).extend(
             posixpath.normpath(posixpath.join(folder, at)) for at in paths
@@ -142,26 +142,32 @@ def _all_in(folder: str) -> dict[str, list[str]]:
 
 
 def matching(patterns: Sequence[str], names: Sequence[str]) -> list[str]:
-    """As fsspec's ``glob``: only ``**`` goes into folders. A name without wildcards may also be that of a folder."""
-    plain = {one for one in patterns if not _WILDCARD.search(one)}
-    folders = tuple(f"{one}/" for one in plain)
-    wild = [one for one in patterns if one not in plain]
+    """Return the names that match any of the glob patterns.
+
+    As in fsspec, only ``**`` descends into folders. A pattern without wildcards also matches the contents of that
+    folder.
+    """
+    plain = {pattern for pattern in patterns if not _WILDCARD.search(pattern)}
+    folders = tuple(f"{pattern}/" for pattern in plain)
+    wild = [pattern for pattern in patterns if pattern not in plain]
     # A card may have thousands of groups, and most names can be ruled out by how a pattern begins.
-    starts = tuple(_WILDCARD.split(one)[0] for one in wild)
-    globs = [one.split("/") for one in wild]
+    starts = tuple(_WILDCARD.split(pattern)[0] for pattern in wild)
+    globs = [pattern.split("/") for pattern in wild]
     return [
         name
         for name in names
         if name in plain
         or name.startswith(folders)
-        or (name.startswith(starts) and any(_fits(one, name.split("/")) for one in globs))
+        or (name.startswith(starts) and any(_fits(glob, name.split("/")) for glob in globs))
     ]
 
 
 def missing(patterns: Sequence[str], names: Sequence[str]) -> list[str]:
-    """The patterns without wildcards that name nothing."""
-    absent = sorted({one for one in patterns if not _WILDCARD.search(one)}.difference(names))
-    return [one for one in absent[:_MOST_NAMED] if not matching([one], names)]
+    """Return the first few wildcard-free patterns that match no file."""
+    absent = sorted(
+        {pattern for pattern in patterns if not _WILDCARD.search(pattern)}.difference(names)
+    )
+    return [pattern for pattern in absent[:_MOST_NAMED] if not matching([pattern], names)]
 
 
 def _fits(glob: list[str], parts: list[str]) -> bool:
@@ -179,9 +185,9 @@ def _fits(glob: list[str], parts: list[str]) -> bool:
 
 
 def _has_includes(splits: dict[str, set[str]], parsing: Parsing) -> bool:
-    """Whether for each split an ``include`` has its name, or picks files of no other."""
+    """Return whether each split has an ``include`` pattern that names it or that matches only its files."""
     listed = set().union(*splits.values())
-    specs = (GitIgnoreSpec.from_lines([one.removeprefix("./")]) for one in parsing.include)
+    specs = (GitIgnoreSpec.from_lines([pattern.removeprefix("./")]) for pattern in parsing.include)
     picks = [set(spec.match_files(listed)) for spec in specs]
     return all(
         all_named([split], parsing) or any(picked and picked <= files for picked in picks)
@@ -190,8 +196,8 @@ def _has_includes(splits: dict[str, set[str]], parsing: Parsing) -> bool:
 
 
 def _refuse(groups: list[_Group], *, names_subset: bool) -> NoReturn:
-    groups = sorted(groups, key=lambda one: (not one.split.startswith("train"), one.split))
-    splits = first_of(list(dict.fromkeys(one.split for one in groups)), 2 * _MOST_NAMED)
+    groups = sorted(groups, key=lambda group: (not group.split.startswith("train"), group.split))
+    splits = first_of(list(dict.fromkeys(group.split for group in groups)), 2 * _MOST_NAMED)
     subset = f"--subset {groups[0].config} " * names_subset
     raise InvalidDataset(
         f"{CARD} says that these files are of several splits ({splits}), which are not mixed by default. Register each as "

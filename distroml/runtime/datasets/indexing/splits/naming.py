@@ -1,4 +1,4 @@
-"""What the names of a dataset's files say: of which splits they are, and whether all are there. Pure."""
+"""Checks a dataset's file names for mixed splits and missing shards."""
 
 from __future__ import annotations
 
@@ -23,26 +23,27 @@ _UNFINISHED: Final = re.compile(r"(?:^|/)_temporary/|\.(?:part|crdownload|incomp
 
 
 def check_splits(names: Sequence[str], format: str, parsing: Parsing) -> list[str]:
-    """Warnings about files that may be of different splits, beyond the usual words that each format refuses.
+    """Return warnings about files that may belong to different splits, beyond the cases that formats reject.
 
     Raises:
-        InvalidDataset: they are ``SPLIT-N-of-M`` of several splits, and ``include`` does not ask for each.
+        InvalidDataset: the files are ``SPLIT-N-of-M`` shards of several splits, and ``include`` does not request each.
     """
     if parsing.split is not None:
         return []
     by_folder: defaultdict[str, set[str]] = defaultdict(set)
     for folder, name in map(posixpath.split, names):
-        if found := _OF_HUB.match(name):
-            by_folder[folder].add(found[1])
+        if match := _OF_HUB.match(name):
+            by_folder[folder].add(match[1])
     warnings = []
     for folder, named in by_folder.items():
         if len(named) < 2 or splits.all_named(
-            [splits.word_of(one) or one for one in named], parsing
+            [splits.word_of(split) or split for split in named], parsing
         ):
             continue
         patterns = {split: posixpath.join(folder, f"{split}-*") for split in sorted(named)}
         words = set(map(splits.word_of, named))
-        # Hugging Face takes any name in data/ for a split. Elsewhere books and wiki are as likely sources of one corpus.
+        # Hugging Face treats any prefix in data/ as a split. Elsewhere, names like books and wiki may be sources of one
+        # corpus.
         if len(words) > 1 or (folder == "data" and words == {""}):
             splits.refuse_several(patterns, parsing)
         warnings.append(
@@ -83,28 +84,28 @@ def _beside_a_split(names: Sequence[str], format: str) -> list[str]:
 def check_complete(
     names: Sequence[str], listed: Sequence[str], format: str, parsing: Parsing
 ) -> list[str]:
-    """Warnings about shards that are missing, or there twice. What ``include`` and ``exclude`` leave out is not missing.
+    """Return warnings about missing or duplicate shards. Files dropped by ``include`` or ``exclude`` are not missing.
 
     Raises:
-        InvalidDataset: the same, where ``missing_shards`` says so.
+        InvalidDataset: there are such problems, and ``missing_shards`` is ``refuse``.
     """
     if parsing.missing_shards == "ignore":
         return []
-    # An image is a sample, and no shard.
+    # In image and audio folders, files are samples and not shards.
     has_shards = format not in detection.OF_FOLDERS
-    found = [*_counted(names, listed), *_gaps(names, listed)] if has_shards else []
+    problems = [*_counted(names, listed), *_gaps(names, listed)] if has_shards else []
     if unfinished := next(filter(_UNFINISHED.search, listed), ""):
-        found.append(f"{unfinished} was left by a writer or a download that has not finished")
-    if not found:
+        problems.append(f"{unfinished} was left by a writer or a download that has not finished")
+    if not problems:
         return []
-    warning = f"The files may be incomplete: {first_of(found, _MOST_NAMED)}."
+    warning = f"The files may be incomplete: {first_of(problems, _MOST_NAMED)}."
     if parsing.missing_shards == "refuse":
         raise InvalidDataset(f"{warning} Complete them, or give --missing-shards ignore.")
     return [f"{warning} If that is meant, give --missing-shards ignore."]
 
 
 def _counted(names: Sequence[str], listed: Sequence[str]) -> Iterator[str]:
-    """Of names such as train-00002-of-00004, which count from 0 or from 1."""
+    """Yield the problems in shard series like train-00002-of-00004, which may count from 0 or from 1."""
     chosen, present = _by_total(names), _by_total(listed)
     totals: dict[str, str] = {}
     for (start, end, total), own in chosen.items():
@@ -122,13 +123,13 @@ def _counted(names: Sequence[str], listed: Sequence[str]) -> Iterator[str]:
 
 def _by_total(names: Iterable[str]) -> dict[tuple[str, str, int], list[str]]:
     series = defaultdict(list)
-    for found in filter(None, map(_N_OF_M.search, names)):
-        series[found.string[: found.start()], found[2] + found[3], int(found[3])].append(found[1])
+    for match in filter(None, map(_N_OF_M.search, names)):
+        series[match.string[: match.start()], match[2] + match[3], int(match[3])].append(match[1])
     return series
 
 
 def _gaps(names: Sequence[str], listed: Sequence[str]) -> Iterator[str]:
-    """Of names such as shard-000017.tar, whose last is not known."""
+    """Yield a message for each shard series like shard-000017.tar that has gaps. Its total is unknown."""
     present = _by_counter(listed)
     for start, end, digits in _by_counter(names):
         numbers = present[start, end, digits]
@@ -141,15 +142,15 @@ def _gaps(names: Sequence[str], listed: Sequence[str]) -> Iterator[str]:
 def _by_counter(names: Iterable[str]) -> dict[tuple[str, str, int], set[int]]:
     series = defaultdict(set)
     for name in names:
-        found = _COUNTER.search(_UUID.sub("", name))
-        # In partitions, files have the numbers of those tasks that had rows for them.
-        if found and not _N_OF_M.search(name) and not partitions.values_of(name):
-            series[found.string[: found.start()], found[2], len(found[1])].add(int(found[1]))
+        match = _COUNTER.search(_UUID.sub("", name))
+        # Gaps are normal in partitions, where only the tasks that had rows wrote a file.
+        if match and not _N_OF_M.search(name) and not partitions.values_of(name):
+            series[match.string[: match.start()], match[2], len(match[1])].add(int(match[1]))
     return series
 
 
 def _missing(numbers: set[int], expected: range, digits: int) -> str:
-    first = list(islice((one for one in expected if one not in numbers), _MOST_NAMED + 1))
-    return ", ".join(f"{one:0{digits}}" for one in first[:_MOST_NAMED]) + ", ..." * (
+    first = list(islice((number for number in expected if number not in numbers), _MOST_NAMED + 1))
+    return ", ".join(f"{number:0{digits}}" for number in first[:_MOST_NAMED]) + ", ..." * (
         len(first) > _MOST_NAMED
     )

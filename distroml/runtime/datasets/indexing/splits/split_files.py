@@ -1,4 +1,4 @@
-"""The files that ``--split`` and ``--subset`` choose. Pure."""
+"""Selects files according to ``--split`` and ``--subset``."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def choose(
     read: Callable[[str], bytes],
     parsing: Parsing,
 ) -> Chosen:
-    """Those of ``names`` that are of the split and the subset in ``parsing``.
+    """Select the files in ``names`` that belong to the split and subset given in ``parsing``.
 
     Args:
-        listed: all files, also those that ``include`` and ``exclude`` leave out.
+        listed: all files, including those that ``include`` and ``exclude`` drop.
 
     Raises:
-        InvalidDataset: there is no such split or subset, or it is not clear which files are meant.
+        InvalidDataset: the split or subset does not exist, or its files are ambiguous.
     """
     configs = cards.configs_of(card)
     if configs is None:
@@ -60,19 +60,21 @@ def choose(
         warnings.append(
             f"Not applied, though {CARD} sets it for {config.name}: {first_of(config.options, _MOST_NAMED)}."
         )
-    below = f"{config.folder}/" if config.folder else ""
+    prefix = f"{config.folder}/" if config.folder else ""
     if config.splits:
         chosen = _declared(config, names, listed, parsing)
     else:
-        chosen = [name for name in names if name.startswith(below)]
+        chosen = [name for name in names if name.startswith(prefix)]
         if chosen and parsing.split is not None:
-            inner = [name.removeprefix(below) for name in chosen]
-            there = [name.removeprefix(below) for name in listed if name.startswith(below)]
-            of_saved = saved.splits_of(inner, there, lambda name: read(below + name))
-            inner, split_warnings = _inferred(parsing.split, inner, there, of_saved, parsing)
-            chosen, warnings = [below + name for name in inner], warnings + split_warnings
+            inner = [name.removeprefix(prefix) for name in chosen]
+            listed_inner = [name.removeprefix(prefix) for name in listed if name.startswith(prefix)]
+            of_saved = saved.splits_of(inner, listed_inner, lambda name: read(prefix + name))
+            inner, split_warnings = _inferred(parsing.split, inner, listed_inner, of_saved, parsing)
+            chosen, warnings = [prefix + name for name in inner], warnings + split_warnings
     if not chosen:
-        patterns = [one for some in _wanted(config, parsing.split) for one in some] or [below]
+        patterns = [pattern for group in _wanted(config, parsing.split) for pattern in group] or [
+            prefix
+        ]
         among = " among those that --include and --exclude leave" * (len(names) < len(listed))
         raise InvalidDataset(
             f"{CARD} names {first_of(patterns, _MOST_FILES)}, and there are no such files{among}."
@@ -81,7 +83,7 @@ def choose(
 
 
 def own_manifests(manifests: Sequence[str], names: Collection[str]) -> list[str]:
-    """Without those that describe other splits: of several with one name, the nearest above a chosen file count."""
+    """Drop the manifests of other splits, keeping among equally named ones the nearest above each file in ``names``."""
     present, nearest = set(manifests), set[str]()
     folders = set(map(posixpath.dirname, names))
     counts = Counter(map(posixpath.basename, manifests))
@@ -91,21 +93,23 @@ def own_manifests(manifests: Sequence[str], names: Collection[str]) -> list[str]
                 folder = posixpath.dirname(folder)
             nearest.add(posixpath.join(folder, base))
     settled = {posixpath.basename(name) for name in nearest & present}
-    return [one for one in manifests if one in nearest or posixpath.basename(one) not in settled]
+    return [
+        name for name in manifests if name in nearest or posixpath.basename(name) not in settled
+    ]
 
 
 def _config(configs: list[Config], listed: Sequence[str], subset: str | None) -> Config:
     known = configs or [Config()]
     if subset is None:
-        defaults = [one for one in known if one.is_default or len(known) == 1]
+        defaults = [config for config in known if config.is_default or len(known) == 1]
         if len(defaults) == 1:
             return defaults[0]
         raise InvalidDataset(
             f"{CARD} has several subsets ({_names(known)}). Choose one with --subset.",
             field=_SUBSET,
         )
-    if found := [one for one in known if one.name == subset]:
-        return found[-1]
+    if matches := [config for config in known if config.name == subset]:
+        return matches[-1]
     has = f"{CARD} has {_names(configs)}" if configs else f"no {CARD} at the top names any"
     is_folder = any(name.startswith(f"{subset}/") for name in listed)
     advice = f" For the folder of that name, add /{subset} to the URL instead." * is_folder
@@ -113,11 +117,11 @@ def _config(configs: list[Config], listed: Sequence[str], subset: str | None) ->
 
 
 def _names(configs: list[Config]) -> str:
-    return first_of([one.name for one in configs], _MOST_NAMED)
+    return first_of([config.name for config in configs], _MOST_NAMED)
 
 
 def _wanted(config: Config, split: str | None) -> list[list[str]]:
-    return [patterns for one, patterns in config.splits.items() if split in (None, one)]
+    return [patterns for name, patterns in config.splits.items() if split in (None, name)]
 
 
 def _declared(
@@ -125,7 +129,7 @@ def _declared(
 ) -> list[str]:
     if parsing.split is not None and parsing.split not in config.splits:
         raise _no_split(parsing.split, f"{CARD} gives {config.name}", config.splits)
-    patterns = [one for some in _wanted(config, parsing.split) for one in some]
+    patterns = [pattern for group in _wanted(config, parsing.split) for pattern in group]
     if not (parsing.include or parsing.exclude) and (missing := cards.missing(patterns, listed)):
         raise InvalidDataset(
             f"{CARD} lists the file {missing[0]!r}, which is not there. Copy it there, or leave it out: "
@@ -167,7 +171,7 @@ def _inferred(
 
 
 def _check_not_left_out(split: str, names: list[str], listed: list[str], parsing: Parsing) -> None:
-    """Where ``include`` and ``exclude`` leave nothing of a split, the other files do not take its place."""
+    """Raise ``InvalidDataset`` if ``include`` and ``exclude`` drop a whole split, so no other files replace it."""
     if len(names) == len(listed):
         return
     plain = replace(parsing, include=())

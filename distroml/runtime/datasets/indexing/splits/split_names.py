@@ -1,7 +1,7 @@
-"""The splits that the names of files show, by the conventions of Hugging Face's ``datasets``. Pure.
+"""Infers splits from file names, following the conventions of Hugging Face's ``datasets``.
 
-That library puts a file into every split whose word is in its path, so ``val/bullet_train/`` is also trained on. Here the
-clearer sign decides, and a file that has none for one split alone is not chosen in silence.
+That library puts a file into every split whose word appears in its path, so it also trains on ``val/bullet_train/``.
+Here the stronger evidence wins, and an ambiguous file is never selected silently.
 """
 
 from __future__ import annotations
@@ -28,44 +28,50 @@ _SHARD: Final = re.compile(r"\Adata/([^/]+)-[0-9]{5}-of-[0-9]{5}[^/]*\.[^/]*\Z")
 
 
 def of_shards(names: Iterable[str]) -> Splits:
-    """As ``push_to_hub`` writes them: ``data/SPLIT-00000-of-00004.parquet``, with any name for a split."""
+    """Group files named ``data/SPLIT-00000-of-00004.parquet``, as written by ``push_to_hub``, by any ``SPLIT``."""
     return _grouped(names, lambda name: _SHARD.findall(name))
 
 
 def of_words(names: Sequence[str], data: Set[str]) -> Splits:
-    """By the usual words: in folders, else in the names of files, else in any spelling. A file may be in several.
+    """Group files into train, validation and test by the words in their paths. A file may be in several splits.
+
+    Folder names are tried first, then file names, then other spellings.
 
     Args:
-        data: those of ``names`` that count. A script called ``train.py`` makes no split.
+        data: the data files among ``names``. Other files, such as ``train.py``, do not create a split.
     """
     for splits_of in (_by_folders, _by_file, _by_any_spelling):
-        found = _grouped(names, splits_of)
-        if found := {split: files for split, files in found.items() if not data.isdisjoint(files)}:
-            return found
+        by_split = _grouped(names, splits_of)
+        if by_split := {
+            split: files for split, files in by_split.items() if not data.isdisjoint(files)
+        }:
+            return by_split
     return {}
 
 
 def named(split: str, names: Iterable[str], known: Splits) -> list[str]:
-    """For a split that ``known`` lacks, such as ``holdout`` or ``val``: the files with that word in their path."""
+    """Return the files whose paths contain a split name that is not in ``known``, such as ``holdout`` or ``val``."""
     end = "a-z0-9" if split[-1].isdigit() else "a-z"
     word = re.compile(rf"(?<![a-z0-9]){re.escape(split)}(?![{end}])", re.IGNORECASE)
-    meant = _SPLIT_OF_WORD.get(split.lower())
-    taken = {name for other, files in known.items() if meant not in (None, other) for name in files}
+    canonical = _SPLIT_OF_WORD.get(split.lower())
+    taken = {
+        name for other, files in known.items() if canonical not in (None, other) for name in files
+    }
     return [name for name in names if name not in taken and word.search(name)]
 
 
 def of_each_word(split: str, names: Sequence[str]) -> list[str]:
-    """The first file with each of the words that mean this split, such as ``dev`` and ``validation``."""
+    """Return the first file for each synonym of ``split`` in use, such as ``dev`` and ``validation``."""
     firsts = {splits.word_of(name): name for name in reversed(names)}
     return sorted(name for word, name in firsts.items() if _SPLIT_OF_WORD.get(word) == split)
 
 
 def _grouped(names: Iterable[str], splits_of: Callable[[str], Iterable[str]]) -> Splits:
-    found = defaultdict(list)
+    by_split = defaultdict(list)
     for name in names:
         for split in sorted(splits_of(name)):
-            found[split].append(name)
-    return dict(found)
+            by_split[split].append(name)
+    return dict(by_split)
 
 
 def _by_folders(name: str) -> frozenset[str]:
@@ -83,7 +89,7 @@ def _by_folders(name: str) -> frozenset[str]:
 
 @lru_cache(maxsize=1024)
 def _of_folder(path: str) -> tuple[frozenset[str], frozenset[str]]:
-    """The splits after which a folder is named, and those whose word is anywhere in one."""
+    """Return the splits that a folder in ``path`` is named after exactly, and those that any folder mentions."""
     words = [list(filter(None, _BETWEEN_WORDS.split(folder))) for folder in path.split("/")]
     exact = _splits_of(some[0] for some in words if len(some) == 1)
     return exact, _splits_of(word for some in words for word in some)

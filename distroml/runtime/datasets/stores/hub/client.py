@@ -1,7 +1,7 @@
-"""Requests to Hugging Face's hub, and to the hosts that it redirects to. Only the hub is sent the token.
+"""An HTTP client for the Hugging Face Hub and the hosts that it redirects to. Only the Hub receives the token.
 
-The variables are those of huggingface_hub. That library makes no request for data: it reads them once when it is imported, sleeps
-through a rate limit without reporting it, and queries the hub again for each range of a file.
+It honors huggingface_hub's environment variables but does not fetch data with that library, which reads the variables
+only at import, sleeps through rate limits silently, and queries the Hub again for every range of a file.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ DEFAULT_ENDPOINT: Final = "https://huggingface.co"
 SILENCE_S = 10.0
 """An attempt times out if the server sends nothing for this long."""
 ATTEMPTS = 3
-"""Then the caller gets the error, and decides how long to retry."""
+"""The number of attempts before the error reaches the caller, which decides how long to retry."""
 FIRST_PAUSE_S = 0.2
 MAX_REDIRECTS = 8
 MAX_BODY_BYTES = 2**25
 """Limit on a response that is not a range, such as a page of a listing."""
 
 _held_until_s: dict[tuple[URL, bool], float] = {}
-"""By host, and by whether its API is meant: that and the files have a rate limit each."""
+"""The end of the current rate limit, by (host, is API request), since the API and files are limited separately."""
 
 
 class RateLimited(DataAway):
@@ -46,10 +46,10 @@ class RateLimited(DataAway):
 
 
 class HubClient:
-    """Methods block, and may be called from many threads.
+    """A blocking, thread-safe client for the Hugging Face Hub.
 
     Raises:
-        InvalidDataset: ``HF_ENDPOINT`` is wrong.
+        InvalidDataset: ``HF_ENDPOINT`` is invalid.
     """
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
@@ -57,7 +57,7 @@ class HubClient:
         self.endpoint = _endpoint(environ)
 
     def token(self) -> str:
-        """Looked up each time, so that a file with a new one counts at once. Empty if there is none."""
+        """Return the access token, or an empty string. It is read on every call, so a new token applies at once."""
         token = _given_token(self._environ) or _saved_token(self._environ)
         if not (token.isascii() and token.isprintable()):
             raise InvalidDataset(
@@ -69,7 +69,7 @@ class HubClient:
         return _origin(url) == _origin(self.endpoint)
 
     def follow(self, method: str, url: URL, **options: Any) -> Response:
-        """As ``request``, following all redirects."""
+        """Send a request like ``request``, and follow its redirects."""
         for _ in range(MAX_REDIRECTS):
             response = self.request(method, url, **options)
             if (location := response.location) is None:
@@ -86,13 +86,13 @@ class HubClient:
         form: Mapping[str, str] | None = None,
         size_bytes: int = 0,
     ) -> Response:
-        """A response that another attempt would not change.
+        """Send a request, retrying transient failures, and return the response without following redirects.
 
         Args:
-            size_bytes: of the range that is requested.
+            size_bytes: the size of the requested range, which scales the timeout and the response size limit.
 
         Raises:
-            DataAway: there was none.
+            DataAway: all attempts failed, or the host is limiting the request rate.
         """
         host = url.origin()
         limit = host, url.path.startswith(f"{self.endpoint.path.rstrip('/')}/api/datasets/")

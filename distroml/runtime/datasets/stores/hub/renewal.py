@@ -1,7 +1,7 @@
-"""Has huggingface_hub renew the expiring token of a login through a browser.
+"""Renews the expiring token of a browser login by calling huggingface_hub.
 
-The library owns the token files, and the lock under which processes share one renewal. It runs in a process of its own, since it
-reads its variables only once, and may not be installed.
+That library owns the token files and the lock with which processes share a renewal. It runs in a subprocess, since it
+reads its environment variables only once and may not be installed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 COMMAND: Final = (sys.executable, "-Pc", "import huggingface_hub; huggingface_hub.get_token()")
 TIMEOUT_S: Final = 60.0
 PAUSE_S: Final = 60.0
-"""Between two attempts for the same file."""
+"""The minimum interval between renewal attempts for one token file."""
 
 _lock = threading.Lock()
 _next_attempt_s: dict[Path, float] = {}

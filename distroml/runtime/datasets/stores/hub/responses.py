@@ -1,4 +1,4 @@
-"""What the responses of Hugging Face's hub mean. Pure."""
+"""Interprets the responses of the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from distroml.runtime.storage.stores.redaction import redacted
 from distroml.runtime.storage.stores.retrying import asked_wait_s
 
 WINDOW_S = 300.0
-"""The hub counts requests for so long, so no wait has to be longer."""
+"""The length of the Hub's rate limit window, and so the longest useful wait."""
 USUAL_WAIT_S = 5.0
-"""After an HTTP 429 that names no time."""
+"""The wait after an HTTP 429 that does not specify one."""
 
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _RESET: Final = re.compile(r";\s*t\s*=\s*(\d+)")
@@ -26,10 +26,10 @@ _GIVE_TOKEN: Final = (
 
 class Response(NamedTuple):
     url: URL
-    """Of the request."""
+    """The URL that was requested."""
     status: int
     headers: Mapping[str, str]
-    """Case-insensitive."""
+    """The response headers, with case-insensitive keys."""
     body: bytes
 
     @property
@@ -38,18 +38,18 @@ class Response(NamedTuple):
 
     @property
     def location(self) -> URL | None:
-        """Where a redirect leads. It is not normalized, since it may be signed."""
+        """The redirect target, or None. It is not normalized, since it may be signed."""
         if self.status not in _REDIRECTS or "location" not in self.headers:
             return None
         return self.url.join(URL(self.headers["location"], encoded=True))
 
     @property
     def next_page(self) -> URL | None:
-        """Only the query is taken from the link: mirrors pass on links to the hub itself."""
-        found = _NEXT.search(self.headers.get("link", ""))
-        if found is None:
+        """The URL of the next page, or None. Only the link's query is used, since mirrors forward the Hub's own links."""
+        match = _NEXT.search(self.headers.get("link", ""))
+        if match is None:
             return None
-        return URL(f"{self.url.with_query(None)}?{found[1].partition('?')[2]}", encoded=True)
+        return URL(f"{self.url.with_query(None)}?{match[1].partition('?')[2]}", encoded=True)
 
     @property
     def is_transient(self) -> bool:
@@ -57,7 +57,7 @@ class Response(NamedTuple):
 
 
 def wait_s(response: Response, now: float) -> float:
-    """How long an HTTP 429 asks to send nothing."""
+    """Return the number of seconds to wait after an HTTP 429 response."""
     reset = _RESET.search(response.headers.get("ratelimit", ""))
     asked_s = (
         float(reset[1]) if reset else asked_wait_s(response.headers.get("retry-after", ""), now)
@@ -66,7 +66,7 @@ def wait_s(response: Response, now: float) -> float:
 
 
 def refusal(response: Response, token: str) -> str:
-    """Why the hub has refused and what to do, as a clause."""
+    """Return a clause for an error message that explains why the Hub refused a request and what to do."""
     message = redacted(response.headers.get("x-error-message", ""), [token])
     if response.code == "GatedRepo":
         account = "the account of the token" if token else f"your account, and {_GIVE_TOKEN}"

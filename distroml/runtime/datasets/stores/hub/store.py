@@ -1,7 +1,7 @@
-"""A repository of Hugging Face's hub as the store of a dataset. It is read-only.
+"""A read-only dataset store for Hugging Face Hub repositories.
 
-The hub responds to a request for a file with a redirect, for large files to a signed address on another host. That address is kept
-until it fails, so a range is one request, and only the first of a file counts against the hub's rate limit.
+The Hub redirects file requests, for large files to a signed URL on another host. That URL is cached until it fails, so
+each range takes one request, and only a file's first request counts against the Hub's rate limit.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from distroml.runtime.storage.stores import ranges
 from distroml.spec.store_urls import StoreUrl, data_url
 
 KEPT_ADDRESSES_BYTES = 2**22
-"""A signed address has about a KiB."""
+"""The size limit of the cache of signed URLs, each about 1 KiB."""
 
 _DEFAULT_BRANCH: Final = "main"
 _COMMIT: Final = r"\A[0-9a-f]{40}\Z"
@@ -48,11 +48,11 @@ class _Entry(Struct, frozen=True):
     path: str
     size: Annotated[int, Meta(ge=0)] = 0
     oid: str = ""
-    """Of its blob in git. That of a large file holds the hash of the contents."""
+    """The file's git blob id. For a large file, the blob contains the hash of the contents."""
 
 
 class HubStore(BucketStore):
-    """Opening it sends no request."""
+    """A read-only store for the files of a Hub repository. Creating it sends no request."""
 
     def __init__(self, place: StoreUrl) -> None:
         super().__init__(place)
@@ -62,7 +62,7 @@ class HubStore(BucketStore):
         self._addresses = Recent[str, URL](KEPT_ADDRESSES_BYTES)
 
     def at_commit(self) -> str:
-        """Its URL, with the commit that the revision means now."""
+        """Return this store's URL with the revision resolved to its current commit."""
         if re.match(_COMMIT, self._place.revision):
             return self.url
         response = self._client.follow("GET", self._api("revision", "?expand=sha"))
@@ -70,8 +70,8 @@ class HubStore(BucketStore):
 
     def read(self, name: str, offset: int, length: int) -> Range:
         key = self._key_to_read(name)
-        if length > 0 and (found := self._range(name, key, offset, length)):
-            return found
+        if length > 0 and (result := self._range(name, key, offset, length)):
+            return result
         if (file := self._object(key)) is None:
             raise names.missing(name, self.url)
         return Range(b"", file.size_bytes)
@@ -88,7 +88,7 @@ class HubStore(BucketStore):
         if response.code == _NO_ENTRY:
             return
         while True:
-            yield from (one for one in self._files(response) if one.name.startswith(prefix))
+            yield from (file for file in self._files(response) if file.name.startswith(prefix))
             if (following := response.next_page) is None:
                 return
             if following == response.url:
@@ -98,7 +98,10 @@ class HubStore(BucketStore):
             response = self._later_page(following)
 
     def _later_page(self, url: URL) -> Response:
-        """A listing that began again after each rate limit would never end if it had more pages than that allows."""
+        """Fetch a later page of a listing, waiting out a rate limit once.
+
+        A listing with more pages than the rate limit allows would never finish if it restarted each time.
+        """
         try:
             return self._client.follow("GET", url)
         except RateLimited as limited:
@@ -107,11 +110,13 @@ class HubStore(BucketStore):
 
     def _object(self, key: str) -> Listed | None:
         response = self._client.follow("POST", self._api("paths-info"), form={"paths": key})
-        return next((one for one in self._files(response) if one.name == key), None)
+        return next((file for file in self._files(response) if file.name == key), None)
 
     def _files(self, response: Response) -> Iterator[Listed]:
         entries = self._decoded(response, tuple[_Entry, ...])
-        return (Listed(one.path, one.size, one.oid) for one in entries if one.type == "file")
+        return (
+            Listed(entry.path, entry.size, entry.oid) for entry in entries if entry.type == "file"
+        )
 
     def _decoded(self, response: Response, kind: type[_T]) -> _T:
         if response.status != 200:
@@ -132,9 +137,9 @@ class HubStore(BucketStore):
     # --- ranges ---
 
     def _range(self, name: str, key: str, offset: int, length: int) -> Range | None:
-        """None if it starts at or past the end."""
+        """Read a byte range of a file, or return None if it starts at or past the end."""
         headers = {"Range": ranges.wanted(offset, length)}
-        for _ in range(2):  # an address that was kept may have expired
+        for _ in range(2):  # a cached URL may have expired
             address = self._address(name, key)
             try:
                 response = self._client.follow("GET", address, headers=headers, size_bytes=length)
@@ -160,10 +165,10 @@ class HubStore(BucketStore):
                 address = self._addresses.get(key)
             if address is None:
                 # Without a range, to which the signature might be bound.
-                asked = self._at(f"{self._bucket}/resolve/{self._revision}/{quote(key)}")
-                response = self._client.request("HEAD", asked)
+                resolve_url = self._at(f"{self._bucket}/resolve/{self._revision}/{quote(key)}")
+                response = self._client.request("HEAD", resolve_url)
                 self._check(name, response)
-                self._keep(key, address := response.location or asked)
+                self._keep(key, address := response.location or resolve_url)
             return str(address).encode()
 
         return URL(self._flights.share(key, found).decode(), encoded=True)

@@ -1,4 +1,4 @@
-"""HTTP connections shared by threads, one at a time. urllib3's pool would double the CPU time of a range."""
+"""A minimal thread-safe HTTP connection pool. urllib3's pool would double the CPU time of a range request."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from urllib.parse import urlsplit
 
 KEPT_CONNECTIONS = 64
-"""For each server."""
+"""The maximum number of idle connections per server."""
 
 _idle: dict[tuple[str, str], deque[HTTPConnection]] = {}
-"""By scheme and host."""
+"""The idle connections by scheme and host."""
 
 
 @contextlib.contextmanager
 def getting(url: str, headers: Mapping[str, str], silence_s: float) -> Iterator[HTTPResponse]:
-    """The response to a GET; if it is read to its end, the connection is kept. Raises ``OSError`` and ``HTTPException``."""
+    """Send a GET and yield the response. The connection returns to the pool if the response is read completely.
+
+    Raises ``OSError`` or ``HTTPException`` on failure.
+    """
     scheme, host, path, _, _ = urlsplit(url)
     idle = _idle.setdefault((scheme, host), deque())
     try:
@@ -65,7 +68,7 @@ def _tls_context(authorities: str | None) -> ssl.SSLContext:
 
 
 def _close_idle() -> None:
-    """A fork must not use its parent's connections. Closing sends nothing, also with TLS."""
+    """Close all idle connections, which a forked child must not use. Closing sends nothing, even with TLS."""
     for idle in list(_idle.values()):
         while idle:
             idle.pop().close()

@@ -23,20 +23,20 @@ from distroml.runtime.storage.stores.ranges import announced, wanted
 from distroml.runtime.storage.stores.retrying import asked_wait_s, attempt_timeout_s
 
 PIECE_BYTES = 96 * 1024
-"""Below the size at which ``malloc`` maps fresh memory for each."""
+"""The size of each socket read, below the threshold at which ``malloc`` maps fresh memory."""
 
 _NEEDS_CLIENT = Failure(Kind.REFUSED, "the request must go through the client")
 
 
 def is_direct(url: str) -> bool:
-    """False where the environment names a proxy for it, which is left to the client."""
+    """Return whether ``url`` is reached without a proxy. Proxied requests are left to the full client."""
     return url.partition(":")[0] not in get_environ_proxies(url)
 
 
 def get(
     url: str, signing: Signing, offset: int, length: int, silence_s: float, *, pays: bool
 ) -> Range | Failure:
-    """One attempt. A failure of another kind than ``TRANSIENT`` does not identify its cause.
+    """Make one attempt to read a byte range. A non-transient failure means that the full client must be used.
 
     Args:
         silence_s: the attempt times out if the server sends nothing for this long.
@@ -47,10 +47,10 @@ def get(
         request.headers["x-amz-request-payer"] = "requester"
     if signing.keys is not None:
         S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
-    ends_s = time.monotonic() + attempt_timeout_s(length)
+    deadline_s = time.monotonic() + attempt_timeout_s(length)
     try:
         with getting(url, dict(request.headers.items()), silence_s) as response:
-            return _receive(response, offset, length, ends_s)
+            return _receive(response, offset, length, deadline_s)
     except (ssl.SSLCertVerificationError, FileNotFoundError):
         return _NEEDS_CLIENT  # the client may know other authorities, or reports what is wrong
     except TimeoutError:
@@ -61,7 +61,9 @@ def get(
         return Failure(Kind.TRANSIENT, "the connection failed")
 
 
-def _receive(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:
+def _receive(
+    response: HTTPResponse, offset: int, length: int, deadline_s: float
+) -> Range | Failure:
     if response.status == 429 or response.status >= 500:
         wait_s = asked_wait_s(response.headers.get("retry-after", ""), time.time())
         return Failure(Kind.TRANSIENT, f"it failed (HTTP {response.status})", wait_s)
@@ -75,6 +77,6 @@ def _receive(response: HTTPResponse, offset: int, length: int, ends_s: float) ->
             return Failure(Kind.TRANSIENT, "its response was truncated")
         pieces.append(piece)
         left -= len(piece)
-        if left and time.monotonic() > ends_s:
+        if left and time.monotonic() > deadline_s:
             return Failure(Kind.TRANSIENT, "it is too slow")
     return Range(b"".join(pieces), sizes[1])

@@ -1,4 +1,4 @@
-"""The endpoint and keys for an S3 range request, as far as that is clear without a client. Pure."""
+"""Determines the endpoint and credentials for S3 range requests, in cases that need no botocore client."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ class Keys(NamedTuple):
 
 
 class Signing(NamedTuple):
-    """All that a request needs."""
+    """The endpoint, region and credentials for an S3 request."""
 
     endpoint: str
     region: str
     keys: Keys | None
-    """None: the request is not signed."""
+    """The credentials, or None for unsigned requests."""
 
 
 def of_environment(place: Place, environ: Mapping[str, str], *, has_config: bool) -> Signing | None:
-    """What a client would find, if that depends on variables alone.
+    """Derive the endpoint and credentials from environment variables, or return None if they are not enough.
 
     Args:
-        has_config: there is a file with AWS settings, which may name another endpoint.
+        has_config: whether an AWS config file exists, which may set another endpoint.
     """
     access, secret = environ.get("AWS_ACCESS_KEY_ID"), environ.get("AWS_SECRET_ACCESS_KEY")
     token = environ.get("AWS_SECURITY_TOKEN") or environ.get("AWS_SESSION_TOKEN")
@@ -58,7 +58,7 @@ def of_environment(place: Place, environ: Mapping[str, str], *, has_config: bool
 
 
 def url_of(endpoint: str, place: Place, bucket: str, key: str) -> str:
-    """The address of an object. AWS wants the bucket in the host's name; other servers rarely have such names."""
+    """Return an object's URL: by default virtual-hosted style for AWS, and path style for other servers."""
     in_host = place.path_style == "false" or not (place.path_style or place.endpoint)
     base, path = endpoint.rstrip("/"), quote(key, safe="/~")
     if in_host and _HOST_LABEL.fullmatch(bucket):

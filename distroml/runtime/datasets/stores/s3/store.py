@@ -31,16 +31,16 @@ from distroml.spec.store_urls import REQUESTER_PAYS, StoreSettings, StoreUrl
 FIRST_SILENCE_S = 2.0
 """Read timeout of a first attempt. It doubles after each timeout."""
 RANGE_ATTEMPTS = 4
-"""Then the caller gets the error, and decides how long to retry."""
+"""The number of attempts before the error reaches the caller, which decides how long to retry."""
 SIGNING_S = 60.0
-"""How long keys are used before the client is asked again; it renews them ten minutes before their end."""
+"""How long credentials are cached. The client renews them ten minutes before they expire."""
 
 _NEEDS = "they need s3:ListBucket and s3:GetObject, and s3:PutObject where a dataset is written"
 _T = TypeVar("_T")
 
 
 class _EagerBucket(S3Bucket):
-    """Gives up stalled first attempts early, since training waits for the data."""
+    """An ``S3Bucket`` that times out stalled first attempts early, since training is waiting for the data."""
 
     async def send(self, request: Request[_T], size_bytes: int = 0) -> _T:
         limits_s = (FIRST_SILENCE_S * 2**attempt for attempt in itertools.count(1))
@@ -53,7 +53,7 @@ class _EagerBucket(S3Bucket):
 
 
 class S3DataStore(ObjectDataStore):
-    """Opening it sends no request."""
+    """A dataset store under a prefix in an S3 bucket. Creating it sends no request."""
 
     def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
         quieten()
@@ -62,37 +62,37 @@ class S3DataStore(ObjectDataStore):
         self._place, self._pays = self._s3.place, REQUESTER_PAYS in url.options
         self._trusts_environment, self._has_read = True, False
         self._known: tuple[Signing | None, float] = (None, 0.0)
-        """How ranges are signed (None: they go through the client), and until when."""
+        """The cached signing settings (None to use the full client) and their expiry time."""
 
     def _read(self, key: str, offset: int, length: int) -> Range | None:
         signing = self._signing() if length > 0 else None
-        if signing is not None and (found := self._read_directly(signing, key, offset, length)):
+        if signing is not None and (result := self._read_directly(signing, key, offset, length)):
             self._has_read = True
-            return found
-        found = self._objects.read(key, offset, length)
-        if found is not None and found.data:
+            return result
+        result = self._objects.read(key, offset, length)
+        if result is not None and result.data:
             self._has_read = True
             if signing is not None:  # the client knows something that the fast path does not
                 pause = 0.0 if self._trusts_environment else SIGNING_S
                 self._trusts_environment, self._known = False, (None, time.monotonic() + pause)
-        return found
+        return result
 
     def _read_directly(self, signing: Signing, key: str, offset: int, length: int) -> Range | None:
         url = s3_signing.url_of(signing.endpoint, self._place, self._bucket, key)
-        began_s, silence_s = time.monotonic(), FIRST_SILENCE_S
+        started_s, silence_s = time.monotonic(), FIRST_SILENCE_S
         for attempt in itertools.count(1):
             tried_s = time.monotonic()
-            found = s3_ranges.get(url, signing, offset, length, silence_s, pays=self._pays)
-            if isinstance(found, Range):
-                return found
-            if found.kind is not Kind.TRANSIENT:
+            result = s3_ranges.get(url, signing, offset, length, silence_s, pays=self._pays)
+            if isinstance(result, Range):
+                return result
+            if result.kind is not Kind.TRANSIENT:
                 break
             now_s = time.monotonic()
             wait_s = pause_s(
-                attempt, now_s - began_s, found.asked_wait_s, random.SystemRandom().random()
+                attempt, now_s - started_s, result.asked_wait_s, random.SystemRandom().random()
             )
             if wait_s is None or attempt == RANGE_ATTEMPTS:
-                raise Refused(found, attempt)
+                raise Refused(result, attempt)
             if now_s - tried_s >= silence_s:
                 silence_s *= 2
             time.sleep(wait_s)
@@ -131,7 +131,7 @@ class S3DataStore(ObjectDataStore):
         message = f"{where}: {why}.{refused.attempts_note}"
         if _NEEDS in why or why == NO_CREDENTIALS:
             message += f" {access.advice(self._url, has_credentials=_NEEDS in why)}"
-        # Credentials that have worked are being renewed, or whoever gives them out is unavailable.
+        # If the credentials worked before, they are being renewed or their provider is unavailable.
         is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
         is_transient = (
             failure.kind in (Kind.TRANSIENT, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse

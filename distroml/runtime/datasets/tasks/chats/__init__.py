@@ -1,1 +1,1 @@
-"""Chats for ``prepare``: their messages, the template that makes text of them, and which of its tokens are answers."""
+"""Chat support for ``prepare``: parsing messages, rendering templates, and finding the tokens to train on."""

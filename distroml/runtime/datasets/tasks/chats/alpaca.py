@@ -1,4 +1,4 @@
-"""Rows with ``instruction``, ``input`` and ``output``, as a chat or in the prompt of Stanford Alpaca. Pure."""
+"""Converts rows with ``instruction``, ``input`` and ``output`` to chats or to Stanford Alpaca prompts."""
 
 from __future__ import annotations
 
@@ -86,12 +86,12 @@ def _text(sample: Mapping[str, Any], field: str) -> str:
     value = sample.get(field)
     if _is_missing(value):
         return ""
-    # Unlike a whole number, a fraction or a truth value has lost its spelling.
+    # Integers convert back to text exactly, but floats and booleans have lost their original spelling.
     if isinstance(value, bool) or not isinstance(value, str | Integral):
         raise Unfit(f"has no text in {field!r}, but {value!r:.60}. Store that field as text")
     return str(value)
 
 
 def _is_missing(value: Any) -> bool:
-    """pandas writes NaN for an empty cell."""
+    """Return whether a value is None or NaN, which pandas writes for an empty cell."""
     return value is None or (isinstance(value, float) and math.isnan(value))

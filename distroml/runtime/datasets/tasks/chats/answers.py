@@ -1,6 +1,7 @@
-"""Which characters of a rendered chat are answers, and which tokens. Pure.
+"""Finds the characters and tokens of a rendered chat that belong to the assistant's answers.
 
-Where the template does not mark them, an answer is what it adds to the prompt for that answer: what the model has to generate.
+If the template does not mark answers, an answer is the text that the template adds after the generation prompt, which
+is what the model has to generate.
 """
 
 from __future__ import annotations
@@ -27,40 +28,50 @@ class Rendered(NamedTuple):
 
 
 def by_marks(template: Template, chat: Chat) -> Rendered:
-    """Raises ``Unfit``."""
+    """Render a chat and locate its answers by the template's ``{% generation %}`` tags, or raise ``Unfit``."""
     text, spans = template.marked(chat.messages, chat.variables)
-    said = [at for at, one in enumerate(chat.messages) if one["role"] == ASSISTANT]
+    assistant_turns = [
+        at for at, message in enumerate(chat.messages) if message["role"] == ASSISTANT
+    ]
     if not spans:
         raise Unfit(f"has answers, and the chat template marks none of them. {_MARK_THEM}")
-    if said == chat.answers:
+    if assistant_turns == chat.answers:
         return Rendered(text, spans)
-    if len(spans) != len(said):
+    if len(spans) != len(assistant_turns):
         raise Unfit(
-            f"has {len(said)} answers, of which only some are learned, and the chat template marks {len(spans)} places. "
+            f"has {len(assistant_turns)} answers, of which only some are learned, and the chat template marks {len(spans)} places. "
             f"{_MARK_THEM}, once"
         )
-    return Rendered(text, [one for at, one in zip(said, spans, strict=True) if at in chat.answers])
+    return Rendered(
+        text, [span for at, span in zip(assistant_turns, spans, strict=True) if at in chat.answers]
+    )
 
 
 def by_prompts(
     template: Template, chat: Chat, ends: tuple[str, ...], *, may_split: bool
 ) -> list[Rendered]:
-    """The whole chat; before it, with ``may_split``, its beginnings up to each answer that reads otherwise later on.
+    """Render a chat and locate each answer by comparing renderings with and without it.
 
     Args:
         ends: the tokens that can end a turn.
+        may_split: if the template rewrites an answer once more messages follow, also return the prefix of the chat that
+            ends with that answer. Prefixes come before the full chat.
 
     Raises:
         Unfit: the answers cannot be identified with certainty.
     """
     if chat.answers[0] == 0:
         raise Unfit("begins with an answer, which has no prompt. Have a --transform fix or drop it")
-    found = [Rendered(template.text(chat.messages, chat.variables), [])]
+    renderings = [Rendered(template.text(chat.messages, chat.variables), [])]
     closing = _closing(template, chat, ends)
     for at in reversed(chat.answers):
         prompt = template.text(chat.messages[:at], chat.variables, prompts=True)
         is_last = at == len(chat.messages) - 1
-        whole = found[0].text if is_last else template.text(chat.messages[: at + 1], chat.variables)
+        whole = (
+            renderings[0].text
+            if is_last
+            else template.text(chat.messages[: at + 1], chat.variables)
+        )
         if not whole.startswith(prompt):
             raise Unfit(
                 f"has an answer (message {at + 1}) that the chat template does not write after its prompt for an answer, "
@@ -75,23 +86,23 @@ def by_prompts(
                 f"has an answer (message {at + 1}) that the chat template does not end with a special token, so a model "
                 f"would not learn to stop: {whole[-40:]!r}. {_MARK_THEM}, with the token that ends it"
             )
-        if not found[-1].text.startswith(turn):
+        if not renderings[-1].text.startswith(turn):
             if not may_split:
                 raise Unfit(
                     f"has an answer (message {at + 1}) that the chat template rewrites, or whose prompt it rewrites, once "
                     "more messages follow. Give --split-turns to learn each answer as the model would generate it, or a "
                     "--chat-template with {% generation %} marks"
                 )
-            found.append(Rendered(whole, []))
-        found[-1].answers.insert(0, (len(prompt), len(turn)))
-    return [one for one in reversed(found) if one.answers]
+            renderings.append(Rendered(whole, []))
+        renderings[-1].answers.insert(0, (len(prompt), len(turn)))
+    return [rendering for rendering in reversed(renderings) if rendering.answers]
 
 
 def _closing(template: Template, chat: Chat, ends: tuple[str, ...]) -> str:
-    """The token that the template writes at the end of a text in place of a prompt, if any.
+    """Return the EOS token if the template appends it in place of a generation prompt, else an empty string.
 
     Raises:
-        Unfit: it writes no prompt, and adds a header to the answer, before it or after it.
+        Unfit: the template ignores ``add_generation_prompt`` and writes a header before or after the answer.
     """
     at = chat.answers[0]
     before, eos = chat.messages[:at], template.tokens.get("eos_token", "")
@@ -113,10 +124,12 @@ def _closing(template: Template, chat: Chat, ends: tuple[str, ...]) -> str:
 
 
 def learned(rendered: Rendered, offsets: Sequence[Span], *, is_marked: bool) -> NDArray[np.bool_]:
-    """For each token, whether it belongs to an answer. Marks claim every token that they touch, as in transformers.
+    """Return a mask of the tokens that belong to answers, given each token's character ``offsets``.
+
+    With ``is_marked``, every token that overlaps an answer counts, as in transformers.
 
     Raises:
-        Unfit: without marks, a token has text from both sides of a boundary.
+        Unfit: the template has no tags, and a token contains text from both sides of an answer's boundary.
     """
     text, mask = rendered.text, np.zeros(len(offsets), np.bool_)
     firsts, lasts = np.array(offsets, np.int64).reshape(-1, 2).T

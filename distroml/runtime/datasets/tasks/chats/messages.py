@@ -1,4 +1,4 @@
-"""From the forms in which datasets hold chats to the messages that chat templates take. Pure."""
+"""Converts the common chat dataset layouts to the messages that chat templates expect."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _SPEAKERS: Final = {
     "tool": "tool",
     "observation": "tool",
 }
-"""ShareGPT's names of roles."""
+"""The role for each ShareGPT speaker name."""
 _REASONING: Final = ("reasoning_content", "thinking", "reasoning")
 
 
@@ -36,31 +36,31 @@ _REASONING: Final = ("reasoning_content", "thinking", "reasoning")
 class Chat:
     messages: list[Message]
     answers: list[int]
-    """The places of the messages that are learned."""
+    """The indices of the messages to train on."""
     variables: dict[str, Any]
-    """What else the template is given, such as ``tools``."""
+    """Additional template variables, such as ``tools``."""
 
 
 def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
-    """Raises ``Unfit``.
+    """Extract the chat from a sample with messages, a prompt and completion, or Alpaca fields, or raise ``Unfit``.
 
     Args:
-        has_structs: it comes from a table, where each object has the keys of all others, with nulls. Elsewhere a null
-            within the arguments of a tool means something.
+        has_structs: whether the sample comes from a table, which pads objects with null keys that must be dropped. In
+            other formats, a null in a tool's arguments is meaningful.
     """
 
     def value(name: str, *, may_be_json: bool = True) -> Any:
-        found = _plain(sample.get(name), name, drops_nulls=has_structs)
-        return _parsed(found, name) if may_be_json and isinstance(found, str) else found
+        plain = _plain(sample.get(name), name, drops_nulls=has_structs)
+        return _parsed(plain, name) if may_be_json and isinstance(plain, str) else plain
 
     field = field or next((name for name in USUAL_FIELDS if sample.get(name) is not None), None)
     if field is not None and field in sample:
-        given, messages = [], _messages(value(field), field)
+        prompt, messages = [], _messages(value(field), field)
     elif field is None and "prompt" in sample and "completion" in sample:
-        given = _turns(value("prompt", may_be_json=False), "prompt", "user")
-        messages = given + _turns(value("completion", may_be_json=False), "completion", ASSISTANT)
+        prompt = _turns(value("prompt", may_be_json=False), "prompt", "user")
+        messages = prompt + _turns(value("completion", may_be_json=False), "completion", ASSISTANT)
     elif field is None and alpaca.is_alpaca(sample):
-        given, messages = [], alpaca.as_messages(sample)
+        prompt, messages = [], alpaca.as_messages(sample)
     else:
         wanted = (
             f"field {field!r}"
@@ -71,20 +71,24 @@ def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
             f"has no {wanted} (it has: {', '.join(map(str, sample)) or 'none'}). Name the list of messages with --field, "
             "or make one with a --transform"
         )
-    system, first = sample.get("system"), len(given)
-    if isinstance(system, str) and system and all(one["role"] != "system" for one in messages):
+    system, first = sample.get("system"), len(prompt)
+    if (
+        isinstance(system, str)
+        and system
+        and all(message["role"] != "system" for message in messages)
+    ):
         messages, first = [{"role": "system", "content": system}, *messages], first + 1
     answers = [at for at in range(first, len(messages)) if _is_learned(messages[at])]
     variables = value("chat_template_kwargs") or {}
     if not isinstance(variables, dict):
         raise Unfit("has no object in 'chat_template_kwargs'")
     for name in ("tools", "documents"):
-        if found := value(name):
-            if not isinstance(found, list) or not all(isinstance(one, dict) for one in found):
+        if items := value(name):
+            if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
                 raise Unfit(
                     f"has no list of objects in {name!r}. Have a --transform fix or remove it"
                 )
-            variables[name] = found
+            variables[name] = items
     return Chat(messages, answers, variables)
 
 
@@ -106,12 +110,12 @@ def _messages(value: Any, field: str) -> list[Message]:
         raise Unfit(
             f"has {kind} in {field!r}, not a list of messages. Name another --field, or have a --transform fix or drop it"
         )
-    return [_message(one, f"message {at} of {field!r}") for at, one in enumerate(value, 1)]
+    return [_message(item, f"message {at} of {field!r}") for at, item in enumerate(value, 1)]
 
 
 def _message(value: Any, where: str) -> Message:
     items = value.items() if isinstance(value, dict) else ()
-    message = {key: one for key, one in items if one is not None}
+    message = {key: item for key, item in items if item is not None}
     if "role" not in message and "from" in message:
         if (speaker := str(message.pop("from")).strip().lower()) not in _SPEAKERS:
             raise Unfit(
@@ -135,7 +139,7 @@ def _message(value: Any, where: str) -> Message:
         raise Unfit(
             f"has something other than text in {where}: {content!r:.80}. Have a --transform fix or drop it"
         )
-    # Templates differ in the name under which they look for it.
+    # Templates use different keys for the reasoning text.
     if names := [name for name in _REASONING if name in message]:
         message["reasoning_content"] = message[names[0]]
         message.setdefault("thinking", message[names[0]])
@@ -170,14 +174,14 @@ def _parsed(text: str, field: str) -> Any:
 
 
 def _plain(value: Any, field: str, *, drops_nulls: bool) -> Any:
-    """A copy of nothing but JSON's types: a template can call the methods of what it is given."""
+    """Deep-copy a value into plain JSON types, because a template can call methods on the objects it receives."""
     if value is None or type(value) in (str, int, float, bool):
         return value
     if isinstance(value, Mapping):
-        kept = {key: one for key, one in value.items() if one is not None or not drops_nulls}
-        return {key: _plain(one, field, drops_nulls=drops_nulls) for key, one in kept.items()}
+        entries = {key: item for key, item in value.items() if item is not None or not drops_nulls}
+        return {key: _plain(item, field, drops_nulls=drops_nulls) for key, item in entries.items()}
     if isinstance(value, list | tuple):
-        return [_plain(one, field, drops_nulls=drops_nulls) for one in value]
+        return [_plain(item, field, drops_nulls=drops_nulls) for item in value]
     if hasattr(value, "tolist"):
         return _plain(value.tolist(), field, drops_nulls=drops_nulls)
     raise Unfit(

@@ -1,4 +1,4 @@
-"""Chats as documents of which the answers are learned."""
+"""Packs chats as documents in which only the assistant's answers count toward the loss."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ class _ChatSource(Source):
 
 
 class ChatPacker(DocumentPacker):
-    """Nothing is added to what the template writes, so there is no second BOS.
+    """Renders, tokenizes and packs chats. It adds no tokens to the template's output, so BOS is not doubled.
 
     Args:
-        settings: a ``tokenizer_config.json``.
-        format: of the source.
+        settings: the path of a ``tokenizer_config.json``.
+        format: the source dataset's format.
 
     Raises:
         InvalidDataset: the tokenizer or the template cannot be loaded.
@@ -70,24 +70,24 @@ class ChatPacker(DocumentPacker):
         sources = config.chat_template
         named = [_Named("default", sources)] if isinstance(sources, str) else sources
         self._templates = {
-            one.name: Template(one.template, tokens, _date(how.chat_date))
-            for one in named
-            if one.name in ("default", "tool_use")
+            entry.name: Template(entry.template, tokens, _date(how.chat_date))
+            for entry in named
+            if entry.name in ("default", "tool_use")
         }
         if "default" not in self._templates:
             raise InvalidDataset(f"{settings.name} has no chat template of the name default.")
-        if how.split_turns and all(one.has_marks for one in self._templates.values()):
+        if how.split_turns and all(template.has_marks for template in self._templates.values()):
             raise InvalidDataset(
                 "--split-turns has no effect: this chat template marks its answers with {% generation %}."
             )
         if how.chat_date and not any(
-            one.mentions("strftime_now") for one in self._templates.values()
+            template.mentions("strftime_now") for template in self._templates.values()
         ):
             raise InvalidDataset(
                 "--chat-date has no effect: this chat template does not call strftime_now."
             )
-        added = {one.content for one in tokenizer.get_added_tokens_decoder().values()}
-        self._ends = tuple(one.strip() for one in added if one.strip())
+        added = {token.content for token in tokenizer.get_added_tokens_decoder().values()}
+        self._ends = tuple(token.strip() for token in added if token.strip())
         self._how, self._has_structs = how, format in WITH_STRUCTS
         padding = tokenizer.token_to_id(tokens.get("pad_token") or tokens.get("eos_token", ""))
         super().__init__(tokenizer, how, padding or 0)
@@ -103,7 +103,7 @@ class ChatPacker(DocumentPacker):
             rendered = [answers.by_marks(template, chat)]
         else:
             rendered = self._by_prompts(template, chat)
-        if texts := [one.text for one in rendered]:
+        if texts := [rendering.text for rendering in rendered]:
             check_written(template, chat, "".join(texts))
         return _ChatSource(number, texts, rendered, template.has_marks)
 
@@ -111,7 +111,7 @@ class ChatPacker(DocumentPacker):
         try:
             return answers.by_prompts(template, chat, self._ends, may_split=self._how.split_turns)
         except Unfit as error:
-            # Not taken by itself: a preparation must not depend on what each node has installed.
+            # Only suggest TRL's template, since a preparation must not depend on what each node has installed.
             if (name := trl_name_of(template.source)) and (variant := training_name(name)):
                 raise Unfit(f"{error}. TRL has one: --chat-template {variant}") from None
             raise
@@ -126,10 +126,10 @@ class ChatPacker(DocumentPacker):
 
 
 def check_written(template: Template, chat: Chat, text: str) -> None:
-    """Jinja passes in silence over what a template does not expect."""
+    """Raise ``Unfit`` if the rendered text omits or mangles parts of the chat, which Jinja does silently."""
     refuse_surrogates(text, "its chat")
     used = ["tools"] * ("tools" in chat.variables)
-    used += ["tool_calls"] * any(one.get("tool_calls") for one in chat.messages)
+    used += ["tool_calls"] * any(message.get("tool_calls") for message in chat.messages)
     for name in used:
         if not template.mentions(name):
             raise Unfit(
@@ -143,8 +143,8 @@ def check_written(template: Template, chat: Chat, text: str) -> None:
             "has an answer that the chat template does not write. If the template expects each content as a list of parts, "
             "have a --transform make one"
         )
-    contents = (one.get("content") for one in chat.messages)
-    if any(one and isinstance(one, list) and str(one) in text for one in contents):
+    contents = (message.get("content") for message in chat.messages)
+    if any(content and isinstance(content, list) and str(content) in text for content in contents):
         raise Unfit(
             "has a content in parts, which the chat template prints as a Python list. Have a --transform join them"
         )
@@ -158,7 +158,7 @@ def _date(text: str | None) -> datetime.date | None:
 
 
 def _settings(path: Path) -> tuple[_Config, dict[str, str]]:
-    """With the special tokens by their names."""
+    """Parse a ``tokenizer_config.json`` into its chat settings and its special tokens by name."""
     try:
         data = path.read_bytes()
         config, document = msgspec.json.decode(data, type=_Config), msgspec.json.decode(data)
@@ -166,21 +166,22 @@ def _settings(path: Path) -> tuple[_Config, dict[str, str]]:
         raise InvalidDataset(
             f"The tokenizer's settings cannot be read: {error}. They must be a tokenizer_config.json with a chat_template."
         ) from None
-    named = {key: one for key, one in document.items() if key.endswith("_token")}
+    named = {key: value for key, value in document.items() if key.endswith("_token")}
     texts = {
-        key: one.get("content") if isinstance(one, dict) else one for key, one in named.items()
+        key: value.get("content") if isinstance(value, dict) else value
+        for key, value in named.items()
     }
-    return config, {key: one for key, one in texts.items() if isinstance(one, str)}
+    return config, {key: value for key, value in texts.items() if isinstance(value, str)}
 
 
 def _add_tokens(tokenizer: Any, added: dict[int, _Added]) -> None:
-    """Some models have tokens in their settings that their ``tokenizer.json`` lacks."""
+    """Add the tokens from ``tokenizer_config.json``, which some models omit from ``tokenizer.json``, and check ids."""
     from tokenizers import AddedToken
 
     for number, token in sorted(added.items()):
         tokenizer.add_tokens([AddedToken(**msgspec.structs.asdict(token))])
-        if (found := tokenizer.token_to_id(token.content)) != number:
+        if (actual := tokenizer.token_to_id(token.content)) != number:
             raise InvalidDataset(
-                f"The token {token.content!r} has the id {number} in tokenizer_config.json, and {found} by tokenizer.json. "
+                f"The token {token.content!r} has the id {number} in tokenizer_config.json, and {actual} by tokenizer.json. "
                 "Take both files from one model."
             )

@@ -1,4 +1,4 @@
-"""Chat templates in the dialect of Jinja that transformers gives them, without anything that depends on time or chance."""
+"""Renders chat templates in transformers' Jinja dialect, without access to the clock or to randomness."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from distroml.runtime.datasets.tasks.chats.messages import Message
 from distroml.runtime.datasets.tasks.packing import Unfit
 
 Span = tuple[int, int]
-"""Of characters: the first, and the one after the last."""
+"""A half-open range of character offsets."""
 
 _SHOWS_MARKS: Final = "distroml_shows_marks"
 _MARK: Final = "\ufdd0\ufdef\ufdd0"
-"""Noncharacters, which Unicode keeps for such use."""
+"""The delimiter placed around answers, made of noncharacters that Unicode reserves for internal use."""
 
 
 class _Generation(ext.Extension):
-    """``{% generation %}``. Its place is read from the finished text, so it is right within macros too."""
+    """The ``{% generation %}`` tag. It writes delimiters into the output, so its offsets are correct inside macros."""
 
     tags = {"generation"}
 
@@ -42,7 +42,7 @@ class _Generation(ext.Extension):
 
 
 class Template:
-    """Raises ``InvalidDataset`` if it cannot be compiled.
+    """A compiled, sandboxed chat template. The constructor raises ``InvalidDataset`` for syntax errors.
 
     Args:
         tokens: the special tokens, by names such as ``bos_token``.
@@ -75,14 +75,14 @@ class Template:
     def text(
         self, messages: list[Message], variables: Mapping[str, Any], *, prompts: bool = False
     ) -> str:
-        """Raises ``Unfit``.
+        """Render messages to a string, or raise ``Unfit`` if the template fails.
 
         Args:
-            prompts: it ends with what makes the model answer.
+            prompts: whether to append the generation prompt.
         """
-        given = {"tools": None, "documents": None, **self.tokens, **variables}
+        context = {"tools": None, "documents": None, **self.tokens, **variables}
         try:
-            return self._compiled.render(given, messages=messages, add_generation_prompt=prompts)
+            return self._compiled.render(context, messages=messages, add_generation_prompt=prompts)
         except (Unfit, MemoryError):
             raise
         except Exception as error:  # a template is a program
@@ -94,7 +94,7 @@ class Template:
     def marked(
         self, messages: list[Message], variables: Mapping[str, Any]
     ) -> tuple[str, list[Span]]:
-        """The text, and what ``{% generation %}`` encloses in it. Raises ``Unfit``."""
+        """Render messages, and return the text with the spans inside ``{% generation %}`` tags, or raise ``Unfit``."""
         text = self.text(messages, variables)
         parts = self.text(messages, {**variables, _SHOWS_MARKS: True}).split(_MARK)
         if "".join(parts) != text or len(parts) % 2 == 0:
@@ -124,7 +124,7 @@ def _json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """Jinja's own sorts the keys, and escapes for HTML."""
+    """Implement ``tojson`` without the key sorting and HTML escaping of Jinja's built-in filter."""
     return json.dumps(
         value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
     )

@@ -1,4 +1,4 @@
-"""Requests and replies about chunks, over the bulk lane."""
+"""RPCs about chunks between nodes, sent over the transport's bulk lane."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from distroml.runtime.storage.peers.rpc import RpcChannel, RpcError
 
 
 class ChunkProvider(Protocol):
-    """Serves the requests of peers."""
+    """The interface that serves peers' requests for chunks."""
 
     def stage(self, digest: bytes) -> Stage: ...
     async def part(self, digest: bytes, offset: int, length: int) -> bytes | None: ...
 
 
 class ChunkExchange(RpcChannel[Question, ChunkProvider]):
-    """One node's end. Requests may raise ``RpcError``."""
+    """One node's endpoint for chunk RPCs. Requests may raise ``RpcError``."""
 
     _channel, _fetching = Channel.CHUNKS, Keep  # no request makes a node fetch anything
 

@@ -1,6 +1,6 @@
-"""Chunks from the caches of other nodes. It lives in the node's event loop, and never touches the disk there.
+"""Fetches chunks from other nodes' caches. Runs in the node's event loop and does disk I/O in threads.
 
-The bucket is always there as well, so every wait is short and every failure counts as a miss.
+The bucket is always available as a fallback, so timeouts are short and every failure counts as a cache miss.
 """
 
 from __future__ import annotations
@@ -26,21 +26,24 @@ from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from distroml.runtime.storage.peers.rpc import Links, RpcError
 
 REPLY_TIMEOUT_S = 1.0
-"""For a request for stages. A chunk has twice as long, its wait for a turn included, and more by its size."""
+"""The timeout of a status query. A chunk read gets twice this, including queueing, plus time for its size."""
 LEAST_BYTES_PER_S = 8 * 1024**2
 PENALTY_S = 15.0
 """How long a peer is avoided after it was too slow, or sent wrong bytes."""
 FOLLOW_S = 10.0
-"""How long a chunk is waited for that another node is fetching."""
+"""How long to wait for a chunk that another node is fetching."""
 POLL_BACKOFF = Backoff(first_s=0.005, limit_s=0.2)
 PAUSE_FOR_EACH_NODE_S = 0.001
-"""After a miss. So a voter, whom all learners may ask, gets a thousand requests a second at most."""
+"""The pause before querying a peer again after a miss, per node in the cluster.
+
+This limits a voter, which all learners may query, to a thousand requests per second.
+"""
 LONGEST_QUEUE_S = 0.1
-"""A peer that may not be asked for longer than this is skipped."""
+"""The longest wait for a paused peer. Peers that are paused for longer are skipped."""
 TURN_S = 0.1
-"""How long the same few of many peers are asked, so that requests to them can be batched."""
+"""How long the same subset of a large cluster's peers is queried, so that requests to them can be batched."""
 READS_PER_PEER = 4
-"""Parts in flight, which bounds what a report waits behind on the lane."""
+"""The maximum number of concurrent reads from a peer, which bounds the delay of reports on the same lane."""
 DISK_THREADS = 4
 MAX_DISK_READS = 64
 
@@ -50,15 +53,18 @@ _log = logging.getLogger(__name__)
 @dataclass(slots=True)
 class _Peer:
     waiting: dict[bytes, asyncio.Future[Stage]] = field(default_factory=dict)
-    """For the next request. One is in flight at a time."""
+    """Pending status queries by chunk. They are sent in batches, one batch at a time."""
     asking: asyncio.Task[None] | None = None
     next_s: float = 0.0
-    """It is not asked before."""
+    """The earliest monotonic time at which the peer may be queried."""
     reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(READS_PER_PEER))
 
 
 class Peers:
-    """``is_possible`` and ``finished`` may be called from any thread."""
+    """Fetches chunks from other nodes, and serves this node's cached chunks to them.
+
+    ``is_possible`` and ``finished`` may be called from any thread.
+    """
 
     def __init__(
         self, node: str, links: Links, cache: DiskCache, state: Callable[[], ClusterState]
@@ -66,7 +72,7 @@ class Peers:
         self._node, self._links, self._cache, self._state = node, links, cache, state
         self.exchange = ChunkExchange(links)
         self._peers: dict[str, _Peer] = {}
-        """Those with a link."""
+        """The connected peers by name."""
         self._helpful: dict[str, None] = {}
         self._stages: dict[bytes, Stage] = {}
         self._disk = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="chunks-for-peers")
@@ -89,19 +95,22 @@ class Peers:
 
     @property
     def is_possible(self) -> bool:
+        """Whether a peer is connected and the cluster's level supports exchanging chunks."""
         return bool(self._peers) and self._state().level >= Feature.DATASET_PEERS
 
     async def find(self, digest: bytes, size_bytes: int, content_hash: bytes = b"") -> bytes | None:
-        """A chunk, verified. None: the caller is to fetch it, and others rely on that until it calls ``finished``.
+        """Fetch and verify a chunk from a peer, or return None if the caller must fetch it from the bucket.
+
+        After a result of None, other nodes wait for the caller's fetch until it calls ``finished``.
 
         Args:
-            content_hash: as for ``DiskCache.get``.
+            content_hash: the hash to verify, if it differs from the cache key ``digest``.
         """
         expected = content_hash or digest
-        ends_s, pause_s = time.monotonic() + FOLLOW_S, POLL_BACKOFF.first_s
+        deadline_s, pause_s = time.monotonic() + FOLLOW_S, POLL_BACKOFF.first_s
         tried: set[str] = set()
         self._stages[digest] = Stage.LOOKING
-        while time.monotonic() < ends_s:
+        while time.monotonic() < deadline_s:
             reported = {name: self._request_stage(name, digest) for name in self._candidates(tried)}
             choice = choose(self._node, digest, await _replies(reported))
             if choice.stage is Stage.FETCHING:
@@ -119,20 +128,20 @@ class Peers:
         return None
 
     def finished(self, digest: bytes) -> None:
-        """What ``find`` was asked for is in the cache, or cannot be had."""
+        """Stop advertising a chunk passed to ``find`` as in progress, because it is now cached or its fetch failed."""
         self._stages.pop(digest, None)
 
     # --- requesting ---
 
     def _candidates(self, tried: set[str]) -> list[str]:
         now_s, nodes = time.monotonic(), self._state().nodes
-        able = [
+        available = [
             name
             for name, peer in self._peers.items()
             if peer.next_s <= now_s + LONGEST_QUEUE_S and name not in tried
             if name in nodes and nodes[name].slots
         ]
-        return to_ask(able, list(self._helpful), int(now_s / TURN_S))
+        return to_ask(available, list(self._helpful), int(now_s / TURN_S))
 
     def _request_stage(self, name: str, digest: bytes) -> asyncio.Future[Stage]:
         peer = self._peers[name]
@@ -207,13 +216,13 @@ class Peers:
             self._disk_reads -= 1
 
 
-async def _replies(asked: dict[str, asyncio.Future[Stage]]) -> dict[str, Stage]:
-    """All of them, or as many as have arrived when one has the chunk."""
+async def _replies(queries: dict[str, asyncio.Future[Stage]]) -> dict[str, Stage]:
+    """Collect the peers' responses until all have arrived or one peer reports that it has the chunk."""
     reported: dict[str, Stage] = {}
-    while len(reported) < len(asked) and Stage.HELD not in reported.values():
-        open_ones = [reply for name, reply in asked.items() if name not in reported]
-        await asyncio.wait(open_ones, return_when=asyncio.FIRST_COMPLETED)
-        reported = {name: reply.result() for name, reply in asked.items() if reply.done()}
+    while len(reported) < len(queries) and Stage.HELD not in reported.values():
+        pending = [reply for name, reply in queries.items() if name not in reported]
+        await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        reported = {name: reply.result() for name, reply in queries.items() if reply.done()}
     return reported
 
 

@@ -1,4 +1,4 @@
-"""What nodes say to each other about chunks of datasets; every message may be lost, doubled or late. Pure."""
+"""Messages between nodes about dataset chunks. Any message may be lost, duplicated or delayed."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES, Failed, Number, Size, Working
 
 MAX_HASHES = 1024
-"""In one ``Have``."""
+"""The maximum number of hashes in one ``Have`` request."""
 
 Hash = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Stage(IntEnum):
-    """How far a node is with a chunk."""
+    """A node's progress in obtaining a chunk."""
 
     NONE = 0
-    """It does not have it, and is not going to ask the bucket."""
+    """The node does not have the chunk and will not fetch it from the bucket."""
     LOOKING = 1
-    """It is asking other nodes, and will ask the bucket if none has it."""
+    """The node is querying its peers, and will fetch the chunk from the bucket if none has it."""
     FETCHING = 2
     HELD = 3
 
 
 class Have(Struct, frozen=True, array_like=True, tag=1):
-    """How far are you with these?"""
+    """A request for a peer's ``Stage`` for each of several chunks."""
 
     number: Number
     hashes: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HASHES)]
@@ -41,7 +41,7 @@ class Stages(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Read(Struct, frozen=True, array_like=True, tag=3):
-    """Send a part of a chunk from your cache."""
+    """A request for a byte range of a chunk in a peer's cache."""
 
     number: Number
     hash: Hash
@@ -52,7 +52,7 @@ class Read(Struct, frozen=True, array_like=True, tag=3):
 class Part(Struct, frozen=True, array_like=True, tag=4):
     number: Number
     data: Annotated[bytes, Meta(max_length=CHUNK_BYTES)] | None
-    """None: it is gone."""
+    """The requested bytes, or None if the peer no longer has the chunk or is too busy."""
 
 
 Question = Have | Read
@@ -62,7 +62,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes) -> Message:
-    """The message in a frame; raises ``ValueError`` if it is invalid."""
+    """Decode the message in a frame. Raise ``ValueError`` if it is invalid."""
     try:
         return _decoder.decode(body)
     except UNDECODABLE as error:
