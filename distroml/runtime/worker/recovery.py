@@ -11,9 +11,21 @@ import hashlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
+from typing import NoReturn
 
 from distroml.model import Checkpoint
 from distroml.model.layout.pieces import COMMON
+from distroml.model.layout.recovery_plan import (
+    Expected,
+    FromCheckpoint,
+    FromPeers,
+    Lost,
+    Position,
+    RecoveryPlan,
+    Saved,
+    furthest_rank,
+    plan_recovery,
+)
 from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX, Manifest
 from distroml.runtime.checkpoint.format.shard_file import SHARDED_FORMAT
 from distroml.runtime.control.messages import Join, MetricRecord
@@ -36,14 +48,13 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken,
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.drift.replicas import Replicas
+from distroml.runtime.training.recovery.executor import RecoveryExecutor
 from distroml.runtime.training.recovery.holdings import Handover
 from distroml.runtime.training.recovery.rank_status import (
-    NO_STATE,
     RankStatus,
     check_agreement,
     check_same_code,
-    choose_source,
-    gather_standings,
+    gather_statuses,
 )
 from distroml.runtime.training.recovery.rounding import this_platform
 from distroml.runtime.training.recovery.state_transfer import (
@@ -69,7 +80,7 @@ from distroml.runtime.worker.startup.settings.continuation import Continuation
 from distroml.runtime.worker.startup.settings.record import adapter_values, settings_in
 
 
-class StateRecovery:
+class StateRecovery(RecoveryExecutor):
     """One rank's part in agreeing on the state from which all ranks continue.
 
     Args:
@@ -89,6 +100,7 @@ class StateRecovery:
         self._join, self._group, self._link = join, group, link
         self._prepared, self._flags = prepared, flags
         self._delivery = Delivery(prepared.adapter.device, on_progress)
+        self._statuses: list[RankStatus] = []
         self.busy = self.any_busy = False
         """Whether this rank, and whether any, was still writing a shard when they met."""
         self.wishes = 0
@@ -116,10 +128,10 @@ class StateRecovery:
         prepared, group = self._prepared, self._group
         self.busy = prepared.checkpointer is not None and prepared.checkpointer.busy
         has_variables = prepared.run is not None and prepared.run.variables.are_any
-        standings = gather_standings(
+        self._statuses = statuses = gather_statuses(
             group,
             RankStatus(
-                position=prepared.run.position if prepared.run else NO_STATE,
+                position=self._position(),
                 total_steps=total_steps,
                 dataset=hashlib.sha256(dataset.encode()).digest(),
                 model=self._model_sha256(),
@@ -130,60 +142,84 @@ class StateRecovery:
                 platform=this_platform(prepared.adapter.device),
             ),
         )
-        if len({one.code for one in standings}) > 1:  # the ranks may still have the same modules
+        if len({one.code for one in statuses}) > 1:  # the ranks may still have the same modules
             sources = gather_values(group, loaded().sources, Sources)
             with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
                 group.barrier()
-            check_same_code(sources, choose_source(standings, None) or 0, group.rank)
-        check_agreement(standings)
+            reference = furthest_rank([status.position for status in statuses]) or 0
+            check_same_code(sources, reference, group.rank)
+        check_agreement(statuses)
         self.replicas = Replicas(
-            [one.platform for one in standings if one.platform],
-            have_drifted=any(one.may_have_drifted for one in standings),
+            [one.platform for one in statuses if one.platform],
+            have_drifted=any(one.may_have_drifted for one in statuses),
         )
-        for one in standings:
+        for one in statuses:
             self.wishes |= one.flags & ~(BUSY | VARIABLE_FLAGS)
             self.any_busy |= bool(one.flags & BUSY)
         first, is_new = first_weights_of(prepared.adapter), prepared.run is None
-        has_begun = any(one.position != NO_STATE for one in standings)
+        has_begun = any(one.position is not None for one in statuses)
         if first.derived is not None and not has_begun and self._join.checkpoint is None:
             first.derived.compare(lambda mine: gather_values(group, mine, int))
-        told = self._find_state(standings)
+        expected = Expected(self._join.resume_step, self._join.generation)
+        origin = self.execute(self._plan(self._saved(), expected))
         assert prepared.run is not None
-        prepared.run.variables.peers_have_any = any(one.flags & VARIABLE_FLAGS for one in standings)
+        prepared.run.variables.peers_have_any = any(one.flags & VARIABLE_FLAGS for one in statuses)
         if first.derived is not None and is_new:
             first.derived.check()
         first.close()
         prepared.landing.release()
-        return told
+        return origin
 
     def _model_sha256(self) -> bytes:
         prepared = self._prepared
         return model_sha256(prepared.run.state if prepared.run else prepared.fresh)
 
-    def _find_state(self, standings: list[RankStatus]) -> str:
-        """Take the furthest state, and say where it came from."""
-        group, checkpoint = self._group, self._join.checkpoint
-        holder = choose_source(standings, 2 * self._join.steps_done if checkpoint else None)
-        if holder is not None:
-            furthest = standings[holder].position
-            formerly = max(one.former for one in standings if one.position == furthest)
-            self._check_state_held(furthest // 2, formerly)
-            self.is_source = holder == group.rank
-            behind = [rank for rank, one in enumerate(standings) if one.position != furthest]
-            # A rank without state gets all records: the ranks that reported them may have died
-            # before they were delivered.
-            least_done = min(one.position // 2 for one in standings)
-            self._share(holder, behind, least_done)
-            self.handover = Handover({(COMMON, rank) for rank in behind})
-            return f"rank {holder}"
-        self._check_state_held(self._join.steps_done)
-        if checkpoint is not None:
-            self._read(checkpoint)
-            return f"checkpoint of step {checkpoint.step}"
-        everybody_else = list(range(1, group.world_size))
-        source = self._start_over()
-        self._share(0, everybody_else)
-        return source
+    def _position(self) -> Position | None:
+        run = self._prepared.run
+        return Position(run.state.step, run.evaluated == run.state.step) if run else None
+
+    def _saved(self) -> Saved | None:
+        join = self._join
+        return Saved(join.steps_done, weights_only=join.weights_only) if join.checkpoint else None
+
+    def _plan(self, saved: Saved | None, expected: Expected) -> RecoveryPlan:
+        """Collect what each rank has in memory, and return the recovery plan."""
+        memories = [status.memory() for status in self._statuses]
+        return plan_recovery(memories, None, saved, expected=expected)
+
+    def _from_peers(self, plan: FromPeers) -> str:
+        self.is_source = plan.source == self._group.rank
+        self._share(plan.source, plan.behind, self._oldest_step())
+        self.handover = Handover({(COMMON, rank) for rank in plan.behind})
+        return f"rank {plan.source}"
+
+    def _from_checkpoint(self, plan: FromCheckpoint) -> str:
+        checkpoint = self._join.checkpoint
+        assert checkpoint is not None
+        read = partial(self._take_from, checkpoint)
+        supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
+        self.has_read = True
+        return f"checkpoint of step {checkpoint.step}"
+
+    def _from_scratch(self) -> str:
+        origin = self._start_over()
+        self._share(0, list(range(1, self._group.world_size)))
+        return origin
+
+    def _abandon(self, plan: Lost) -> NoReturn:
+        if plan.needs_new_processes:
+            self._prepared.is_spent = self._prepared.run is not None
+        with contextlib.suppress(CollectiveBroken):  # lets every rank report the real reason
+            self._group.barrier()
+        raise NoStateHolder(plan.reason)
+
+    def _oldest_step(self) -> int:
+        """Return the step of the rank that is furthest behind, or -1 if a rank has no state.
+
+        Metric records since that step are sent with the state. A new rank gets all of them, because
+        the ranks that reported them may have died before they were delivered.
+        """
+        return min(status.position.step if status.position else -1 for status in self._statuses)
 
     def _start_over(self) -> str:
         """Where the run's first weights come from; rank 0 reads them if they are in a file."""
@@ -195,31 +231,6 @@ class StateRecovery:
             say(f"begins with the {count} tensors of {start.file}")
         self.meet_after_long_work()
         return "a file of weights"
-
-    def _check_state_held(self, step: int, formerly: int = -1) -> None:
-        """Check that the ranks have the state that they were meant to resume from. All reach the
-        same conclusion.
-
-        A rank from the previous generation is at least as far as any checkpoint completed there,
-        though it may lack the very last step.
-
-        Args:
-            formerly: the newest generation that a holder of ``step`` was in.
-
-        Raises:
-            NoStateHolder: the holder of the state ended while this generation was being formed. The
-                coordinator assumes that the ranks are past the previous generation's checkpoints,
-                so it may at any moment commit one that is ahead of them.
-        """
-        if step < self._join.resume_step and formerly < self._join.generation - 1:
-            raise self._no_state_holder(
-                f"no rank that is left has the {self._join.resume_step} steps from which this generation was to resume"
-            )
-
-    def _no_state_holder(self, reason: str) -> NoStateHolder:
-        with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
-            self._group.barrier()
-        return NoStateHolder(reason)
 
     def _share(self, holder: int, behind: list[int], since_step: int = 0) -> None:
         """Send the state of rank ``holder`` to the ranks ``behind`` it, with the records since ``since_step``."""
@@ -253,12 +264,6 @@ class StateRecovery:
         device = self._delivery.device
         striped = worth_striping(blob, device) if arithmetic_flags.stripes_transfers() else []
         return pack(blob, step, records, device, striped=striped)
-
-    def _read(self, checkpoint: Checkpoint) -> None:
-        """Take the state of a checkpoint."""
-        read = partial(self._take_from, checkpoint)
-        supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
-        self.has_read = True
 
     def meet_after_long_work(self) -> None:
         """Wait for ranks that still read or draw weights, without a timeout. The coordinator ends a start that stands still."""

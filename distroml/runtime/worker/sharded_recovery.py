@@ -12,7 +12,14 @@ from functools import partial
 from distroml.common.host.memory import own_memory
 from distroml.model import Checkpoint
 from distroml.model.layout.pieces import COMMON, Layout
-from distroml.model.layout.versions import Holding, Version, moves_to, newest_whole
+from distroml.model.layout.recovery_plan import (
+    Expected,
+    FromPeers,
+    RecoveryPlan,
+    Saved,
+    plan_recovery,
+)
+from distroml.model.layout.versions import Holding, moves_to
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.reader import read_manifest
@@ -28,7 +35,6 @@ from distroml.runtime.training.checkpointing.former_names import present_name
 from distroml.runtime.training.communication.rendezvous import NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.holdings import Handover, disputed_among, losing_a_witness
-from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus
 from distroml.runtime.training.recovery.state_transfer import Arrived
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.serialization import contents_of, with_model
@@ -53,27 +59,15 @@ class ShardedRecovery(StateRecovery):
         assert built is not None
         return built.model.sha256
 
-    def _find_state(self, standings: list[RankStatus]) -> str:
-        join, prepared = self._join, self._prepared
+    def _plan(self, saved: Saved | None, expected: Expected) -> RecoveryPlan:
+        prepared = self._prepared
         if prepared.adapter.spec.init_from and prepared.run is None:  # while the model is whole
             prepared.outline = prepared.strategy.outline(prepared.fresh)
         holdings = gather_values(self._group, self._holding(), Holding)
-        version = newest_whole(holdings, len(self._layout.holders), join.steps_done)
-        if version is not None:
-            formerly = max(one.generation for one in holdings)
-            self._check_state_held(version.step, formerly)
-            return self._recover(version, standings)
-        is_new = join.checkpoint is None or join.weights_only
-        if is_new and any(one.position != NO_STATE for one in standings):
-            prepared.is_spent = prepared.run is not None
-            raise self._no_state_holder(
-                "a piece of the state has no holder left, and no checkpoint has it"
-            )
-        self._check_state_held(join.steps_done)
-        if join.checkpoint is None:
-            return self._from_scratch()
-        self._read(join.checkpoint)
-        return f"checkpoint of step {join.checkpoint.step}"
+        memories = [
+            status.memory(holding) for status, holding in zip(self._statuses, holdings, strict=True)
+        ]
+        return plan_recovery(memories, self._layout, saved, expected=expected)
 
     def _holding(self) -> Holding:
         prepared = self._prepared
@@ -130,44 +124,32 @@ class ShardedRecovery(StateRecovery):
 
     # --- from the ranks ----------------------------------------------------------------------------------------
 
-    def _recover(self, version: Version, standings: list[RankStatus]) -> str:
-        strategy, step = self._prepared.strategy, version.step
-        # A kept common part is from before its step's evaluation, so a live one is at least as far.
-        positions = [
-            one.position if one.position // 2 == step and COMMON in held else NO_STATE
-            for one, held in zip(standings, version.held, strict=True)
-        ]
-        holders = [rank for rank, held in enumerate(version.held) if COMMON in held]
-        holder = max(holders, key=positions.__getitem__)
-        self.is_source = holder == self._group.rank
-        behind = [
-            rank for rank, one in enumerate(positions) if one == NO_STATE or one < positions[holder]
-        ]
-        least_done = min(step, *(one.position // 2 for one in standings))
-        common = self._pass_common(step, holder, behind, least_done)
-        moves = moves_to(self._layout, version.held)
+    def _from_peers(self, plan: FromPeers) -> str:
+        strategy, step, behind, moves = self._prepared.strategy, plan.step, plan.behind, plan.moves
+        self.is_source = plan.source == self._group.rank
+        common = self._pass_common(step, plan.source, behind, min(step, self._oldest_step()))
         pieces = self._pieces_at(step)
         self._free_memory(keeps_pieces=True)
         arrived = send_pieces(self._group, moves, pieces, self._delivery)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
         copied = {(COMMON, rank) for rank in behind} | {(one.piece, one.target) for one in moves}
-        self.handover = Handover(copied, self._meet_and_compare(version, pieces))
+        self.handover = Handover(copied, self._meet_and_compare(plan, pieces))
         self._take(common, pieces | arrived)
-        return _named(sorted({holder, *(move.source for move in moves)}))
+        return _named(sorted({plan.source, *(move.source for move in moves)}))
 
     def _meet_and_compare(
-        self, version: Version, pieces: Mapping[int, StateBlob]
+        self, plan: FromPeers, pieces: Mapping[int, StateBlob]
     ) -> tuple[tuple[int, ...], ...]:
         """A barrier, at which survivors compare the pieces that one of them gives up: it could not object later."""
         spec, replicas = self._prepared.adapter.spec, self.replicas
         is_on = self._join.health is not None and spec.health.compare_every_n_steps != 0
         can_compare = is_on and replicas.round_alike and not replicas.have_drifted
-        leaving = losing_a_witness(self._layout, version.held) if can_compare else set()
+        leaving = losing_a_witness(self._layout, plan.held) if can_compare else set()
         if not leaving:
             self._group.barrier()
             return ()
-        mine = leaving.intersection(version.held[self._group.rank])
+        mine = leaving.intersection(plan.held[self._group.rank])
         return disputed_among(self._group, {piece: pieces[piece] for piece in mine})
 
     def _pass_common(

@@ -41,11 +41,11 @@ from distroml.runtime.script.elastic.launchers import Standalone, Worker
 from distroml.runtime.script.elastic.options import tell_worker
 from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
-from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
+from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting, StateLost
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
 from distroml.runtime.script.elastic.recovery.protection import StepProtection
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
-from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
+from distroml.runtime.script.elastic.recovery.sharded import ShardedState
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.copying import SMALL_STATE_BYTES, CopyPolicy
 from distroml.runtime.script.elastic.snapshots.saving import Saver

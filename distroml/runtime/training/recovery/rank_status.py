@@ -1,8 +1,4 @@
-"""The status of each rank at the start of a generation, and what all of them conclude from it.
-
-Every rank reports its status; from these facts all draw the same conclusion: the furthest state wins, and a step that any
-of them completed is never done again. Nobody outside of the group takes part, so no stale report can choose the source.
-"""
+"""The status that the ranks of an adapter job exchange and compare at the start of a generation."""
 
 from __future__ import annotations
 
@@ -14,11 +10,13 @@ import torch
 
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.model import Platform
+from distroml.model.layout.recovery_plan import Position, RankMemory
+from distroml.model.layout.versions import Holding
 from distroml.runtime.control.worker_side.user_code import Sources, differing, named
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
-NO_STATE = -1
+_NO_STATE = -1
 PLATFORM_BYTES = 2048
 """Enough for a bounded platform as JSON, also with four bytes for each character."""
 _ROW = struct.Struct(f">qq32s32sqq32s?{PLATFORM_BYTES}s")
@@ -29,8 +27,8 @@ _platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(
 class RankStatus(msgspec.Struct, frozen=True):
     """One rank's status at the start of a generation."""
 
-    position: int
-    """How far the state that it holds has come (``train.Run.position``), or ``NO_STATE``."""
+    position: Position | None
+    """The progress of the rank's training state, or None if it has no state yet."""
     total_steps: int
     dataset: bytes
     """SHA-256 of what names its data."""
@@ -47,19 +45,30 @@ class RankStatus(msgspec.Struct, frozen=True):
     """Whether ranks that round differently have trained its state together."""
     platform: Platform | None = None
 
+    def encode(self) -> bytes:
+        """Serialize the status as a row of fixed size."""
+        position, *fields, platform = msgspec.structs.astuple(self)
+        packed = _NO_STATE if position is None else position.step << 1 | position.evaluated
+        return _ROW.pack(packed, *fields, msgspec.json.encode(platform))
 
-def gather_standings(group: RankGroup, mine: RankStatus) -> list[RankStatus]:
-    """Where each rank stands, in rank order."""
-    *fields, platform = msgspec.structs.astuple(mine)
-    row = _ROW.pack(*fields, msgspec.json.encode(platform))
-    rows = group.all_gather(torch.frombuffer(bytearray(row), dtype=torch.uint8))
-    return [_unpacked(bytes(row.numpy())) for row in rows]
+    @classmethod
+    def decode(cls, row: bytes) -> RankStatus:
+        """Parse a row that ``encode`` produced."""
+        packed, *fields, platform_json = _ROW.unpack(row)
+        position = None if packed == _NO_STATE else Position(packed >> 1, bool(packed & 1))
+        platform = _platform_decoder.decode(platform_json.rstrip(b"\0"))
+        return msgspec.structs.replace(cls(position, *fields), platform=platform)
+
+    def memory(self, holding: Holding | None = None) -> RankMemory:
+        """Describe the rank for ``plan_recovery``, given its ``holding`` if the state is sharded."""
+        positions = [self.position] if self.position else []
+        return RankMemory(positions, holding, self.former, has_started=bool(positions))
 
 
-def _unpacked(row: bytes) -> RankStatus:
-    *fields, platform = _ROW.unpack(row)
-    known = _platform_decoder.decode(platform.rstrip(b"\0"))
-    return msgspec.structs.replace(RankStatus(*fields), platform=known)
+def gather_statuses(group: RankGroup, local: RankStatus) -> list[RankStatus]:
+    """Exchange statuses with all ranks, and return them in rank order."""
+    rows = group.all_gather(torch.frombuffer(bytearray(local.encode()), dtype=torch.uint8))
+    return [RankStatus.decode(bytes(row.numpy())) for row in rows]
 
 
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
@@ -84,13 +93,13 @@ def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
     )
 
 
-def check_agreement(standings: Sequence[RankStatus]) -> None:
+def check_agreement(statuses: Sequence[RankStatus]) -> None:
     """Check that all ranks are about to train the same thing.
 
     Raises:
         DistroMLError: a rank has other data or another model; names what and who.
     """
-    first = standings[0]
+    first = statuses[0]
     for what, field in (
         ("dataset", "dataset"),
         ("number of steps", "total_steps"),
@@ -98,7 +107,7 @@ def check_agreement(standings: Sequence[RankStatus]) -> None:
     ):
         other = [
             rank
-            for rank, one in enumerate(standings)
+            for rank, one in enumerate(statuses)
             if getattr(one, field) != getattr(first, field)
         ]
         if other:
@@ -106,15 +115,3 @@ def check_agreement(standings: Sequence[RankStatus]) -> None:
                 f"The {what} of ranks {other} differs from rank 0's; all nodes need the same code, data "
                 "files and checkpoint store."
             )
-
-
-def choose_source(standings: Sequence[RankStatus], least: int | None) -> int | None:
-    """The rank whose state all take: the furthest, the lowest rank among equals.
-
-    None where no rank has a state, or none that is as far as ``least``, the position of the committed checkpoint.
-    """
-    best = max(range(len(standings)), key=lambda rank: (standings[rank].position, -rank))
-    furthest = standings[best].position
-    if furthest == NO_STATE or (least is not None and furthest < least):
-        return None
-    return best

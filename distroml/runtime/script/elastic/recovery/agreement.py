@@ -1,157 +1,171 @@
-"""Gives ranks that have just met the same snapshot: the furthest one in memory or in a file, else rank 0's first weights."""
+"""Gives all ranks of an elastic script the same memory snapshot at the start of a generation."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
+
+import torch
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.recovery_plan import FromCheckpoint, FromPeers, Lost, RecoveryPlan
 from distroml.runtime.script.elastic.peers import compare
 from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.recovery.status import (
+    ScriptStatus,
+    check_agreement,
+    has_old_ranks,
+)
 from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import Delivery
-from distroml.runtime.training.recovery.rank_status import (
-    NO_STATE,
-    RankStatus,
-    choose_source,
-    gather_standings,
-)
+from distroml.runtime.training.recovery.executor import RecoveryExecutor
 from distroml.runtime.training.recovery.state_transfer import Transfer, pack, worth_striping
 from distroml.runtime.training.recovery.striped_transfer import choose_senders
 from distroml.spec import JobSpec
 
 SCRATCH, SAVED = "scratch", "its saved state"
-REVISION = 1
-"""The version of what ranks exchange, which each tells in the flags of its status. Release d87c5ace tells 0, and its ranks meet
-newer ones while a new version is installed beside a running job."""
+
+
+class StateLost(Exception):
+    """The run must start over, but this process no longer has its initial state."""
 
 
 class Meeting(NamedTuple):
-    """What a rank knows of a generation beside its group."""
+    """The settings that a rank needs for the recovery at the start of a generation."""
 
     total_steps: int
     spec: JobSpec
-    """Strategy and compression."""
+    """The specification that holds the strategy and compression settings."""
     nodes: Sequence[str]
+    """The node of each rank."""
     handover_path: Path | None
+    """The file in which this worker's previous process may have left its memory snapshot."""
     delivery: Delivery
 
 
-class Holdings(NamedTuple):
-    """What a rank contributes."""
-
-    snapshot: Snapshot | None
-    generation: int
-    """The generation in which its snapshot was last agreed on; 0 if it has none."""
-    paths: Sequence[Path]
-    """Paths that may hold a saved snapshot."""
-
-
 class Resumed(NamedTuple):
-    """What the ranks of a generation have agreed on."""
+    """The outcome of a recovery, which is the same on all ranks."""
 
     step: int
     origin: str
-    """Where the state came from, for people."""
+    """The origin of the state, as shown to users."""
     has_old_ranks: bool
 
 
-def settle(
-    group: RankGroup, state: State, meeting: Meeting, held: Holdings
-) -> tuple[Snapshot, Resumed]:
-    """Return the snapshot that all ranks resume from, and what they have agreed on.
+class SnapshotRecovery(RecoveryExecutor):
+    """One rank's part in recovering the replicated state of an elastic script.
 
-    Raises:
-        CollectiveBroken: a rank is gone.
-        DistroMLError: the ranks do not train the same thing, or the file is of no use.
+    Args:
+        file: the newest state file that this rank can offer.
+        generation: the last generation in which this process completed a recovery, or 0.
     """
-    snapshot = held.snapshot
-    saved = {} if snapshot else {files.step_in(one): one for one in held.paths if one.exists()}
-    # At the same step, memory wins over a file.
-    position = 2 * snapshot.step + 1 if snapshot else 2 * max(saved) if saved else NO_STATE
-    standings = agreed_standings(group, state, meeting, position, held.generation)
-    source = choose_source(standings, None)
-    if source is None:
-        source, origin = 0, SCRATCH
-        snapshot = first_snapshot(group, state)
-    elif standings[source].former:
-        origin = f"rank {source}"
-    else:
-        origin = SAVED
-        if group.rank == source:
-            snapshot = read_fitting(saved[max(saved)], state)
-    behind = ranks_behind(standings, source)
-    senders = [] if has_old_ranks(standings) else senders_to(behind, meeting.nodes)
-    snapshot = share(group, snapshot, source, behind, meeting.delivery, senders=senders)
-    return snapshot, Resumed(snapshot.step, origin, has_old_ranks(standings))
 
+    _is_sharded = False
 
-def agreed_standings(
-    group: RankGroup, state: State, meeting: Meeting, position: int, former: int
-) -> list[RankStatus]:
-    """Where each rank stands; raises as ``settle`` does."""
-    options = hashlib.sha256(repr((meeting.spec.distributed, meeting.spec.compression)).encode())
-    mine = RankStatus(
-        position, meeting.total_steps, options.digest(), state.layout, REVISION, former
-    )
-    standings = gather_standings(group, mine)
-    _check_agreement(standings)
-    return standings
+    def __init__(
+        self, group: RankGroup, state: State, meeting: Meeting, file: Path | None, generation: int
+    ) -> None:
+        self._group, self._state, self._meeting = group, state, meeting
+        self._file, self._generation = file, generation
+        self._snapshot: Snapshot | None = None
+        self._has_old_ranks = False
 
+    def gather_statuses(self, memory_step: int | None = None) -> list[ScriptStatus]:
+        """Exchange statuses with all ranks, and return them in rank order.
 
-def has_old_ranks(standings: Sequence[RankStatus]) -> bool:
-    """Whether some rank knows only the exchanges of an earlier ``REVISION``, so that all must keep to those."""
-    return any(status.flags < REVISION for status in standings)
+        Raises:
+            CollectiveBroken: a rank has failed.
+            DistroMLError: the ranks are configured differently, or the state file is unreadable.
+        """
+        spec, sharded = self._meeting.spec, self._is_sharded
+        encoded = ScriptStatus(
+            total_steps=self._meeting.total_steps,
+            options=hashlib.sha256(repr((spec.distributed, spec.compression)).encode()).digest(),
+            registered=self._state.layout,
+            generation=self._generation,
+            memory_step=memory_step,
+            saved_step=files.step_in(self._file) if self._file else None,
+        ).encode(sharded=sharded)
+        rows = self._group.all_gather(torch.frombuffer(bytearray(encoded), dtype=torch.uint8))
+        statuses = [ScriptStatus.decode(bytes(row.numpy()), sharded=sharded) for row in rows]
+        check_agreement(statuses)
+        self._has_old_ranks = has_old_ranks(statuses)
+        return statuses
 
+    def recover(self, plan: RecoveryPlan, local: Snapshot | None) -> tuple[Snapshot, Resumed]:
+        """Execute ``plan``, and return the memory snapshot to resume from and the outcome.
 
-def first_snapshot(group: RankGroup, state: State) -> Snapshot:
-    """That of ranks that have made no step."""
-    own = compare(group, "the start", state.own())
-    return Snapshot(0, state.shared(None), own, group.world_size)
+        Args:
+            local: the snapshot that this rank contributes if the state comes from peers.
+        """
+        self._snapshot = local
+        origin = self.execute(plan)
+        assert self._snapshot is not None
+        return self._snapshot, Resumed(self._snapshot.step, origin, self._has_old_ranks)
 
+    def _from_peers(self, plan: FromPeers) -> str:
+        self._snapshot = self._share(self._snapshot, plan.source, plan.behind)
+        return f"rank {plan.source}"
 
-def ranks_behind(standings: Sequence[RankStatus], source: int) -> list[int]:
-    """The ranks that need the snapshot of ``source``. The same step of another generation may
-    differ, since worlds shrink."""
-    best = standings[source]
-    return [
-        rank
-        for rank, one in enumerate(standings)
-        if rank != source and (not one.former or one != best)
-    ]
+    def _from_checkpoint(self, plan: FromCheckpoint) -> str:
+        reader = plan.saved.reader
+        assert reader is not None
+        if self._group.rank == reader:
+            assert self._file is not None
+            self._snapshot = read_fitting(self._file, self._state)
+        self._distribute(reader)
+        return SAVED
 
+    def _from_scratch(self) -> str:
+        group, state = self._group, self._state
+        per_rank = compare(group, "the start", state.own())
+        self._snapshot = Snapshot(0, state.shared(None), per_rank, group.world_size)
+        self._distribute(0)
+        return SCRATCH
 
-def senders_to(behind: Sequence[int], nodes: Sequence[str]) -> list[int]:
-    """Choose among the other ranks those that each send a share of the snapshot."""
-    holders = [rank for rank in range(len(nodes)) if rank not in behind]
-    return choose_senders(holders, behind[0], nodes) if behind else []
+    def _abandon(self, plan: Lost) -> NoReturn:
+        broken = self._group.break_off("recovery", plan.reason)
+        raise StateLost(str(broken)) if plan.needs_new_processes and self._generation else broken
 
+    def _distribute(self, source: int) -> None:
+        """Send the complete memory snapshot that only ``source`` has to all other ranks."""
+        others = [rank for rank in range(self._group.world_size) if rank != source]
+        self._snapshot = self._share(self._snapshot, source, others)
 
-def _check_agreement(standings: Sequence[RankStatus]) -> None:
-    first = standings[0]
-    for rank, one in enumerate(standings):
-        if one.total_steps != first.total_steps:
-            raise DistroMLError(
-                f"Rank 0 calls run.steps({first.total_steps}) and rank {rank} run.steps({one.total_steps}); all need "
-                "the same number."
-            )
-        if one.dataset != first.dataset:
-            raise DistroMLError(
-                f"Rank {rank} has another strategy or compression than rank 0; all must give distroml.elastic the same."
-            )
-        if one.model != first.model:
-            raise DistroMLError(
-                f"Rank {rank} has another model than rank 0, or other registered objects; all must give "
-                "distroml.elastic the same."
-            )
+    def _share(self, local: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+        """Send the memory snapshot of ``source`` to the ranks ``behind``, and return this rank's copy.
+
+        Other ranks that are up to date may each send a share of the large tensors.
+        """
+        group, delivery = self._group, self._meeting.delivery
+        senders = []
+        if behind and not self._has_old_ranks:
+            holders = [rank for rank in range(group.world_size) if rank not in behind]
+            senders = choose_senders(holders, behind[0], self._meeting.nodes)
+        transfer = Transfer(group, source, behind, delivery, senders=senders)
+        if group.rank in behind:
+            arrived = transfer.receive()
+            return Snapshot.of_blob(arrived.blob, arrived.step)
+        assert local is not None
+        if behind and group.rank == source:
+            striped = worth_striping(local.shared, delivery.target, ("",)) if senders else []
+            blob, device = local.as_blob(), delivery.device
+            transfer.send(pack(blob, local.step, device=device, is_on_host=True, striped=striped))
+        elif behind:
+            transfer.attend(local.as_blob)
+        return local
 
 
 def read_fitting(path: Path, state: State) -> Snapshot:
-    """Raises ``DistroMLError`` where the file is damaged or of another script."""
+    """Read a state file, and check that it matches the registered objects.
+
+    Raises:
+        DistroMLError: the file is damaged, or was saved by a different script.
+    """
     snapshot = files.read(path)
     if not state.fits(snapshot):
         raise DistroMLError(
@@ -159,30 +173,3 @@ def read_fitting(path: Path, state: State) -> Snapshot:
             "another one (save_to)."
         )
     return snapshot
-
-
-def share(
-    group: RankGroup,
-    mine: Snapshot | None,
-    source: int,
-    behind: list[int],
-    delivery: Delivery,
-    *,
-    senders: Sequence[int] = (),
-) -> Snapshot:
-    """Send the snapshot of ``source`` to the ranks ``behind``. Its large tensors come from all ``senders``, if there are any."""
-    transfer = Transfer(group, source, behind, delivery, senders=senders)
-    if group.rank in behind:
-        arrived = transfer.receive()
-        return Snapshot.of_blob(arrived.blob, arrived.step)
-    assert mine is not None
-    if behind and group.rank == source:
-        striped = worth_striping(mine.shared, delivery.target, ("",)) if senders else []
-        transfer.send(
-            pack(
-                mine.as_blob(), mine.step, device=delivery.device, is_on_host=True, striped=striped
-            )
-        )
-    elif behind:
-        transfer.attend(mine.as_blob)
-    return mine

@@ -6,11 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from distroml.model.layout.recovery_plan import plan_recovery
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.script.elastic.recovery.agreement import Holdings, Meeting, Resumed, settle
+from distroml.runtime.script.elastic.recovery.agreement import Meeting, Resumed, SnapshotRecovery
 from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.recovery.status import newest_saved
 from distroml.runtime.script.elastic.snapshots.saving import Saver
-from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot, write
+from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot, step_in, write
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 WRITERS_PER_NODE = 2
@@ -42,15 +44,22 @@ class ReplicatedState:
 
     def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
         """Restore the state that all ranks resume from."""
-        handover = meeting.handover_path
-        paths = [one for one in (self._saver.path if self._saver else None, handover) if one]
-        held = Holdings(self._snapshot, self._settled_in, paths)
-        self._snapshot, resumed = settle(group, self._state, meeting, held)
+        handover, local = meeting.handover_path, self._snapshot
+        file = None if local else self._newest_file(handover)
+        recovery = SnapshotRecovery(group, self._state, meeting, file, self._settled_in)
+        statuses = recovery.gather_statuses(local.step if local else None)
+        plan = plan_recovery([status.memory() for status in statuses], None, newest_saved(statuses))
+        self._snapshot, resumed = recovery.recover(plan, local)
         self._settled_in = group.generation
         self._state.restore(self._snapshot, group.rank)
         if handover is not None:
             handover.unlink(missing_ok=True)
         return resumed
+
+    def _newest_file(self, handover: Path | None = None) -> Path | None:
+        """Return the newer of the ``handover`` file and the saved state, or None if neither exists."""
+        paths = handover, self._saver.path if self._saver else None
+        return max((path for path in paths if path and path.exists()), key=step_in, default=None)
 
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
         """All ranks have ended ``step``; it counts once this returns. ``saves``: a call of ``save`` follows."""

@@ -13,36 +13,65 @@ from dataclasses import replace
 from pathlib import Path
 
 from distroml.model.layout.pieces import COMMON
-from distroml.model.layout.versions import Holding, Move, Version, moves_to, newest_whole
+from distroml.model.layout.recovery_plan import FromPeers, plan_recovery
+from distroml.model.layout.versions import Holding, Move, moves_to
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.elastic.peers import all_leave
 from distroml.runtime.script.elastic.recovery.agreement import (
-    SAVED,
-    SCRATCH,
     Meeting,
     Resumed,
-    agreed_standings,
-    first_snapshot,
-    has_old_ranks,
+    SnapshotRecovery,
     read_fitting,
-    senders_to,
-    share,
 )
 from distroml.runtime.script.elastic.recovery.pieces import PieceState
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.recovery.status import newest_saved
 from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus, choose_source
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.recovery.vote import all_will_update
 
 
-class StateLost(Exception):
-    """The run has to start over, and this process no longer has the first state."""
+class _PieceRecovery(SnapshotRecovery):
+    """One rank's part in recovering the sharded state of an elastic script."""
+
+    _is_sharded = True
+
+    def __init__(
+        self,
+        group: RankGroup,
+        state: State,
+        meeting: Meeting,
+        file: Path | None,
+        generation: int,
+        pieces: PieceState,
+    ) -> None:
+        super().__init__(group, state, meeting, file, generation)
+        self._pieces = pieces
+
+    def _from_peers(self, plan: FromPeers) -> str:
+        self._send_parts(plan.source, plan.behind, plan.moves)
+        return "the ranks' pieces"
+
+    def _distribute(self, source: int) -> None:
+        pieces, ranks = self._pieces, range(self._group.world_size)
+        is_source = self._group.rank == source
+        self._snapshot = pieces.split(self._snapshot) if self._snapshot and is_source else None
+        held = [range(pieces.count if rank == source else 0) for rank in ranks]
+        others = [rank for rank in ranks if rank != source]
+        self._send_parts(source, others, moves_to(pieces.layout, held))
+
+    def _send_parts(self, source: int, behind: list[int], moves: list[Move]) -> None:
+        """Send the common part to the ranks ``behind``, and each piece to its new holders."""
+        local = self._snapshot
+        common = self._share(local and replace(local, pieces={}), source, behind)
+        pieces = local.pieces if local else {}
+        received = send_pieces(self._group, moves, pieces, self._meeting.delivery)
+        self._snapshot = replace(common, pieces=pieces | received)
 
 
 class ShardedState(ReplicatedState):
@@ -67,70 +96,50 @@ class ShardedState(ReplicatedState):
             self._snapshot, self._spare = (
                 read_fitting(one, self._state) if one.exists() else None for one in handed
             )
-        saver = self._saver
-        saved_step = files.step_in(saver.path) if saver and saver.path.exists() else NO_STATE
-        standings = agreed_standings(group, self._state, meeting, saved_step, self._settled_in)
-        self._has_old_ranks = has_old_ranks(standings)
-        self._pieces.join(group, meeting.nodes)
-        version, mine, origin = self._find(group, standings)
-        snapshot = self._spread(group, version, mine, meeting)
+        snapshot, resumed = self._recover(group, meeting)
+        self._has_old_ranks = resumed.has_old_ranks
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
         self._spare, self._settled_in = None, group.generation
         for path in handed:
             path.unlink(missing_ok=True)
-        return Resumed(snapshot.step, origin, self._has_old_ranks)
+        return resumed
 
     def _versions(self) -> dict[int, Snapshot]:
         return {one.step: one for one in (self._snapshot, self._spare) if one is not None}
 
-    def _find(
-        self, group: RankGroup, standings: list[RankStatus]
-    ) -> tuple[Version, Snapshot | None, str]:
-        """The version to resume from, what this rank has of it, and where it comes from."""
-        versions, count = self._versions(), self._pieces.count
-        holding = Holding(
-            {step: [COMMON, *one.pieces] for step, one in versions.items()},
-            *max((one.began for one in versions.values()), default=(0, 0)),
+    def _holding(self) -> Holding:
+        versions = self._versions()
+        return Holding(
+            {step: [COMMON, *snapshot.pieces] for step, snapshot in versions.items()},
+            *max((snapshot.began for snapshot in versions.values()), default=(0, 0)),
         )
-        saved_step = max(0, *(one.position for one in standings))
-        if version := newest_whole(gather_values(group, holding, Holding), count, saved_step):
-            mine = versions[version.step] if version.held[group.rank] else None
-            return version, mine, "the ranks' pieces"
-        self.close()
-        source, origin, whole = choose_source(standings, None), SAVED, None
-        if source is None:
-            if any(one.former for one in standings):
-                broken = group.break_off(
-                    "recovery", "a piece of the state has no holder left, and no file has it"
-                )
-                raise StateLost(str(broken)) if self._settled_in else broken
-            source, origin, whole = 0, SCRATCH, first_snapshot(group, self._state)
-        elif group.rank == source and self._saver is not None:
-            whole = read_fitting(self._saver.path, self._state)
-        held = [[COMMON, *range(count)] * (rank == source) for rank in range(group.world_size)]
-        mine = self._pieces.split(whole) if whole and group.rank == source else None
-        return Version(saved_step, held), mine, origin
 
-    def _spread(
-        self, group: RankGroup, version: Version, mine: Snapshot | None, meeting: Meeting
-    ) -> Snapshot:
-        """Send the common part to all ranks, and each piece to its holders."""
-        behind = [rank for rank, held in enumerate(version.held) if not held]
-        source = next(rank for rank, held in enumerate(version.held) if held)
-        senders = [] if self._has_old_ranks else senders_to(behind, meeting.nodes)
-        delivery = meeting.delivery
-        common = share(
-            group, mine and replace(mine, pieces={}), source, behind, delivery, senders=senders
+    def _recover(self, group: RankGroup, meeting: Meeting) -> tuple[Snapshot, Resumed]:
+        """Plan and execute the recovery, and wait until every rank has its pieces."""
+        pieces, file = self._pieces, self._newest_file()
+        recovery = _PieceRecovery(group, self._state, meeting, file, self._settled_in, pieces)
+        statuses = recovery.gather_statuses()
+        pieces.join(group, meeting.nodes)
+        holdings = gather_values(group, self._holding(), Holding)
+        plan = plan_recovery(
+            [status.memory(holding) for status, holding in zip(statuses, holdings, strict=True)],
+            pieces.layout,
+            newest_saved(statuses),
+            piece_count=pieces.count,
         )
-        own = mine.pieces if mine else {}
-        arrived = send_pieces(group, moves_to(self._pieces.layout, version.held), own, delivery)
-        # Ranks that pass the barrier let go of what they have sent, also if this one is cut off in it.
-        others = [one for one in self._versions().values() if mine and one.step != version.step]
-        self._snapshot = replace(common, pieces=own | arrived)
-        self._spare = next(iter(others), None)
+        local = spare = None
+        if not isinstance(plan, FromPeers):
+            self.close()  # free the unusable pieces before a complete state is loaded
+        elif plan.held[group.rank]:
+            versions = self._versions()
+            local = versions.pop(plan.step)
+            spare = next(iter(versions.values()), None)
+        snapshot, resumed = recovery.recover(plan, local)
+        # Store the pieces first: their senders may pass the barrier and drop them even if it fails here.
+        self._snapshot, self._spare = snapshot, spare
         group.barrier()
-        return self._snapshot
+        return snapshot, resumed
 
     def is_needed_on_disk(self, rank: int, nodes: Sequence[str]) -> bool:
         return True
