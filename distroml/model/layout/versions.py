@@ -1,4 +1,4 @@
-"""From what each rank holds to the step that all resume from, and the pieces that must travel for it."""
+"""Finds the newest complete version of a sharded state, and the transfers that redistribute it."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from distroml.model.layout.pieces import COMMON, Layout
 
 
 class Holding(Struct, frozen=True):
-    """What one rank contributes to a generation."""
+    """The pieces of a sharded state that one rank has in memory at the start of a generation."""
 
     pieces: dict[int, list[int]] = {}
-    """By the step that they are of; ``COMMON`` may be among them."""
+    """The piece numbers for each step, which may include ``COMMON``."""
     generation: int = 0
-    """The newest one that it began with the others."""
+    """The last generation in which the rank completed a recovery, or 0."""
     began_step: int = 0
-    """Where that resumed from."""
+    """The step from which ``generation`` resumed."""
 
 
 class Move(NamedTuple):
-    """One piece that one rank sends to another."""
+    """A transfer of one piece from one rank to another."""
 
     piece: int
     source: int
@@ -31,27 +31,27 @@ class Move(NamedTuple):
 
 
 class Version(NamedTuple):
-    """A step of which the ranks together have everything."""
+    """A step whose complete state the ranks hold between them."""
 
     step: int
     held: list[list[int]]
-    """What each rank has of it."""
+    """The pieces of the step that each rank has, in rank order."""
 
 
 def newest_whole(holdings: Sequence[Holding], pieces: int, least_step: int = 0) -> Version | None:
-    """The newest version of which the common part and all ``pieces`` have a holder; None: none from ``least_step`` on.
+    """Return the newest version whose common part and all ``pieces`` have a holder.
 
-    A rank that missed the newest generation may have steps that the others have since done again, and not always to the same
-    bits. Those do not count.
+    Return None if there is none at ``least_step`` or later. A rank that missed the newest generation may hold steps
+    that the others have since recomputed, possibly with different bits. Those steps are ignored.
     """
-    newest = max(holdings, key=lambda one: one.generation)
+    newest = max(holdings, key=lambda holding: holding.generation)
     needed = {COMMON, *range(pieces)}
-    for step in sorted({step for one in holdings for step in one.pieces}, reverse=True):
+    for step in sorted({step for holding in holdings for step in holding.pieces}, reverse=True):
         held = [
-            one.pieces.get(step, [])
-            if one.generation == newest.generation or step <= newest.began_step
+            holding.pieces.get(step, [])
+            if holding.generation == newest.generation or step <= newest.began_step
             else []
-            for one in holdings
+            for holding in holdings
         ]
         if step >= least_step and not needed.difference(*held):
             return Version(step, held)
@@ -59,9 +59,9 @@ def newest_whole(holdings: Sequence[Holding], pieces: int, least_step: int = 0) 
 
 
 def moves_to(layout: Layout, held: Sequence[Collection[int]]) -> list[Move]:
-    """What ranks that have ``held`` send each other so that each has its pieces of ``layout``.
+    """Return the transfers that give each rank its pieces of ``layout``, given the pieces already ``held``.
 
-    A piece comes from the same node if it can, else from the rank that has least to send.
+    A source on the target's node is preferred, and then the one with the fewest pieces to send.
     """
     sources: dict[int, list[int]] = defaultdict(list)
     for rank, pieces in enumerate(held):

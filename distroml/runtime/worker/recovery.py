@@ -1,7 +1,7 @@
-"""Gives ranks that met with different states, or none, the same one to resume from.
+"""Gives all ranks of an adapter job the same training state at the start of a generation.
 
-It comes from the rank that is furthest ahead; failing that, from a checkpoint; failing that, from
-rank 0's initial weights.
+The ranks exchange their statuses, choose a source with ``plan_recovery``, and load the state from it: the rank that is
+furthest ahead, a checkpoint, or rank 0's initial weights.
 """
 
 from __future__ import annotations
@@ -81,11 +81,11 @@ from distroml.runtime.worker.startup.settings.record import adapter_values, sett
 
 
 class StateRecovery(RecoveryExecutor):
-    """One rank's part in agreeing on the state from which all ranks continue.
+    """One rank's part in recovering the replicated state of an adapter job.
 
     Args:
-        flags: what this rank requests for the step boundary at which the generation begins.
-        on_progress: as in ``Delivery``.
+        flags: returns this rank's requests for the step boundary at which the generation starts.
+        on_progress: called with byte counts as a transfer proceeds; see ``Delivery``.
     """
 
     def __init__(
@@ -102,28 +102,28 @@ class StateRecovery(RecoveryExecutor):
         self._delivery = Delivery(prepared.adapter.device, on_progress)
         self._statuses: list[RankStatus] = []
         self.busy = self.any_busy = False
-        """Whether this rank, and whether any, was still writing a shard when they met."""
+        """Whether this rank, or any rank, was still writing a checkpoint shard when the generation started."""
         self.wishes = 0
-        """The flags requested by all ranks when they met."""
+        """The union of the flags that the ranks requested at the start of the generation."""
         self.is_source = False
-        """Whether the state that all resume from was this rank's."""
+        """Whether this rank supplied the state that all ranks resume from."""
         self.has_read = False
-        """Whether all ranks read it from a checkpoint, each at its own pace."""
+        """Whether the ranks read the state from a checkpoint, and so may finish at different times."""
         self.replicas = Replicas()
         self.handover = Handover()
 
     def settle(self, dataset: str, total_steps: int) -> str:
-        """Give ``prepared`` the run that all ranks continue with.
+        """Recover the state together with the other ranks, and store it in ``prepared.run``.
 
         Args:
             dataset: the digest of this rank's data.
 
         Returns:
-            Where it came from, for people.
+            The origin of the state, as shown to users.
 
         Raises:
-            DistroMLError: ranks have other code, other data or another model. CollectiveBroken: a rank is gone, or had the
-                only state.
+            DistroMLError: the ranks differ in their code, data or model.
+            CollectiveBroken: a rank has failed, or the state is lost.
         """
         prepared, group = self._prepared, self._group
         self.busy = prepared.checkpointer is not None and prepared.checkpointer.busy
@@ -142,31 +142,35 @@ class StateRecovery(RecoveryExecutor):
                 platform=this_platform(prepared.adapter.device),
             ),
         )
-        if len({one.code for one in statuses}) > 1:  # the ranks may still have the same modules
+        if (
+            len({status.code for status in statuses}) > 1
+        ):  # the ranks may still have the same modules
             sources = gather_values(group, loaded().sources, Sources)
-            with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
+            with contextlib.suppress(CollectiveBroken):  # lets every rank report the real reason
                 group.barrier()
             reference = furthest_rank([status.position for status in statuses]) or 0
             check_same_code(sources, reference, group.rank)
         check_agreement(statuses)
         self.replicas = Replicas(
-            [one.platform for one in statuses if one.platform],
-            have_drifted=any(one.may_have_drifted for one in statuses),
+            [status.platform for status in statuses if status.platform],
+            have_drifted=any(status.may_have_drifted for status in statuses),
         )
-        for one in statuses:
-            self.wishes |= one.flags & ~(BUSY | VARIABLE_FLAGS)
-            self.any_busy |= bool(one.flags & BUSY)
-        first, is_new = first_weights_of(prepared.adapter), prepared.run is None
-        has_begun = any(one.position is not None for one in statuses)
-        if first.derived is not None and not has_begun and self._join.checkpoint is None:
-            first.derived.compare(lambda mine: gather_values(group, mine, int))
+        for status in statuses:
+            self.wishes |= status.flags & ~(BUSY | VARIABLE_FLAGS)
+            self.any_busy |= bool(status.flags & BUSY)
+        initial, is_new = first_weights_of(prepared.adapter), prepared.run is None
+        has_begun = any(status.position is not None for status in statuses)
+        if initial.derived is not None and not has_begun and self._join.checkpoint is None:
+            initial.derived.compare(lambda mine: gather_values(group, mine, int))
         expected = Expected(self._join.resume_step, self._join.generation)
         origin = self.execute(self._plan(self._saved(), expected))
         assert prepared.run is not None
-        prepared.run.variables.peers_have_any = any(one.flags & VARIABLE_FLAGS for one in statuses)
-        if first.derived is not None and is_new:
-            first.derived.check()
-        first.close()
+        prepared.run.variables.peers_have_any = any(
+            status.flags & VARIABLE_FLAGS for status in statuses
+        )
+        if initial.derived is not None and is_new:
+            initial.derived.check()
+        initial.close()
         prepared.landing.release()
         return origin
 
@@ -222,7 +226,7 @@ class StateRecovery(RecoveryExecutor):
         return min(status.position.step if status.position else -1 for status in self._statuses)
 
     def _start_over(self) -> str:
-        """Where the run's first weights come from; rank 0 reads them if they are in a file."""
+        """Load ``init_from.file`` on rank 0 if it is set, and return the origin of the initial weights."""
         start = self._prepared.adapter.spec.init_from
         if start is None or start.file is None:
             return "scratch"
@@ -245,7 +249,7 @@ class StateRecovery(RecoveryExecutor):
             records = run.records_since(since_step)
             transfer.send(self._pack(run.blob(strategy), run.state.step, records))
         elif rank in behind:
-            # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
+            # Create the run only after the transfer, so that a failed one leaves the old state, or none.
             arrived = transfer.receive(partial(self._prepared.landing.offer, strategy.adapter))
             self._begin_run().take(strategy, *arrived)
         else:
@@ -266,16 +270,20 @@ class StateRecovery(RecoveryExecutor):
         return pack(blob, step, records, device, striped=striped)
 
     def meet_after_long_work(self) -> None:
-        """Wait for ranks that still read or draw weights, without a timeout. The coordinator ends a start that stands still."""
+        """Wait without a timeout for ranks that are still reading or initializing weights.
+
+        The coordinator aborts a start that makes no progress.
+        """
         if arithmetic_flags.starts_together():
             self._group.wait_for_slowest()
 
     def _take_from(self, checkpoint: Checkpoint) -> None:
+        """Load the run from a checkpoint of this job, or of the job that ``init_from`` names."""
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
         strategy = self._prepared.strategy
         manifest, blob = read_checkpoint(store, checkpoint)
-        if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
-            for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
+        if manifest.format == SHARDED_FORMAT:  # in other formats, such names belong to the user
+            for name in [key for key in blob.tensors if key.startswith(STRATEGY_PREFIX)]:
                 del blob.tensors[name]
         if self.is_own(checkpoint) and not self._join.weights_only:
             check_unchanged(blob.values, manifest.step)
@@ -293,16 +301,17 @@ class StateRecovery(RecoveryExecutor):
         self._begin_after(manifest)
 
     def _continuation(self, saved: StateBlob) -> Continuation | None:
-        """Plan how this job's settings get into another job's state; None if it takes the state as it is."""
+        """Plan how to apply this job's settings to another job's state, or return None to use it unchanged."""
         beginning = self._prepared.beginning
         return None if beginning is None else Continuation(beginning, saved, self._say_once)
 
     def _suspects(self, manifest: Manifest) -> str:
+        """Describe the changed settings that may explain why a checkpoint's model does not match."""
         now = self._prepared.settings
         return "" if now is None else notices.suspects(settings_in(manifest.values), now)
 
     def _begin_after(self, manifest: Manifest) -> None:
-        """Make the run that was loaded from another job this job's, and log how the two differ."""
+        """Adopt a run that was loaded from another job, and log how the two jobs' settings differ."""
         prepared, run = self._prepared, self._begin_run()
         run.begin_anew()
         before, now = settings_in(manifest.values), prepared.settings
@@ -317,10 +326,10 @@ class StateRecovery(RecoveryExecutor):
             say(line)
 
     def _adopted(self, blob: StateBlob) -> StateBlob:
-        """What was read of another job's checkpoint, for this job's model.
+        """Return another job's checkpoint data under the current tensor names, checking tied weights.
 
         Raises:
-            DistroMLError: it has different values for one tensor of that, and the job is strict.
+            DistroMLError: weights that this job ties differ in the checkpoint, and the job is strict.
         """
         blob = renamed(blob)
         tied = (
@@ -329,9 +338,11 @@ class StateRecovery(RecoveryExecutor):
             else {}
         )
         for names in tied.values():
-            found = [(name, blob.tensors[name]) for name in names if name in blob.tensors]
-            for (name, one), (other, theirs) in pairwise(found):
-                if one.shape == theirs.shape and not flat_bytes(one).equal(flat_bytes(theirs)):
+            saved = [(name, blob.tensors[name]) for name in names if name in blob.tensors]
+            for (name, tensor), (other, other_tensor) in pairwise(saved):
+                if tensor.shape == other_tensor.shape and not flat_bytes(tensor).equal(
+                    flat_bytes(other_tensor)
+                ):
                     guesses.unsure(
                         "tied weights",
                         f"init_from: {name} and {other} differ in the checkpoint, and are one tensor in this job's model.",
@@ -341,10 +352,11 @@ class StateRecovery(RecoveryExecutor):
         return blob
 
     def is_own(self, checkpoint: Checkpoint) -> bool:
+        """Return whether this job wrote ``checkpoint``."""
         return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
 
     def _begin_run(self) -> Run:
-        """The run of this process; if it has none yet, from scratch."""
+        """Return this process's run, creating it from the initial state if there is none yet."""
         prepared = self._prepared
         if prepared.run is None:
             prepared.run = Run(prepared.fresh)

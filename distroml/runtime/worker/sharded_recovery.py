@@ -1,7 +1,7 @@
-"""``StateRecovery`` for a state in pieces, of which no rank has all.
+"""Recovers the state of an adapter job when it is sharded into pieces over the ranks.
 
-The ranks resume from the newest step of which every piece has a holder; failing that, from a checkpoint, of which each reads
-its own regions. No rank gives up a piece before all have their new ones, so a recovery that is itself interrupted loses nothing.
+The ranks resume from the newest step of which every piece has a holder. Otherwise each rank reads its own regions of a
+checkpoint. No rank drops a piece before all have received their new ones, so an interrupted transfer loses nothing.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ MAX_NAMED_RANKS = 8
 
 
 class ShardedRecovery(StateRecovery):
-    """One rank's part in sending each piece to its holders."""
+    """One rank's part in recovering the sharded state of an adapter job."""
 
     @property
     def _layout(self) -> Layout:
@@ -71,13 +71,14 @@ class ShardedRecovery(StateRecovery):
 
     def _holding(self) -> Holding:
         prepared = self._prepared
-        pieces = {step: list(kept) for step, kept in prepared.strategy.kept.items()}
+        pieces = {step: list(copies) for step, copies in prepared.strategy.kept.items()}
         if prepared.run is not None:
             step = prepared.run.state.step
             pieces[step] = sorted({COMMON, *self._pieces_at(step)})
         return Holding(pieces, prepared.former, prepared.began_step)
 
     def _pieces_at(self, step: int) -> dict[int, StateBlob]:
+        """Return this rank's pieces of ``step``, preferring live ones to stored copies."""
         run, strategy = self._prepared.run, self._prepared.strategy
         live = strategy.give(run.state) if run is not None and run.state.step == step else {}
         return strategy.kept.get(step, {}) | live
@@ -88,30 +89,30 @@ class ShardedRecovery(StateRecovery):
         pieces: Mapping[int, StateBlob],
         continuation: Continuation | None = None,
     ) -> None:
-        """Take over the common part, if it is another, and this rank's pieces of the new layout; let go of all others.
+        """Load the common part, if given, and this rank's pieces of the new layout. Drop all other pieces.
 
         Raises:
-            NoStateHolder: this rank cannot go back. A state leaves out what is still as it was built, such as a target network before
-                its first update, and only a new adapter has that again.
+            NoStateHolder: this rank cannot roll back. A state omits values that are unchanged since the model was
+                built, such as a target network before its first update, and only a new adapter can recreate them.
         """
         strategy, run = self._prepared.strategy, self._begin_run()
-        goes_back = common is not None and common.step < run.state.step
+        rolls_back = common is not None and common.step < run.state.step
         restored = contents_of(common.blob) if common else set()
         if common is not None:
             run.take(strategy, *common)
         if continuation is not None:  # first, since servers copy the optimizers with their pieces
             continuation.apply(strategy, run)
         strategy.kept.clear()
-        mine = self._layout.held_by(self._group.rank)
-        strategy.take(run.state, {piece: pieces[piece] for piece in mine})
-        if goes_back and (newer := contents_of(run.blob(strategy)) - restored):
+        local_pieces = self._layout.held_by(self._group.rank)
+        strategy.take(run.state, {piece: pieces[piece] for piece in local_pieces})
+        if rolls_back and (newer := contents_of(run.blob(strategy)) - restored):
             self._prepared.is_spent = True
             raise NoStateHolder(
                 f"it must rebuild its model to roll '{min(newer)}' back to step {run.state.step}"
             )
 
     def _free_memory(self, *, keeps_pieces: bool) -> None:
-        """Pieces are about to come. Free what they replace: a new process's whole model, or pieces that make no state."""
+        """Free the memory that incoming pieces replace: a new process's whole model, or unusable pieces."""
         strategy, run = self._prepared.strategy, self._prepared.run
         if not isinstance(strategy, ShardedStrategy):
             return
@@ -131,9 +132,9 @@ class ShardedRecovery(StateRecovery):
         pieces = self._pieces_at(step)
         self._free_memory(keeps_pieces=True)
         arrived = send_pieces(self._group, moves, pieces, self._delivery)
-        # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
+        # Store the pieces first: their senders may pass the barrier and drop them even if it fails here.
         strategy.kept.setdefault(step, {}).update(arrived)
-        copied = {(COMMON, rank) for rank in behind} | {(one.piece, one.target) for one in moves}
+        copied = {(COMMON, rank) for rank in behind} | {(move.piece, move.target) for move in moves}
         self.handover = Handover(copied, self._meet_and_compare(plan, pieces))
         self._take(common, pieces | arrived)
         return _named(sorted({plan.source, *(move.source for move in moves)}))
@@ -141,7 +142,10 @@ class ShardedRecovery(StateRecovery):
     def _meet_and_compare(
         self, plan: FromPeers, pieces: Mapping[int, StateBlob]
     ) -> tuple[tuple[int, ...], ...]:
-        """A barrier, at which survivors compare the pieces that one of them gives up: it could not object later."""
+        """Wait for all ranks, and return the groups of survivors whose copies of a piece differ.
+
+        Only pieces that a holder is about to drop are compared, because later health checks cannot see that copy.
+        """
         spec, replicas = self._prepared.adapter.spec, self.replicas
         is_on = self._join.health is not None and spec.health.compare_every_n_steps != 0
         can_compare = is_on and replicas.round_alike and not replicas.have_drifted
@@ -149,15 +153,18 @@ class ShardedRecovery(StateRecovery):
         if not leaving:
             self._group.barrier()
             return ()
-        mine = leaving.intersection(plan.held[self._group.rank])
-        return disputed_among(self._group, {piece: pieces[piece] for piece in mine})
+        local_pieces = leaving.intersection(plan.held[self._group.rank])
+        return disputed_among(self._group, {piece: pieces[piece] for piece in local_pieces})
 
     def _pass_common(
         self, step: int, holder: int, behind: list[int], since_step: int
     ) -> Arrived | None:
-        """The common part of ``step`` for the ranks ``behind``, among which is the holder if it has to go back."""
+        """Send the common part of ``step`` to the ranks ``behind``, and return it on those ranks only.
+
+        The holder itself is among them if it must roll back.
+        """
         rank, strategy = self._group.rank, self._prepared.strategy
-        others = [one for one in behind if one != holder]
+        others = [peer for peer in behind if peer != holder]
         transfer = self._transfer(holder, others)
         if rank in others:
             return transfer.receive()
@@ -167,7 +174,7 @@ class ShardedRecovery(StateRecovery):
             return None
         run = self._prepared.run or Run(self._prepared.fresh)
         blob = strategy.kept[step][COMMON] if rank in behind else run.blob(strategy)
-        records = [one for one in run.records_since(since_step) if one.step <= step]
+        records = [record for record in run.records_since(since_step) if record.step <= step]
         if others:
             transfer.send(self._pack(blob, step, records))
         return Arrived(blob, step, records) if rank in behind else None
@@ -175,7 +182,10 @@ class ShardedRecovery(StateRecovery):
     # --- from the beginning ------------------------------------------------------------------------------------
 
     def _from_scratch(self) -> str:
-        """The common part is rank 0's and each piece its owner's, even if ``build_model`` makes other weights each time."""
+        """Distribute the initial state: the common part from rank 0, and each piece from its owner.
+
+        All copies are then identical, even if ``build_model`` returns different weights on each rank.
+        """
         prepared, group, layout = self._prepared, self._group, self._layout
         strategy, start = prepared.strategy, prepared.adapter.spec.init_from
         if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
@@ -204,8 +214,8 @@ class ShardedRecovery(StateRecovery):
         manifest = read_manifest(store, checkpoint)
         is_own = self.is_own(checkpoint)
         if not is_own:
-            theirs = model_of(StateBlob(shapes_of(manifest), {}))
-            check_same_model(theirs, prepared.outline, checkpoint, self._suspects(manifest))
+            saved_model = model_of(StateBlob(shapes_of(manifest), {}))
+            check_same_model(saved_model, prepared.outline, checkpoint, self._suspects(manifest))
         self._free_memory(keeps_pieces=False)
 
         def read(piece: int, continuation: Continuation | None = None) -> StateBlob:
@@ -215,14 +225,18 @@ class ShardedRecovery(StateRecovery):
 
         common, step = read(COMMON), manifest.step
         continuation = None if is_own else self._continuation(common)
-        pieces = {at: read(at, continuation) for at in self._layout.held_by(self._group.rank)}
+        pieces = {
+            piece: read(piece, continuation) for piece in self._layout.held_by(self._group.rank)
+        }
         if weights_only:
             common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
         elif is_own:
             check_unchanged(common.values, step)
         elif continuation is not None:
             common = continuation.blob
-        pieces = {piece: StateBlob(one.tensors, {}, one.regions) for piece, one in pieces.items()}
+        pieces = {
+            piece: StateBlob(blob.tensors, {}, blob.regions) for piece, blob in pieces.items()
+        }
         self._take(Arrived(common, step, []), pieces, continuation)
         if not is_own:
             self._begin_after(manifest)
@@ -235,6 +249,7 @@ class ShardedRecovery(StateRecovery):
         name: str,
         shape: tuple[int, ...],
     ) -> Region | None:
+        """Return the region of a checkpoint tensor to read for ``piece``, or None to skip the tensor."""
         name = name if is_own else present_name(name)
         if continuation is not None and not continuation.needs(name):
             return None
@@ -244,7 +259,7 @@ class ShardedRecovery(StateRecovery):
 
 
 def _named(ranks: list[int]) -> str:
-    """The ranks that a state came from, for people."""
+    """Format a sorted list of ranks for display, abbreviating a long one as a range."""
     if len(ranks) > MAX_NAMED_RANKS:
         return f"ranks {ranks[0]} to {ranks[-1]}"
     return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {', '.join(map(str, ranks))}"

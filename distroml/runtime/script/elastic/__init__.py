@@ -1,7 +1,9 @@
-"""``distroml.elastic``: a script's own loop whose survivors stay after a failure. All of it runs in the script's process.
+"""``distroml.elastic``: a training loop in the user's script whose surviving ranks continue after a failure.
 
-Each step is a transaction. It counts once all ranks have ended it; otherwise it is rolled back to a
-snapshot and repeated. ``run`` is what the script sees, ``member`` is the protocol, and ``recovery`` has the snapshot.
-Collectives, codecs, sharded optimizers and the form of a state belong to ``training``, and the worker's end of the connection to
-``script.survivors.relay``.
+Each step is a transaction. It is committed once all ranks have finished it; otherwise it is rolled back to a memory
+snapshot and repeated. All of this package runs in the script's process: ``run`` is the public API, ``member`` runs the
+loop, and ``recovery`` stores and transfers the snapshot.
+
+Collectives, codecs, sharded optimizers and state serialization are in ``training``. The worker's end of the connection
+is ``script.survivors.relay``.
 """

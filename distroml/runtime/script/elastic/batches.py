@@ -1,9 +1,8 @@
-"""A script's loader as an endless iterator that can seek to any position, and gives the same
-batches there.
+"""Wraps a script's data loader in an endless, seekable and reproducible iterator.
 
-A position is an epoch and the number of its batches that all ranks together have taken. The order
-of an epoch and the randomness of a batch are seeded from these, so they do not depend on what a
-loader had fetched ahead when a rank was lost.
+A position consists of an epoch and the number of its batches that all ranks together have consumed. The shuffle order
+and each batch's randomness are seeded from the position, so they do not depend on what the loader had prefetched when a
+rank failed.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ _LOADER_OPTIONS = (
 
 
 class Batches:
-    """What ``Run.batches`` returns.
+    """An endless iterator over one rank's batches of a loader, returned by ``Run.batches``.
 
     Args:
-        place: the present rank and world size.
-        sharded: whether the loader gives only this rank's share; None: if it has a ``DistributedSampler``.
+        place: returns the current rank and world size.
+        sharded: whether the loader yields only this rank's share. By default, whether it has a ``DistributedSampler``.
 
     Raises:
-        DistroMLError: the loader cannot give its batches again.
+        DistroMLError: the loader cannot reproduce its batches.
     """
 
     def __init__(
@@ -56,7 +55,7 @@ class Batches:
         )
         self._is_stateful = not self._is_indexed and has_state_dict(loader)
         self._check()
-        distributed = any(isinstance(one, DistributedSampler) for one in parts_of(loader))
+        distributed = any(isinstance(part, DistributedSampler) for part in parts_of(loader))
         self.sharded = distributed if sharded is None else sharded
         self._randomness = Randomness({"loader": loader})
         self.epoch = 0
@@ -74,16 +73,18 @@ class Batches:
         return in_turn[rank]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the iterator's position, including the state of a stateful loader."""
         inner = self._loader.state_dict() if self._is_stateful else None
         return {"epoch": self.epoch, "taken": self._taken, "loader": inner}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Seek to a position that ``state_dict`` returned."""
         self.epoch, self._taken, self._open = state["epoch"], state["taken"], None
         if self._is_stateful:
             self._loader.load_state_dict(state["loader"])
 
     def _advance(self, turn: int, rank: int, world_size: int) -> Any:
-        """Pass the batch of rank ``turn``; it need not be loaded unless that is this rank."""
+        """Advance past the batch of rank ``turn`` and return it. Another rank's batch may be None."""
         while True:
             if self._open is None:
                 if self.sharded:  # the world may have had another size
@@ -99,7 +100,11 @@ class Batches:
             self.epoch, self._taken, self._open = self.epoch + 1, 0, None
 
     def _rest_of_epoch(self, skipped: int, world_size: int) -> Iterator[Any]:
-        """An item for each batch of any rank; this rank's first comes after ``skipped`` others."""
+        """Iterate over the epoch's remaining batches of all ranks.
+
+        This rank's first batch follows ``skipped`` others. For a map-style dataset, other ranks' batches are not loaded
+        and appear as None.
+        """
         for part in parts_of(self._loader):
             if hasattr(part, "set_epoch"):
                 part.set_epoch(self.epoch)
@@ -110,21 +115,24 @@ class Batches:
         loader = self._loader
         order = list(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
         numbers = range(self._taken, len(order) * repeats)
-        mine = numbers[skipped::world_size]
+        local_numbers = numbers[skipped::world_size]
         fetcher = _Fetcher(loader, self._randomness, (self._seed, self.epoch))
         loaded = DataLoader(
             fetcher,
             batch_size=None,
-            sampler=[(number, order[number // repeats]) for number in mine],
+            sampler=[(number, order[number // repeats]) for number in local_numbers],
             collate_fn=_unchanged,
             worker_init_fn=fetcher.begin_worker,
             **{name: getattr(loader, name) for name in _LOADER_OPTIONS},
         )
         batches = iter(loaded)
-        return (next(batches) if number in mine else None for number in numbers)
+        return (next(batches) if number in local_numbers else None for number in numbers)
 
     def _streamed(self, repeats: int, shard: int) -> Iterator[Any]:
-        """A stream without a ``state_dict`` is read again from the beginning of the epoch."""
+        """Yield each remaining batch of an iterable loader ``repeats`` times.
+
+        A loader without a ``state_dict`` is read again from the start of the epoch.
+        """
         first, stream = self._taken, iter(self._loader)
         number = first if self._is_stateful else 0
         while True:
@@ -136,6 +144,7 @@ class Batches:
             number += repeats
 
     def _check(self) -> None:
+        """Raise ``DistroMLError`` if the loader cannot reproduce its batches after a failure."""
         loader = self._loader
         if self._is_indexed or self._is_stateful:
             return
@@ -156,7 +165,7 @@ class Batches:
 
 
 class _Fetcher(Dataset[Any]):
-    """Whole batches of a loader's dataset, each with its own seed, in whichever process."""
+    """A dataset of whole batches, each seeded by its number so that any loader process yields the same one."""
 
     def __init__(
         self, loader: DataLoader[Any], randomness: Randomness, words: tuple[int, int]
@@ -170,28 +179,30 @@ class _Fetcher(Dataset[Any]):
         self._randomness.seed(*self._words, number)
         if not self._is_batched:
             return self._collate(self._dataset[indices])
-        if at_once := getattr(self._dataset, "__getitems__", None):
-            return self._collate(at_once(indices))
+        if get_items := getattr(self._dataset, "__getitems__", None):
+            return self._collate(get_items(indices))
         return self._collate([self._dataset[index] for index in indices])
 
     def begin_worker(self, number: int) -> None:
-        # The script's own code looks for its dataset there.
+        """Initialize a ``DataLoader`` worker process, and call the script's ``worker_init_fn``."""
+        # The script expects to find its own dataset in the worker info, not this wrapper.
         object.__setattr__(torch.utils.data.get_worker_info(), "dataset", self._dataset)
         if self._begin is not None:
             self._begin(number)
 
 
 def reads_registered() -> bool:
-    """Whether the script has opened a registered dataset; nothing else imports their reader."""
+    """Return whether the script has opened a registered dataset, judging by whether the reader is imported."""
     return _READER in sys.modules
 
 
 def is_registered(loader: object) -> bool:
+    """Return whether ``loader`` is a dataset that ``distroml.dataset`` opened."""
     return reads_registered() and isinstance(loader, sys.modules[_READER].Dataset)
 
 
 def parts_of(loader: object) -> list[Any]:
-    """Return a loader and everything that it draws from."""
+    """Return a loader, its dataset and its samplers, with None for those that it does not have."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
     return [loader, *parts, getattr(parts[-1], "sampler", None)]
 

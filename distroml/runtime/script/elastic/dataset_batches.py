@@ -18,16 +18,18 @@ from distroml.runtime.training.batches.collated import Collate
 
 
 class _Interrupted(Exception):
-    """The step that waits for data does not count any more."""
+    """A failure interrupted the step while it was waiting for data."""
 
 
 class DatasetBatches(Batches):
-    """What ``Run.batches`` returns for a ``distroml.dataset``. Its whole state is how many batches were taken.
+    """An endless iterator over one rank's batches of a ``distroml.dataset``, returned by ``Run.batches``.
+
+    Its only state is the number of batches consumed.
 
     Args:
-        place: the present rank and world size.
-        is_interrupted: whether a failure has cut the present step short.
-        waited: called with how many seconds each batch was waited for.
+        place: returns the current rank and world size.
+        is_interrupted: returns whether a failure has interrupted the current step.
+        waited: called with the seconds spent waiting for each batch.
     """
 
     def __init__(
@@ -49,17 +51,19 @@ class DatasetBatches(Batches):
         self._collate, self._waited = collate or dataset.collate, waited
         self._feed = Feed(dataset, schedule, seed)
         weakref.finalize(self, self._feed.close)
-        self._names = " + ".join(one.name for one in dataset.members)
-        lanes = [one.chosen_lanes for one in dataset.members]
+        self._names = " + ".join(member.name for member in dataset.members)
+        lanes = [member.chosen_lanes for member in dataset.members]
         self._order = msgspec.json.encode([dataset.digest, lanes, schedule, seed]).decode()
         self.sharded = False
         self._go_to(0)
         self._samples: list[Any] = []
         self.batches_per_epoch = schedule.batches_per_epoch
         self.weight = 1.0
-        """The factor for this rank's mean loss of the last batch that makes the mean of all ranks that of the whole batch.
-        It is 1 where they have equal shares, and 0 where there was no sample for this rank, which then got some of
-        another's."""
+        """The weight of this rank's mean loss on the last batch.
+
+        With this factor, the mean over the ranks equals the mean over the global batch. It is 1 if all ranks have equal
+        shares, and 0 if no sample was left for this rank, which then received another rank's samples as padding.
+        """
 
     def __next__(self) -> Any:
         rank, world_size = self._place()
@@ -68,7 +72,7 @@ class DatasetBatches(Batches):
         try:
             (share,) = self._feed.take(self._taken, [rank], world_size, self._leave_if_interrupted)
         except _Interrupted:
-            # The body of the loop must run to its end, and is undone then: any batch will do.
+            # The loop body must run to its end and is then rolled back, so any batch will do.
             return self._collate(self._samples)
         self._waited(waited_here_s() - before_s)
         self._go_to(self._taken + 1)

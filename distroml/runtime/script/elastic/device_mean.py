@@ -1,4 +1,4 @@
-"""Averages an accelerator's gradients on a stream beside backward, and gives the buckets' memory back afterwards."""
+"""Averages accelerator gradients on a side stream during backward, and frees the buckets afterwards."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from distroml.runtime.training.torch_compat import version_of
 
 
 class DeviceMean(OverlappedMean):
-    """Averages over two ranks or more, whose devices are connected.
+    """Averages gradients over the accelerators of two or more ranks, overlapped with the backward pass.
 
-    An aborted sum leaves garbage, also on ranks that do not know of the abort yet, and the script must not see that. So
-    the hosts meet between the wait for a sum and its use.
+    An aborted reduction leaves garbage, even on ranks that have not noticed the abort yet. To hide that from the
+    script, the hosts synchronize after waiting for a reduction and before using its result.
     """
 
     def __init__(
@@ -28,7 +28,7 @@ class DeviceMean(OverlappedMean):
         self._beside = Stream(self._device)
         self._computing = torch.accelerator.current_stream(self._device)
         self._summed: torch.Event | None = None
-        """Follows the last sum on the other stream."""
+        """The event recorded on the side stream after the last reduction."""
 
     def arrived(self, index: int) -> None:
         # Autograd orders other streams with this one only at the end of the pass.
@@ -40,7 +40,7 @@ class DeviceMean(OverlappedMean):
             super().average(touched)
         finally:
             self._join()
-            for bucket in self._buckets:  # the optimizer needs as much for its step
+            for bucket in self._buckets:  # the optimizer step needs this memory
                 bucket.rows.untyped_storage().resize_(0)
 
     def _stamp(self, gradient: Tensor) -> object:
@@ -70,7 +70,7 @@ class DeviceMean(OverlappedMean):
             self._group.barrier()
 
     def _join(self) -> None:
-        """Let the present stream use the buckets again."""
+        """Make the current stream wait for pending reductions, so that it can use the buckets again."""
         if self._summed is not None:
             torch.accelerator.current_stream(self._device).wait_event(self._summed)
             self._summed = None

@@ -22,22 +22,22 @@ from distroml.runtime.training.gradients.reduction import FastSum, OrderedSum
 from distroml.spec import Compression
 
 _UNUSED, _SPARSE, _DENSE = range(3)
-"""What a rank has for a parameter; the largest of all ranks counts."""
+"""The type of a parameter's gradient on one rank. The maximum over all ranks applies."""
 _OUTDATED = 4
-"""Added to that if the gradient has changed since it was sent."""
+"""A flag added to the gradient type if the gradient has changed since it was sent."""
 OCCASION = "backward()"
 
 Used = dict[nn.Parameter, int]
-"""With the kind of gradient that each gets."""
+"""The parameters that have a gradient on any rank, mapped to the gradient's type."""
 Places = dict[int, nn.Parameter]
-"""Some parameters of a bucket, by their place in it."""
+"""A subset of a bucket's parameters, keyed by their index in the bucket."""
 
 
 class BackwardWatch:
-    """Notes which parameters get gradients.
+    """Tracks which parameters receive gradients, using autograd hooks.
 
     Args:
-        arrived: called with the index of each.
+        arrived: called with a parameter's index when its gradient has been accumulated.
         ended: called before each ``backward()`` returns.
     """
 
@@ -51,22 +51,22 @@ class BackwardWatch:
         self._touched: set[int] = set()
         self._queued = False
         self._hooks = []
-        for index, one in enumerate(parameters):
-            if one.is_floating_point() or one.is_complex():
-                # Torch takes no hook for a frozen parameter, and any step may unfreeze it.
-                trained = one.requires_grad
-                one.requires_grad_(True)
+        for index, parameter in enumerate(parameters):
+            if parameter.is_floating_point() or parameter.is_complex():
+                # Torch rejects hooks on frozen parameters, but any step may unfreeze them.
+                trained = parameter.requires_grad
+                parameter.requires_grad_(True)
                 hook = partial(self._on_gradient, index)
-                self._hooks.append(one.register_post_accumulate_grad_hook(hook))
-                one.requires_grad_(trained)
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+                parameter.requires_grad_(trained)
 
     def take(self) -> set[int]:
-        """The indexes of the parameters that got gradients since the last call."""
+        """Return the indexes of the parameters that received gradients since the last call."""
         touched, self._touched, self._queued = self._touched, set(), False
         return touched
 
     def has_touched(self, parameters: list[nn.Parameter]) -> bool:
-        """Whether one of them got a gradient since ``take``."""
+        """Return whether any of ``parameters`` received a gradient since the last ``take``."""
         return not {self._parameters[index] for index in self._touched}.isdisjoint(parameters)
 
     def close(self) -> None:
@@ -86,7 +86,7 @@ class BackwardWatch:
 
 
 class SumOptions(NamedTuple):
-    """How the ranks of a generation add up their gradients."""
+    """The gradient reduction settings of one generation."""
 
     compression: Compression
     feedback: ErrorFeedback
@@ -114,7 +114,7 @@ class GradientMean:
             FastSum(line, shards) if is_fast else OrderedSum(line, shards, aligns=not has_old_ranks)
         )
         self._by_layer = not (has_old_ranks or compression.enabled)
-        self._names = {one: str(index) for index, one in enumerate(parameters)}
+        self._names = {parameter: str(index) for index, parameter in enumerate(parameters)}
         self._compressor: Compressor | None = None
         if compression.enabled:
             self._compressor = Compressor(compression, line, shards, group.traffic, feedback)
@@ -124,29 +124,28 @@ class GradientMean:
 
     @property
     def overlaps(self) -> bool:
-        """Whether the present backward pass has a use for ``arrived``."""
+        """Whether the current backward pass sends gradients early, and so needs calls to ``arrived``."""
         return False
 
     def arrived(self, index: int) -> None:
-        """A parameter has got a gradient, in a backward pass that will end with ``average``."""
+        """Record that a parameter's gradient is ready, in a backward pass that will end with ``average``."""
 
     @property
     def is_awaited(self) -> bool:
-        """Whether other ranks wait for gradients of a pass that has not ended here, and come to no other exchange."""
+        """Whether other ranks are blocked waiting for gradients of this rank's unfinished backward pass."""
         return False
 
     def flush(self) -> None:
-        """Send those as they are now."""
+        """Send the gradients that other ranks are waiting for, with their current values."""
 
     def end_step(self) -> None:
-        """The next backward pass is the first of a step."""
+        """Mark the end of a step, so that the next backward pass counts as the first of a new one."""
 
     def close(self) -> None:
-        """End what runs in the background, since the generation or the loop is over."""
+        """Stop background work at the end of the generation or the loop."""
 
     def average(self, touched: set[int]) -> None:
-        """Average the gradients that any rank has touched. The others stay as they are, even if
-        None."""
+        """Average the gradients that any rank has touched, and leave the others unchanged, even if None."""
         if self._group.world_size == 1:
             return
         used, _ = self._agree(touched, set())
@@ -160,43 +159,55 @@ class GradientMean:
     def _agree(
         self, touched: set[int], outdated: set[nn.Parameter]
     ) -> tuple[Used, set[nn.Parameter]]:
-        """The parameters that are used on any rank, and those that are ``outdated`` on any."""
-        mine = bytearray(len(self._parameters))
+        """Exchange flags, and return the parameters used on any rank and those ``outdated`` on any rank."""
+        local_flags = bytearray(len(self._parameters))
         for index in touched:
             if (gradient := self._parameters[index].grad) is not None:
-                mine[index] = _SPARSE if gradient.is_sparse else _DENSE
-        for index, one in enumerate(self._parameters if outdated else ()):
-            mine[index] |= _OUTDATED * (one in outdated)
-        rows = gather(self._group, OCCASION, bytes(mine))
-        told = np.frombuffer(b"".join(rows), np.uint8).reshape(len(rows), -1)
-        paired = zip(self._parameters, (told % _OUTDATED).max(axis=0).tolist(), strict=True)
-        used = {one: kind for one, kind in paired if kind != _UNUSED}
-        return used, {self._parameters[index] for index in np.nonzero(told >= _OUTDATED)[1]}
+                local_flags[index] = _SPARSE if gradient.is_sparse else _DENSE
+        for index, parameter in enumerate(self._parameters if outdated else ()):
+            local_flags[index] |= _OUTDATED * (parameter in outdated)
+        rows = gather(self._group, OCCASION, bytes(local_flags))
+        flags = np.frombuffer(b"".join(rows), np.uint8).reshape(len(rows), -1)
+        paired = zip(self._parameters, (flags % _OUTDATED).max(axis=0).tolist(), strict=True)
+        used = {parameter: kind for parameter, kind in paired if kind != _UNUSED}
+        return used, {self._parameters[index] for index in np.nonzero(flags >= _OUTDATED)[1]}
 
     def _places_of(self, used: Used) -> dict[Bucket, Places]:
-        new = [one for one in used if one not in self._placed]
+        """Group the used parameters by bucket, creating buckets for those that have none yet."""
+        new = [parameter for parameter in used if parameter not in self._placed]
         self._buckets += make_buckets(new, 1, self._group.world_size, by_layer=self._by_layer)
         self._placed.update(new)
         return {
             bucket: places
             for bucket in self._buckets
-            if (places := {at: one for at, one in enumerate(bucket.parameters) if one in used})
+            if (
+                places := {
+                    at: parameter
+                    for at, parameter in enumerate(bucket.parameters)
+                    if parameter in used
+                }
+            )
         }
 
     def _fill(self, bucket: Bucket, places: Places) -> None:
-        for place, one in places.items():
-            if one.grad is None:
+        """Copy the local gradients into the bucket, divided by the world size."""
+        for place, parameter in places.items():
+            if parameter.grad is None:
                 bucket.target(0, place).zero_()
             else:  # divided first, as DDP does: a sum in half precision may overflow
-                torch.div(one.grad.to_dense(), self._group.world_size, out=bucket.target(0, place))
+                torch.div(
+                    parameter.grad.to_dense(), self._group.world_size, out=bucket.target(0, place)
+                )
 
     def _deliver(self, bucket: Bucket, places: Places, used: Used) -> None:
-        for place, one in places.items():
-            _put(one, bucket.gradient(place), sparse=used[one] == _SPARSE)
+        """Copy the averaged gradients from the bucket to the parameters' ``.grad``."""
+        for place, parameter in places.items():
+            _put(parameter, bucket.gradient(place), sparse=used[parameter] == _SPARSE)
 
     def _accept(self, used: Used) -> None:
+        """Commit the compressor's error feedback for the used parameters."""
         if self._compressor is not None:
-            self._compressor.accept({one: self._names[one] for one in used})
+            self._compressor.accept({parameter: self._names[parameter] for parameter in used})
 
 
 def _put(parameter: nn.Parameter, mean: Tensor, *, sparse: bool) -> None:

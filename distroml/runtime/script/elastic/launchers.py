@@ -1,4 +1,4 @@
-"""The script's launcher, which provides its groups: a job's worker, torchrun, or none."""
+"""The launchers that provide a script's rank groups: a job's worker, torchrun, or plain ``python``."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ from distroml.spec import JobSpec, Resources
 
 
 def place_in_environment() -> tuple[int, int]:
-    """Rank and world size with which this process was started."""
+    """Return the rank and world size from the environment, which default to 0 and 1."""
     return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
 class Standalone:
-    """Plain ``python``, or torchrun: one generation, and nobody to report to."""
+    """The launcher for plain ``python`` or torchrun, with a single generation and no recovery."""
 
     recovers = False
     handover_path: Path | None = None
@@ -55,15 +55,15 @@ class Standalone:
         self.stop = threading.Event()
 
     def options(self, own: JobSpec) -> JobSpec:
-        """The script's own. No rank is replaced, so none needs a buddy."""
+        """Return the script's options without redundant copies of pieces, since no rank is ever replaced."""
         resources = Resources(workers=place_in_environment()[1])
         return replace(own, resources=resources, distributed=replace(own.distributed, copies=1))
 
     def next_group(self, waiting: Waiting) -> RankGroup:
-        """The only group.
+        """Create the run's only rank group.
 
         Raises:
-            CollectiveBroken: that one has broken.
+            CollectiveBroken: the group was created before and has failed.
         """
         if waiting.reason:
             raise CollectiveBroken(
@@ -77,24 +77,24 @@ class Standalone:
 
         def exchange(key: str, value: bytes) -> None:
             store.set(key, value)
-            keys = [address_key(generation, one) for one in range(world_size)]
-            group.store.feed({one: store.get(one) for one in keys})
+            keys = [address_key(generation, peer) for peer in range(world_size)]
+            group.store.feed({peer_key: store.get(peer_key) for peer_key in keys})
 
         group = RankGroup(generation, rank, world_size, _address_towards_master(), exchange)
         return group
 
     def report(self) -> None:
-        """Nobody listens."""
+        """Do nothing, since there is no worker to report progress to."""
 
     def leave(self) -> None:
-        """Nobody listens."""
+        """Do nothing, since there is no worker to notify."""
 
 
 class Worker:
-    """The connection to the worker whose script this is (``script.survivors.relay``).
+    """The script's connection to the worker that started it (see ``script.survivors.relay``).
 
     Args:
-        progress: where the rank is; called in another thread too.
+        progress: returns the rank's progress. It is also called from a background thread.
 
     Raises:
         DistroMLError: the worker cannot be reached.
@@ -105,7 +105,7 @@ class Worker:
 
     def __init__(self, address: str, progress: Callable[[], Progress]) -> None:
         self.stop = threading.Event()
-        """The ranks are to save and end at the next step boundary."""
+        """The event that is set when the ranks must save and exit at the next step boundary."""
         self.handover_path: Path | None = None
         self.nodes: tuple[str, ...] = ()
         """The node of each rank of the newest group, if known."""
@@ -119,11 +119,11 @@ class Worker:
             threading.Thread(target=work, name=name, daemon=True).start()
 
     def next_group(self, waiting: Waiting) -> RankGroup | None:
-        """Wait for the next generation; None: another process is to take this one's state."""
+        """Wait for the next generation's group, or return None if a new process must take over the state."""
         self._channel.send(waiting)
-        if (answer := self._answers.get()) is None:
+        if (response := self._answers.get()) is None:
             return None
-        join, group = answer
+        join, group = response
         self.nodes = join.nodes
         os.environ.update(
             RANK=str(join.rank), LOCAL_RANK=str(join.local_rank), WORLD_SIZE=str(join.world_size)
@@ -131,27 +131,27 @@ class Worker:
         return group
 
     def options(self, own: JobSpec) -> JobSpec:
-        """The script's ``own`` with those of the job, which are known from the first group on."""
+        """Merge the script's ``own`` options with the job's, which are known after the first ``next_group``."""
         return within_job(own, self._welcome)
 
     def report(self) -> None:
-        """Say now where the rank is."""
-        with self._reporting:  # or an older report may overtake
+        """Send the rank's current progress to the worker."""
+        with self._reporting:  # keeps an older report from overtaking a newer one
             self._channel.send(self._progress())
 
     def leave(self) -> None:
-        """Be a script like any other from now on."""
+        """Send a final report, and ask the worker to treat this process as an ordinary script from now on."""
         self.report()
         self._left.set()
         self._channel.send(Leaving())
 
     def restart(self, reason: str) -> None:
-        """Have the scripts of all ranks killed and started anew."""
+        """Request that the scripts of all ranks be killed and restarted."""
         self._left.set()
         self._channel.send(Restarting(reason=reason))
 
     def finish(self) -> None:
-        """All ranks have come to the end of the script, so that a death from now on is no failure."""
+        """Report that all ranks reached the end of the script, so that a later crash is not a failure."""
         self._channel.send(Done())
         self.leave()
 
@@ -202,7 +202,7 @@ def _connect(address: str) -> socket.socket:
 
 
 def _address_towards_master() -> str:
-    """This host's address on the way to torchrun's store; nothing is sent."""
+    """Return the local address that routes to torchrun's store, without sending anything."""
     family, kind, _, _, address = socket.getaddrinfo(
         os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"], type=socket.SOCK_DGRAM
     )[0]

@@ -8,7 +8,10 @@ from types import FrameType
 
 
 def may_leave_early(caller: FrameType) -> bool:
-    """Return False only if ``caller`` is at the head of a ``for`` statement that plainly takes all steps."""
+    """Return whether the loop at ``caller`` might exit before its last step.
+
+    The result is False only if the source shows a ``for`` statement that clearly runs all steps.
+    """
     lines = linecache.getlines(caller.f_code.co_filename, caller.f_globals)
     try:
         tree = ast.parse("".join(lines))
@@ -29,7 +32,7 @@ def _contains(node: ast.AST, line: int) -> bool:
 
 
 def _called(node: ast.AST) -> str:
-    """Return the last part of the name that a node calls; empty if it is no call."""
+    """Return the last component of the name that ``node`` calls, or an empty string if it is not a call."""
     return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
 

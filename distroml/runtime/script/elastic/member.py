@@ -1,12 +1,12 @@
-"""One rank of an elastic run, through all generations that its process lives to see.
+"""The training loop of one elastic rank, across all generations that its process takes part in.
 
-A step is committed by an exchange at its end, in which each rank hands the others what only it has: its generators, buffers and
-values. So whoever has committed a step can replace any rank. A rank whose exchange broke goes back to its snapshot, or takes that
-of one that got through; ``recovery.protection`` says when a snapshot is a copy. With ``zero`` or error feedback no rank has
-everything; see ``recovery.sharded``.
+A step is committed by a final exchange, in which each rank sends the others its per-rank state: random generators,
+buffers and values. A rank that has committed a step can therefore restore any other rank. If the exchange fails, a rank
+rolls back to its memory snapshot, or receives that of a rank that did commit. ``recovery.protection`` decides when a
+snapshot is a real copy. With ``zero`` or error feedback, no rank has the whole state; see ``recovery.sharded``.
 
-The body of a ``for`` loop cannot be left from outside. After a failure it runs to its end without the others, and what it did is
-undone.
+An iterator cannot abort the body of a ``for`` loop. After a failure the body therefore runs to its end without the
+other ranks, and its effects are rolled back.
 """
 
 from __future__ import annotations
@@ -63,21 +63,21 @@ from distroml.spec import JobSpec
 STOPPED_EXIT = 128 + signal.SIGTERM
 """The exit code of any script that ends on SIGTERM."""
 ORDER_TIMEOUT_S = 10.0
-"""How long a rank that is about to end waits for its own worker to learn why."""
+"""The time that an exiting rank waits for its worker to be notified of the reason."""
 COMPARE_EVERY = 100
-"""Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
+"""The steps between checks that all ranks have equal parameters. The first and last step are checked too."""
 LEAST_PART_BYTES = 2**20
 _STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
 _DATA_WAIT, _COPY = "#data_wait", "#copy"
 
 
 class Member:
-    """The loop behind ``Run.steps``.
+    """One rank's loop behind ``Run.steps``, which commits steps and recovers from failures.
 
     Args:
-        address: of the worker's relay; empty: not running in a job.
-        is_pinned: whether the script may have its rank in a variable.
-        options: the strategy and compression that the script asks for.
+        address: the address of the worker's relay, or an empty string outside a job.
+        is_pinned: returns whether the script may have cached its rank.
+        options: the strategy and compression that the script requests.
     """
 
     def __init__(
@@ -93,10 +93,10 @@ class Member:
         self._state, self._total_steps = state, total_steps
         self._saver, self._is_pinned = saver, is_pinned
         self.step = 0
-        """Steps that are committed."""
+        """The number of committed steps."""
         self.in_step = False
         self.syncs = True
-        """Whether a backward pass ends with the mean of all ranks."""
+        """Whether a backward pass averages gradients over the ranks. It is False within ``no_sync``."""
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
         self._devices: DeviceGroup | None = None
         self._transferred_bytes = 0
@@ -110,9 +110,9 @@ class Member:
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
         self._data_wait_s: float | None = None
-        """Of the present step; None: it has taken no batch of a registered dataset."""
+        """The current step's wait for data, or None if it has read no batch of a registered dataset."""
         self._can_exchange = True
-        """False after an error within an exchange, in which the others may still wait."""
+        """Whether collectives are safe to start. After an error inside one, other ranks may still be waiting in it."""
         self._pid = os.getpid()
         self._launcher = Worker(address, self._progress) if address else Standalone()
 
@@ -141,7 +141,7 @@ class Member:
             self._hand_over(str(lost))
         except GeneratorExit:  # a ``break`` or an error
             self._save_on_leaving()
-            # What follows the loop must not continue with a step that does not count.
+            # The code after the loop must not see the effects of an uncommitted step.
             if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
             raise
@@ -171,7 +171,7 @@ class Member:
         self._waited_s += time.monotonic() - began_s
 
     def gather(self, occasion: str, data: bytes) -> list[bytes]:
-        """The ``data`` of each rank, for the loop's body; after a failure only this rank's."""
+        """Gather ``data`` from all ranks for the loop body. After a failure, return only this rank's."""
         rows = [data]
         with self.exchanging(), torch.no_grad():
             self._gradients.flush()  # the script may have caught an error within backward
@@ -179,13 +179,15 @@ class Member:
         return rows
 
     def before_update(self, *_: object) -> None:
-        """Torch's hook before the step of any optimizer."""
+        """Release the live memory snapshot. Torch calls this hook before any optimizer step."""
         self._protection.before_update(self.group)
 
     def waited_for_data(self, seconds: float) -> None:
+        """Add ``seconds`` to the time that the current step has waited for data."""
         self._data_wait_s = (self._data_wait_s or 0.0) + seconds
 
     def _save_on_leaving(self) -> None:
+        """Save the last copy of the state, if possible, when a ``break`` or an error exits the loop."""
         if self._has_threads():
             if self._can_exchange:  # else the device may still wait for a sum
                 self._protection.rescue()
@@ -194,12 +196,16 @@ class Member:
             self._keeping.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
 
     def _has_threads(self) -> bool:
-        """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""
+        """Return whether the background threads still run, unlike in a forked child or at interpreter exit.
+
+        The loop is closed in those cases too, but locks that other threads held are never released.
+        """
         return not sys.is_finalizing() and os.getpid() == self._pid
 
     # --- between generations -----------------------------------------------------------------------------------
 
     def _await_generation(self) -> None:
+        """Close the current group, and wait until the launcher provides the next one."""
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
         old.close()
@@ -214,6 +220,7 @@ class Member:
         self.group, self._can_exchange = group, True
 
     def _take_options(self) -> None:
+        """Apply the job's options, and choose between replicated and sharded state."""
         state, saver = self._state, self._saver
         self._spec = spec = self._launcher.options(self._spec)
         if spec.distributed.kind == "zero":
@@ -234,10 +241,11 @@ class Member:
                 "out of distroml.elastic."
             )
         if has_feedback or self._saver is None:
-            every = 1  # ``commit`` then knows by itself whether to copy
+            every = 1  # ``commit`` then decides whether to copy
         return StepProtection(self._state, self._keeping, every, partial(tell_worker, self._spec))
 
     def _meet(self) -> None:
+        """Connect to the other ranks of the new generation, and recover the state together."""
         group, launcher = self.group, self._launcher
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
@@ -275,17 +283,22 @@ class Member:
         return DeviceMean(group, state.parameters, options)
 
     def _delivery(self) -> Delivery:
-        """Snapshots take the links between the devices, which are the fast ones, in parts that are small beside the model."""
+        """Return settings that transfer state over the fast device links, in chunks smaller than the model."""
 
         def count(size_bytes: int) -> None:
             self._transferred_bytes += size_bytes
 
         state = self._state
-        most_bytes = max(LEAST_PART_BYTES, sum(one.nbytes for one in state.parameters) // 4)
+        most_bytes = max(
+            LEAST_PART_BYTES, sum(parameter.nbytes for parameter in state.parameters) // 4
+        )
         return Delivery(state.device, count, is_on_host=True, most_bytes=most_bytes)
 
     def _restart_if_ahead_of(self, step: int) -> None:
-        """Leave completed steps that must be repeated to a new process, since they may have changed what is not registered."""
+        """Restart the script if resuming from ``step`` would repeat steps that were committed without a copy.
+
+        Those steps may have changed unregistered objects, which only a new process resets.
+        """
         if self._protection.skipped_copy and step < self.step:
             self.group.abort("completed steps are repeated by new processes")
             self._hand_over(
@@ -294,7 +307,7 @@ class Member:
             )
 
     def _hand_over(self, why: str, *, writes: bool = True) -> NoReturn:
-        """Leave the snapshot to the next process of this worker, and wait to be killed."""
+        """Write the memory snapshot for this worker's next process if ``writes`` is set, and wait to be killed."""
         say(
             f"distroml: the script restarts with the state of step {self._keeping.newest_step}: {why}"
         )
@@ -307,9 +320,10 @@ class Member:
         time.sleep(ORDER_TIMEOUT_S)
         end_process(self.group.broken or why)
 
-    # --- within one --------------------------------------------------------------------------------------------
+    # --- within a generation -----------------------------------------------------------------------------------
 
     def _train(self) -> Iterator[int]:
+        """Yield and commit steps until the run is complete or a stop is requested."""
         clock, meter, stop = StepClock(), TrafficMeter(self.group, self._spec), False
         while self.step < self._total_steps and not stop:
             began_s, self._waited_s, self._data_wait_s = time.monotonic(), 0.0, None
@@ -328,7 +342,7 @@ class Member:
                 self._mark(stepped_at=host_time())
         if self._marks.stepped_at is None:
             self._keeping.save(self.group)
-        self.group.barrier()  # nobody gives up the snapshot before the file has it
+        self.group.barrier()  # no rank drops its snapshot before the file is written
         if stop and self.step < self._total_steps:
             self._launcher.stop.wait(ORDER_TIMEOUT_S)
 
@@ -363,30 +377,32 @@ class Member:
         state, group, done = self._state, self.group, self.step + 1
         group.check()
         state.check_unchanged()
-        mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
-        mine[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
-        mine[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
+        local = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
+        local[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
+        local[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
         if not self._has_old_ranks:
-            mine[_COPY] = b"!" * self._protection.wants_copy(step_s)
+            local[_COPY] = b"!" * self._protection.wants_copy(step_s)
         if group.world_size > 1:
-            mine[_BUFFERS] = state.buffers()
+            local[_BUFFERS] = state.buffers()
             if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
-                mine[_PARAMETERS] = state.fingerprint()
+                local[_PARAMETERS] = state.fingerprint()
         with self.exchanging():
-            own = compare(group, "the end of the step", mine)
-        if len(own.pop(_PARAMETERS, ())) > 1:
+            by_rank = compare(group, "the end of the step", local)
+        if len(by_rank.pop(_PARAMETERS, ())) > 1:
             raise DistroMLError(
                 f"The ranks have different parameters after step {done}. What changes them must be the same on all: get "
                 "gradients from backward() outside of run.no_sync(), and give schedulers run.mean(loss), not a rank's own."
             )
-        if len(buffers := own.pop(_BUFFERS, [])) > 1:
+        if len(buffers := by_rank.pop(_BUFFERS, [])) > 1:
             state.average_buffers(buffers)
-        if (waits_s := [float(one) for one in own.pop(_DATA_WAIT) if one]) and group.rank == 0:
+        if (
+            waits_s := [float(wait) for wait in by_rank.pop(_DATA_WAIT) if wait]
+        ) and group.rank == 0:
             log({DATA_WAIT: max(waits_s)}, step=done)
-        stop = any(own.pop(_STOP))
-        saves = any(own.pop(_SAVE)) or stop or done == self._total_steps
-        copies = self._has_old_ranks or any(own.pop(_COPY))
-        self._protection.commit(group, done, own, copies=copies, saves=saves)
+        stop = any(by_rank.pop(_STOP))
+        saves = any(by_rank.pop(_SAVE)) or stop or done == self._total_steps
+        copies = self._has_old_ranks or any(by_rank.pop(_COPY))
+        self._protection.commit(group, done, by_rank, copies=copies, saves=saves)
         self.step = done
         if saves:
             self._keeping.save(group)

@@ -1,4 +1,4 @@
-"""The strategy and compression of an elastic run: what its script asks for, unless its job says otherwise."""
+"""The strategy and compression of an elastic run, which the script sets and its job can override."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from distroml.spec import Compression, Distributed, JobSpec, convert_spec
 
 
 def is_option(given: object) -> bool:
-    """Anything else that is given as ``strategy``, ``compression`` or ``reduction`` is an object to register, as under any other name."""
+    """Return whether a ``strategy``, ``compression`` or ``reduction`` argument is a setting.
+
+    Any other value is an object to register, as it would be under any other keyword.
+    """
     if isinstance(given, dict):
         return not given.keys().isdisjoint(("method", "enabled"))
     return isinstance(given, str)
@@ -26,10 +29,10 @@ def as_spec(
     compression: object = "none",
     reduction: object = "deterministic",
 ) -> JobSpec:
-    """The arguments of ``elastic``, checked as those of a job are.
+    """Validate the options of ``elastic`` by a job's rules, and return them as a specification.
 
     Raises:
-        InvalidSpec: names what is wrong.
+        InvalidSpec: an option is invalid.
     """
     if reduction not in ("deterministic", "fast"):
         raise InvalidSpec(
@@ -40,7 +43,11 @@ def as_spec(
 
 
 def within_job(own: JobSpec, job: Welcome) -> JobSpec:
-    """``own`` with what the job sets; raises as ``as_spec`` does."""
+    """Return the script's ``own`` options, overridden by those that the job sets.
+
+    Raises:
+        InvalidSpec: the combination is invalid.
+    """
     distributed, compression = job.distributed, job.compression
     if distributed.strategy == Distributed().strategy:
         distributed = msgspec.structs.replace(distributed, strategy=own.distributed.strategy)
@@ -60,9 +67,9 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
 
 
 def tell_worker(spec: JobSpec, copy_every: int = 1) -> None:
-    """Report that the loop runs, and how it keeps its state.
+    """Report to the worker that the loop is running, whether its state is sharded, and how often it is copied.
 
-    This has a line of its own, since the process may have got its ``Rank`` before a newer version was installed.
+    This opens a separate ``Line``, because the process's ``Rank`` object may come from an older installed version.
     """
     if directory := os.environ.get(DIRECTORY):
         has_feedback = spec.compression.has_error_feedback

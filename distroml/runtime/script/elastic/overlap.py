@@ -1,8 +1,9 @@
 """Averages gradients while the backward pass is still running.
 
-Which gradients a backward pass makes is known only at its end. So the ranks expect those of the same pass of the step before,
-and send each bucket as soon as it is full. What turns out otherwise on any rank is sent again. ``.grad`` is not written before
-the end, and each element is added in the order of the ranks, so a wrong expectation costs time and changes no bit.
+Which gradients a backward pass produces is known only at its end. The ranks therefore expect the same ones as in the
+corresponding pass of the previous step, and send each bucket as soon as it is full. A bucket that turns out to be wrong
+on any rank is sent again. ``.grad`` is written only at the end, and each element is summed in rank order, so a wrong
+prediction costs time but does not change the result.
 """
 
 from __future__ import annotations
@@ -24,21 +25,24 @@ from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.torch_compat import accumulation_hooks
 
 MAX_PASSES = 256
-"""Backward passes of a step whose gradients are remembered for the next one."""
+"""The maximum number of backward passes per step whose gradients are predicted for the next step."""
 
 
 class OverlappedMean(GradientMean, ABC):
-    """Decides when each bucket is sent, for two ranks or more. Subclasses run the sums beside the backward pass."""
+    """The base class for averaging gradients over two or more ranks during the backward pass.
+
+    It decides when each bucket is sent; subclasses run the reductions concurrently.
+    """
 
     def __init__(
         self, group: RankGroup, parameters: list[nn.Parameter], options: SumOptions
     ) -> None:
         super().__init__(group, parameters, options)
         self._expected: list[dict[Bucket, Places]] = []
-        """For each pass of a step; the same on all ranks."""
+        """The buckets predicted for each backward pass of a step, identical on all ranks."""
         self._passes = 0
         self._unsent: deque[tuple[Bucket, Places]] | None = None
-        """What is still expected of the present pass; None: it has not begun."""
+        """The predicted buckets that the current pass has not sent yet, or None before it starts."""
         self._came: set[nn.Parameter] = set()
         self._sent: dict[nn.Parameter, tuple[Tensor | None, object]] = {}
         """The gradients that were sent early, each with its ``_stamp`` of that time."""
@@ -91,9 +95,10 @@ class OverlappedMean(GradientMean, ABC):
             self._unsent, self._came, self._sent = None, set(), {}
 
     def _begin(self) -> deque[tuple[Bucket, Places]]:
+        """Start the current backward pass if necessary, and return its unsent buckets."""
         if self._unsent is None:
             expected = self._expected[self._passes] if self.overlaps else {}
-            if expected:  # a rank that is elsewhere would leave the sums waiting, with no error
+            if expected:  # detects a diverged rank, on which the reductions would hang
                 gather(self._group, OCCASION, b"")
             self._unsent = deque(expected.items())
         return self._unsent
@@ -117,6 +122,7 @@ class OverlappedMean(GradientMean, ABC):
         }
 
     def _expect_again(self, needed: dict[Bucket, Places]) -> None:
+        """Record this pass's buckets as the prediction for the next step."""
         # Error feedback depends on the loss scale, which is read at the end of the pass.
         if self._passes < MAX_PASSES and not self._options.compression.has_error_feedback:
             expected = needed if self._gains_by_overlap(list(needed)) else {}
@@ -124,7 +130,7 @@ class OverlappedMean(GradientMean, ABC):
         self._passes += 1
 
     def _gains_by_overlap(self, buckets: list[Bucket]) -> bool:
-        """Whether to send these buckets early in the next step. All ranks must give the same answer."""
+        """Return whether to send these buckets early in the next step. All ranks must return the same value."""
         return True
 
     @abstractmethod
@@ -145,7 +151,10 @@ class OverlappedMean(GradientMean, ABC):
 
 
 class ThreadedMean(OverlappedMean):
-    """Sums the CPU's gradients in a thread. While that is busy, no other thread may use the group's collectives."""
+    """Averages CPU gradients in a background thread during the backward pass.
+
+    While that thread is busy, no other thread may use the group's collectives.
+    """
 
     _thread: ReductionThread | None = None
 

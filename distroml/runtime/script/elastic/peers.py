@@ -1,7 +1,7 @@
-"""What the ranks of a generation exchange within steps.
+"""The collectives that the ranks of an elastic script use within a step.
 
-Every exchange begins with the same collective, which says what it is for. So ranks whose loops
-diverge get a clear error; with messages of different sizes Gloo would end the process.
+Every exchange starts with the same fixed-size collective, which names its purpose. Ranks whose loops diverge therefore
+get a clear error, whereas Gloo would abort the process on messages of different sizes.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 FIRST_BYTES = 16 * 1024
-"""Sent in the first collective: enough for the usual end of a step, which is mostly random generators."""
+"""The payload size of the first collective, enough for a typical commit (mostly random generator states)."""
 LARGE_BYTES = 32 * 1024
-"""For larger objects only the digest is sent, and the content only if ranks differ."""
+"""The size above which a value's digest is sent first, and its content only if the ranks differ."""
 _HEADER = struct.Struct(">32sq")
 _LEAVING = "the end of the loop"
 
 
 def gather(group: RankGroup, occasion: str, data: bytes) -> list[bytes]:
-    """The ``data`` of each rank, of whatever size.
+    """Gather ``data`` of any size from all ranks, and return it in rank order.
 
     Args:
-        occasion: where in its loop the rank is, in a few words.
+        occasion: a short label for this point of the loop, such as ``"backward()"``.
 
     Raises:
-        CollectiveBroken: a rank is gone.
-        DistroMLError: another rank is elsewhere.
+        CollectiveBroken: a rank has failed.
+        DistroMLError: another rank is at a different point of its loop.
     """
     occasions = [_LEAVING]
     while _LEAVING in occasions:  # a rank that has left must have time to report its error
         occasions, sizes, rows = _begin(group, occasion, data)
-    for rank, theirs in enumerate(occasions):
-        if theirs != occasion:
+    for rank, peer_occasion in enumerate(occasions):
+        if peer_occasion != occasion:
             raise DistroMLError(
-                f"Rank {group.rank} is at {occasion} while rank {rank} is at {theirs}. All ranks must call backward() "
+                f"Rank {group.rank} is at {occasion} while rank {rank} is at {peer_occasion}. All ranks must call backward() "
                 "and run.mean() equally often in a step; put further backward passes under run.no_sync()."
             )
     if max(sizes) > FIRST_BYTES:
@@ -51,27 +51,32 @@ def gather(group: RankGroup, occasion: str, data: bytes) -> list[bytes]:
 
 
 def compare(group: RankGroup, occasion: str, mine: dict[str, bytes]) -> ByRank:
-    """What the ranks have under each name; raises as ``gather`` does."""
+    """Gather named values from all ranks, collapsing those that are identical everywhere to one entry.
+
+    This raises the same errors as ``gather``.
+    """
     brief = {
         name: (True, blake3(data).digest()) if len(data) > LARGE_BYTES else (False, data)
         for name, data in mine.items()
     }
     rows = gather(group, occasion, msgspec.msgpack.encode(brief))
-    told = [msgspec.msgpack.decode(row, type=dict[str, tuple[bool, bytes]]) for row in rows]
-    found: ByRank = {}
+    summaries = [msgspec.msgpack.decode(row, type=dict[str, tuple[bool, bytes]]) for row in rows]
+    by_rank: ByRank = {}
     for name in sorted(mine):
-        entries = [one[name] for one in told]
+        entries = [summary[name] for summary in summaries]
         if all(entry == brief[name] for entry in entries):
-            found[name] = [mine[name]]
+            by_rank[name] = [mine[name]]
         elif any(is_digest for is_digest, _ in entries):
-            found[name] = gather(group, occasion, mine[name])
+            by_rank[name] = gather(group, occasion, mine[name])
         else:
-            found[name] = [data for _, data in entries]
-    return found
+            by_rank[name] = [data for _, data in entries]
+    return by_rank
 
 
 def all_leave(group: RankGroup) -> bool:
-    """For a rank that leaves its loop within a step: whether all do, as with a ``break``. Those that do not take no notice.
+    """Return whether all ranks are leaving the loop in this step, as with a common ``break``.
+
+    Only a leaving rank calls this. Ranks that stay in the loop ignore the exchange.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -83,11 +88,11 @@ def all_leave(group: RankGroup) -> bool:
 def _begin(
     group: RankGroup, occasion: str, data: bytes
 ) -> tuple[list[str], list[int], list[bytes]]:
-    """The first collective: each rank's occasion, the size of its data, and all that it has sent."""
+    """Run an exchange's first collective, and return each rank's occasion, data size and raw row."""
     first = _HEADER.pack(occasion.encode(), len(data)) + data[:FIRST_BYTES]
     rows = _rows(group, first, _HEADER.size + FIRST_BYTES)
     occasions, sizes = zip(*map(_HEADER.unpack_from, rows), strict=True)
-    return [one.rstrip(b"\0").decode() for one in occasions], list(sizes), rows
+    return [label.rstrip(b"\0").decode() for label in occasions], list(sizes), rows
 
 
 def _rows(group: RankGroup, data: bytes, size_bytes: int) -> list[bytes]:

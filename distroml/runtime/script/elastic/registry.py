@@ -1,4 +1,4 @@
-"""What a script has registered, sorted by how it is kept; and what is refused because a failure would change the result."""
+"""The registry of a script's stateful objects, and checks for setups in which a failure would change the result."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ class Registry:
     def __init__(self) -> None:
         self.modules: dict[str, nn.Module] = {}
         self.optimizers: dict[str, Optimizer] = {}
-        """These two are equal on all ranks; what follows is each rank's own."""
+        """The optimizers. Like the modules they are identical on all ranks, whereas the other objects are per rank."""
         self.generators: dict[str, object] = {}
         self.others: dict[str, Any] = {}
 
     def add(self, thing: Any, name: str = "") -> None:
-        """Take an object, or a list, tuple or dict of objects that have a ``state_dict``.
+        """Register an object, or each member of a list, tuple or dict of objects that have a ``state_dict``.
 
         Raises:
-            DistroMLError: it cannot be kept.
+            DistroMLError: the object is unsupported, or its name is taken.
         """
         known = self.modules | self.optimizers | self.generators | self.others
-        if thing is None or any(thing is one for one in known.values()):
+        if thing is None or any(thing is registered for registered in known.values()):
             return
         if name in known:
             raise DistroMLError(f"distroml.elastic: two objects are registered as '{name}'.")
         name = name or f"{type(thing).__name__}-{len(known)}"
-        if several := _several(thing):
-            for place, one in enumerate(several):
-                self.add(one, f"{name}-{place}")
+        if members := _several(thing):
+            for index, member in enumerate(members):
+                self.add(member, f"{name}-{index}")
         elif isinstance(thing, nn.Module):
             _check_module(thing)
             self.modules[name] = thing
@@ -62,31 +62,32 @@ class Registry:
             self.others[name] = thing
 
     def check_complete(self, variables: Mapping[str, object]) -> None:
-        """Check that the script's ``variables`` have no scheduler or scaler that is not registered.
-
-        Raises:
-            DistroMLError: names it.
-        """
-        kept = list(self.others.values())
+        """Raise ``DistroMLError`` if the script's ``variables`` include an unregistered scheduler or scaler."""
+        registered = list(self.others.values())
         # Schedulers may be inside of one that is registered, such as SequentialLR.
-        scheduled = [getattr(one, "optimizer", None) for one in kept]
-        for name, one in variables.items():
-            if isinstance(one, LRScheduler):
-                lacks = one.optimizer in self.optimizers.values() and one.optimizer not in scheduled
+        scheduled = [getattr(obj, "optimizer", None) for obj in registered]
+        for name, value in variables.items():
+            if isinstance(value, LRScheduler):
+                is_missing = (
+                    value.optimizer in self.optimizers.values() and value.optimizer not in scheduled
+                )
             else:
-                is_scaler = isinstance(one, torch.amp.GradScaler) and one.is_enabled()
-                lacks = is_scaler and not any(one is other for other in kept)
-            if lacks:
+                is_scaler = isinstance(value, torch.amp.GradScaler) and value.is_enabled()
+                is_missing = is_scaler and not any(value is other for other in registered)
+            if is_missing:
                 raise DistroMLError(
-                    f"The {type(one).__name__} '{name}' is not registered, so a failure would put it out of step. Pass it "
+                    f"The {type(value).__name__} '{name}' is not registered, so a failure would put it out of step. Pass it "
                     f"too: distroml.elastic(model, optimizer, {name})."
                 )
 
     def warn_of_loaders(self, variables: Mapping[str, object]) -> None:
-        """Not refused: a loader that is read whole within a step, as for an evaluation, has no
-        position to keep."""
-        loaders = [name for name, one in variables.items() if isinstance(one, DataLoader)]
-        if loaders and not any(isinstance(one, Batches) for one in self.others.values()):
+        """Warn if the script has a ``DataLoader`` but never calls ``run.batches``.
+
+        This is not an error, because a loader that is read completely within a step, as for evaluation, has no position
+        to restore.
+        """
+        loaders = [name for name, value in variables.items() if isinstance(value, DataLoader)]
+        if loaders and not any(isinstance(obj, Batches) for obj in self.others.values()):
             warnings.warn(
                 f"The DataLoader '{loaders[0]}' would lose its place in a failure. If steps take their batches from it, "
                 f"use batches = run.batches({loaders[0]}) and next(batches).",
@@ -94,17 +95,21 @@ class Registry:
             )
 
     def check_optimizer(self, optimizer: Optimizer, *_: object) -> None:
-        """Torch's hook before the step of any optimizer.
+        """Raise ``DistroMLError`` if an unregistered optimizer trains a registered module.
 
-        Raises:
-            DistroMLError: it trains a registered module, and its state is not kept.
+        Torch calls this hook before any optimizer step.
         """
-        if is_within_step():  # of a sharded one, which lets copies of itself step
+        if is_within_step():  # a sharded optimizer is stepping its internal copies
             return
-        # One that is registered may have this one inside, as Lookahead and SAM do.
-        if any(optimizer.param_groups is one.param_groups for one in self.optimizers.values()):
+        # A registered optimizer may wrap this one, as Lookahead and SAM do.
+        if any(
+            optimizer.param_groups is registered.param_groups
+            for registered in self.optimizers.values()
+        ):
             return
-        trained = {one for module in self.modules.values() for one in module.parameters()}
+        trained = {
+            parameter for module in self.modules.values() for parameter in module.parameters()
+        }
         if not trained.isdisjoint(parameters_of(optimizer)):
             raise DistroMLError(
                 f"An optimizer ({type(optimizer).__name__}) that is not registered trains the model. Make all of them "
@@ -113,7 +118,7 @@ class Registry:
 
 
 def check_no_process_group() -> None:
-    """Raises ``DistroMLError`` where the script has called ``init_process_group``."""
+    """Raise ``DistroMLError`` if the script has called ``init_process_group``."""
     if torch.distributed.is_initialized():
         raise DistroMLError(
             "distroml.elastic replaces init_process_group, whose group cannot outlive a rank. Leave that call "
@@ -122,34 +127,40 @@ def check_no_process_group() -> None:
 
 
 def reads_rank_variables(frame: FrameType | None) -> bool:
-    """Whether the code that led to ``frame``, or a function defined in it, names ``RANK`` or its like."""
+    """Return whether code on the call stack mentions ``RANK``, ``LOCAL_RANK`` or ``WORLD_SIZE``.
+
+    Functions that are defined in that code are searched too.
+    """
     codes = []
     while frame is not None:
         codes.append(frame.f_code)
         frame = frame.f_back
     while codes:
         constants = codes.pop().co_consts
-        if any(isinstance(one, str) and one in _PLACE_VARIABLES for one in constants):
+        if any(
+            isinstance(constant, str) and constant in _PLACE_VARIABLES for constant in constants
+        ):
             return True
-        codes += [one for one in constants if isinstance(one, CodeType)]
+        codes += [constant for constant in constants if isinstance(constant, CodeType)]
     return False
 
 
-def _several(thing: object) -> list[object]:
-    if not isinstance(thing, list | tuple | dict):
+def _several(obj: object) -> list[object]:
+    """Return the members of a list, tuple or dict if all have a ``state_dict``, or else an empty list."""
+    if not isinstance(obj, list | tuple | dict):
         return []
-    inside = list(thing.values() if isinstance(thing, dict) else thing)
-    return inside if all(map(has_state_dict, inside)) else []
+    members = list(obj.values() if isinstance(obj, dict) else obj)
+    return members if all(map(has_state_dict, members)) else []
 
 
 def _check_module(module: nn.Module) -> None:
-    for one in module.modules():
-        if isinstance(one, DistributedDataParallel | DataParallel):
+    for submodule in module.modules():
+        if isinstance(submodule, DistributedDataParallel | DataParallel):
             raise DistroMLError(
-                f"distroml.elastic averages the gradients itself, in place of {type(one).__name__}. Give it the model "
+                f"distroml.elastic averages the gradients itself, in place of {type(submodule).__name__}. Give it the model "
                 "without that wrapper."
             )
-        if isinstance(one, nn.SyncBatchNorm):
+        if isinstance(submodule, nn.SyncBatchNorm):
             raise DistroMLError(
                 "SyncBatchNorm needs torch's own process group, which distroml.elastic replaces. Use BatchNorm; its "
                 "running statistics are averaged over the ranks."
@@ -160,14 +171,14 @@ def _check_module(module: nn.Module) -> None:
         )
 
 
-def _check_other(thing: object, name: str) -> None:
-    if isinstance(thing, DataLoader):
+def _check_other(obj: object, name: str) -> None:
+    if isinstance(obj, DataLoader):
         raise DistroMLError(
             "A DataLoader is registered by batches = run.batches(loader); take next(batches) in each step."
         )
-    if not values.can_restore(thing):
+    if not values.can_restore(obj):
         raise DistroMLError(
-            f"distroml.elastic cannot restore '{name}' ({type(thing).__name__}) in place. Keep plain values in the dict "
+            f"distroml.elastic cannot restore '{name}' ({type(obj).__name__}) in place. Keep plain values in the dict "
             "run.values, and give other objects state_dict() and load_state_dict()."
         )
-    values.encode(thing, name)
+    values.encode(obj, name)

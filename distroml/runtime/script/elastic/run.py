@@ -1,4 +1,4 @@
-"""What a script sees of ``distroml.elastic``."""
+"""The public API of ``distroml.elastic``."""
 
 from __future__ import annotations
 
@@ -64,25 +64,32 @@ def elastic(
     copy_every: int | Literal["auto"] | None = None,
     **named: object,
 ) -> Run:
-    """Train on all ranks of a job so that the survivors of a failure go on, in place of ``init_process_group`` and DDP::
+    """Set up data-parallel training in which the surviving ranks continue after a failure.
+
+    This replaces ``init_process_group`` and DDP::
 
         run = distroml.elastic(model, optimizer, scheduler)
         for step in run.steps(1000):
             ...
 
     Args:
-        others, named: all else that steps change; see ``Run.register``.
-        save_every: steps between two saves of the state, for when no rank survives. By default the clock decides.
-        save_to: the file for that. Outside of a job nothing is saved or resumed unless one of the two is given.
-        strategy: ``"zero"`` shards the state of the optimizers over the ranks.
-        compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
-        reduction: ``"fast"`` leaves the order of the sums to the backend, so that a failure may change the last bits.
-        copy_every: steps between two copies of the state in host memory, to which a failure during an update goes back.
-            With ``"auto"``, a large state is copied so seldom that copies take 2% of the time. That is the default on
-            GPUs, for a loop that cannot be left early. Otherwise the default is 1.
+        others, named: all other objects that steps change; see ``Run.register``.
+        save_every: the number of steps between saves of the state file, which is used if no rank
+            survives. By default, saves are scheduled by elapsed time.
+        save_to: the path of the state file. Outside a job, nothing is saved or resumed unless
+            ``save_every`` or ``save_to`` is set.
+        strategy: ``"zero"`` shards the optimizer state over the ranks.
+        compression: the gradient compression, as in a job's specification: for example ``"bf16"``
+            or ``{"method": "powersgd", "rank": 2}``.
+        reduction: ``"fast"`` lets the backend choose the order of summation, so a failure may
+            change the last bits of the result.
+        copy_every: the number of steps between copies of the state to host memory. A failure during
+            an optimizer update rolls back to the last copy. ``"auto"`` spaces the copies of a large
+            state so that they take 2% of the time. It is the default on GPUs if the loop cannot
+            exit early; otherwise the default is 1.
 
     Raises:
-        DistroMLError: something cannot be kept through a failure; says what to do instead.
+        DistroMLError: an object cannot be preserved through a failure. The message names a remedy.
     """
     registry = Registry()
     registry.add(model, "model")
@@ -94,21 +101,23 @@ def elastic(
             f"{type(model).__name__} and {type(optimizer).__name__}."
         )
     check_no_process_group()
-    # Only a warning: the script may never come to the names that are missing.
-    if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
-        logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
+    # Only warn, because the script may never use the missing torch internals.
+    if missing := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
+        logging.getLogger(__name__).warning("distroml.elastic may fail: %s", missing)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
     if copy_every not in (None, "auto"):
         copy_every = _whole(copy_every, "copy_every", least=1)
-    given = {"strategy": strategy, "compression": compression, "reduction": reduction}
-    options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
+    arguments = {"strategy": strategy, "compression": compression, "reduction": reduction}
+    options = as_spec(
+        **{name: arguments.pop(name) for name in list(arguments) if is_option(arguments[name])}
+    )
     run = Run(registry, every, None if save_to is None else Path(save_to), options, copy_every)
-    run.register(*others, **named, **given)
+    run.register(*others, **named, **arguments)
     return run
 
 
 class Run:
-    """This rank's part in an elastic run; ``elastic`` makes it."""
+    """One rank's handle to an elastic training run, created by ``distroml.elastic``."""
 
     def __init__(
         self,
@@ -137,37 +146,37 @@ class Run:
 
     @property
     def values(self) -> dict[str, Any]:
-        """Plain values of this rank that are kept with the state, such as the best loss so far."""
+        """A dict of per-rank plain values that are saved and restored with the state, such as the best loss."""
         return self._values
 
     @property
     def generation(self) -> int:
-        """Grows with each failure and move; 0 before the loop."""
+        """The generation number, which increases with each failure or move of the job. It is 0 before the loop."""
         return self._member.group.generation if self._member else 0
 
     @property
     def interrupted(self) -> bool:
-        """Whether a failure has cut the present step short: it will be undone and repeated."""
+        """Whether a failure has interrupted the current step, which will be rolled back and repeated."""
         member = self._member
         return member is not None and member.in_step and member.group.broken is not None
 
     def register(self, *others: object, **named: object) -> None:
-        """Register more objects to preserve through failures. Call it before the loop.
+        """Register more objects to preserve through failures. Call this before the loop.
 
-        They may be modules, optimizers, random generators, whatever has ``state_dict`` and ``load_state_dict``, and
-        dicts, lists, sets, dataclasses, namespaces, tensors or arrays of plain values.
+        Supported objects are modules, optimizers, random generators, anything with ``state_dict`` and
+        ``load_state_dict``, and dicts, lists, sets, dataclasses, namespaces, tensors or arrays of plain values.
 
         Raises:
-            DistroMLError: one of them is none of these, or the loop has begun.
+            DistroMLError: an object is unsupported, or the loop has started.
         """
         if self._has_loop:
             raise DistroMLError(
                 "Call run.register and run.batches before run.steps(): a worker that joins needs them before its first step."
             )
-        for thing in others:
-            self._registry.add(thing)
-        for name, thing in named.items():
-            self._registry.add(thing, name)
+        for obj in others:
+            self._registry.add(obj)
+        for name, obj in named.items():
+            self._registry.add(obj, name)
 
     @overload
     def batches(
@@ -195,14 +204,14 @@ class Run:
         drop_last: bool = False,
         collate: Callable[[list[Any]], Any] | None = None,
     ) -> Batches:
-        """Register a loader, or a ``distroml.dataset``. ``next`` of the result is this rank's next batch, epoch after epoch.
+        """Register a loader or a ``distroml.dataset``, and return an endless iterator over this rank's batches.
 
         Args:
-            seed: of shuffling and augmentation; the same on all ranks.
-            sharded: whether the loader gives only this rank's share, as is assumed with a ``DistributedSampler``. Otherwise
-                its batches are dealt out to the ranks in turn.
-            batch_size, drop_last, collate: for a ``distroml.dataset``. A batch counts the samples of all ranks together, and
-                is the same on any number of them.
+            seed: the seed for shuffling and augmentation, which must be the same on all ranks.
+            sharded: whether the loader yields only this rank's share, as is assumed with a ``DistributedSampler``.
+                Otherwise its batches are distributed to the ranks round-robin.
+            batch_size, drop_last, collate: options for a ``distroml.dataset``. The batch size counts the samples of all
+                ranks together, and each global batch is the same at any world size.
         """
         seed = _whole(seed, "seed", least=0)
         if is_registered(loader):
@@ -229,7 +238,7 @@ class Run:
         drop_last: bool,
         collate: Callable[[list[Any]], Any] | None,
     ) -> DatasetBatches:
-        # Not at the top: see ``reads_registered``.
+        # Imported late, because ``reads_registered`` takes the reader's import as a sign of its use.
         from distroml.runtime.script.elastic.dataset_batches import DatasetBatches
 
         size = _whole(batch_size, "batch_size of run.batches(dataset)", least=1)
@@ -246,11 +255,13 @@ class Run:
         return batches
 
     def steps(self, total: int) -> Iterator[int]:
-        """As ``range(total)``, from where the run is. A step that a failure has cut short is undone and comes again.
+        """Iterate over the remaining steps of ``range(total)``, recovering from failures.
+
+        A step that a failure interrupts is rolled back and yielded again.
 
         Raises:
-            DistroMLError: there was a loop before, or something that steps change is not registered.
-            SystemExit: the job is stopped or moved, and the state is saved.
+            DistroMLError: the script has already had such a loop, or an object that steps change is not registered.
+            SystemExit: the job was stopped or moved, and the state has been saved.
         """
         total = _whole(total, "The total of run.steps", least=0)
         if self._has_loop:
@@ -260,9 +271,11 @@ class Run:
         variables = {**caller.f_globals, **caller.f_locals}
         self._registry.check_complete(variables)
         self._registry.warn_of_loaders(variables)
-        generators = {name: one for name, one in variables.items() if isinstance(one, GENERATORS)}
+        generators = {
+            name: value for name, value in variables.items() if isinstance(value, GENERATORS)
+        }
         state = State(self._registry, generators)
-        # A GPU was chosen by the local rank.
+        # A script on a GPU has chosen that GPU by its local rank.
         self._remembers_place |= reads_rank_variables(caller) or state.device != CPU
         if state.device != CPU:
             _adopt(state.device)
@@ -274,7 +287,10 @@ class Run:
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """As DDP's: gradients only add up, until the next backward pass outside of it or the end of the step."""
+        """Accumulate gradients locally without averaging them, like DDP's ``no_sync``.
+
+        They are averaged by the next backward pass outside this context, or at the end of the step.
+        """
         member = self._begun("run.no_sync()")
         before, member.syncs = member.syncs, False
         try:
@@ -283,7 +299,10 @@ class Run:
             member.syncs = before
 
     def mean(self, value: SupportsFloat) -> float:
-        """The mean of a number over the ranks, which all call this. In a step that is ``interrupted``, the number itself."""
+        """Return the mean of a number over all ranks, which must all call this method.
+
+        In an ``interrupted`` step, the number is returned unchanged.
+        """
         member = self._begun("run.mean()")
         own = float(value.detach() if isinstance(value, Tensor) else value)
         rows = member.gather("run.mean()", _NUMBER.pack(own))
@@ -309,6 +328,7 @@ class Run:
             yield from member.steps()
 
     def _begun(self, call: str) -> Member:
+        """Return the loop's ``Member``, or raise an error that names ``call`` if the loop has not started."""
         if self._member is None:
             raise DistroMLError(
                 f"{call} belongs in the loop over run.steps(), where the ranks have met."
@@ -316,6 +336,7 @@ class Run:
         return self._member
 
     def _place(self) -> tuple[int, int]:
+        """Return the rank and world size, and record whether the script read them before or inside the loop."""
         if self._member is None:
             self._remembers_place = True
             return place_in_environment()
@@ -327,8 +348,10 @@ class Run:
         return self._place()
 
     def _is_pinned(self) -> bool:
-        """Whether the script may have cached its rank. In doubt assume so: a restart costs seconds,
-        but two processes with the same rank ruin the run."""
+        """Return whether the script may have cached its rank.
+
+        When in doubt, assume so: a restart costs seconds, but two processes with the same rank ruin the run.
+        """
         return self._remembers_place or not self._asks_for_place
 
 
@@ -336,11 +359,12 @@ def _adopt(device: torch.device) -> None:
     """Prepare the process for the accelerator that the script has chosen."""
     # Scripts start with torchrun's settings, under which NCCL's watchdog ends the survivors of a failure.
     vendor(device).configure(os.environ)
-    # ``model.to(device)`` alone leaves the first one current, whose generator would be kept in its place.
+    # ``model.to(device)`` leaves device 0 current, so the wrong device's generator would be saved.
     torch.accelerator.set_device_index(device)
 
 
 def _whole(number: object, name: str, *, least: int) -> int:
+    """Validate that the argument ``name`` is an integer of at least ``least``, and return it."""
     if isinstance(number, bool) or not isinstance(number, Integral) or int(number) < least:
         raise DistroMLError(f"{name} must be an integer of at least {least}, not {number!r}.")
     return int(number)

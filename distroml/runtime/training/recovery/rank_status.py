@@ -18,7 +18,7 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 _NO_STATE = -1
 PLATFORM_BYTES = 2048
-"""Enough for a bounded platform as JSON, also with four bytes for each character."""
+"""The space for a size-limited ``Platform`` as JSON, allowing four bytes per character."""
 _ROW = struct.Struct(f">qq32s32sqq32s?{PLATFORM_BYTES}s")
 
 _platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(Platform | None)
@@ -31,18 +31,20 @@ class RankStatus(msgspec.Struct, frozen=True):
     """The progress of the rank's training state, or None if it has no state yet."""
     total_steps: int
     dataset: bytes
-    """SHA-256 of what names its data."""
+    """The SHA-256 of the string that identifies the rank's dataset."""
     model: bytes
-    """SHA-256 of its model's parameter names, shapes and types."""
+    """The SHA-256 of the model's parameter names, shapes and dtypes."""
     flags: int = 0
-    """What it requests for the boundary at which the generation begins (``dist.STOP``,
-    ``dist.MOVE``), ``dist.BUSY``, and ``VARIABLE_FLAGS`` if it carries variables of the user's."""
+    """The rank's flags for the step boundary at which the generation starts.
+
+    They include its requests (``STOP``, ``MOVE``), ``BUSY``, and ``VARIABLE_FLAGS`` if it tracks user variables.
+    """
     former: int = 0
-    """The newest generation that it began with the others; 0: none."""
+    """The last generation in which the rank completed a recovery, or 0."""
     code: bytes = b""
     """SHA-256 of the sources of the user's code (``user_code``)."""
     may_have_drifted: bool = False
-    """Whether ranks that round differently have trained its state together."""
+    """Whether the state was trained by ranks whose platforms round differently."""
     platform: Platform | None = None
 
     def encode(self) -> bytes:
@@ -72,14 +74,14 @@ def gather_statuses(group: RankGroup, local: RankStatus) -> list[RankStatus]:
 
 
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
-    """Check that all ranks run the code of rank ``source``, whose state the run resumes from.
+    """Check that all ranks run the same user code as rank ``source``, whose state the run resumes from.
 
     Raises:
-        InvalidSpec: this ``rank`` does not; names the modules that differ. A retry would not help.
-        CollectiveBroken: another one does not, so this one keeps its state and waits.
+        InvalidSpec: the code of this ``rank`` differs, which a retry would not fix.
+        CollectiveBroken: only other ranks' code differs, so this rank keeps its state and waits.
     """
-    order = [source, *(one for one in range(len(by_rank)) if one != source)]
-    differs = differing([by_rank[one] for one in order])
+    order = [source, *(peer for peer in range(len(by_rank)) if peer != source)]
+    differs = differing([by_rank[peer] for peer in order])
     if not differs:
         return
     ranks = sorted({order[place] for places in differs.values() for place in places})
@@ -94,24 +96,20 @@ def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
 
 
 def check_agreement(statuses: Sequence[RankStatus]) -> None:
-    """Check that all ranks are about to train the same thing.
-
-    Raises:
-        DistroMLError: a rank has other data or another model; names what and who.
-    """
+    """Raise ``DistroMLError`` unless all ranks have the same dataset, step count and model."""
     first = statuses[0]
     for what, field in (
         ("dataset", "dataset"),
         ("number of steps", "total_steps"),
         ("model", "model"),
     ):
-        other = [
+        mismatched = [
             rank
-            for rank, one in enumerate(statuses)
-            if getattr(one, field) != getattr(first, field)
+            for rank, status in enumerate(statuses)
+            if getattr(status, field) != getattr(first, field)
         ]
-        if other:
+        if mismatched:
             raise DistroMLError(
-                f"The {what} of ranks {other} differs from rank 0's; all nodes need the same code, data "
+                f"The {what} of ranks {mismatched} differs from rank 0's; all nodes need the same code, data "
                 "files and checkpoint store."
             )

@@ -1,1 +1,1 @@
-"""How the ranks of an elastic script agree on a state after a failure, and transfer it."""
+"""Recovery for elastic scripts: storing the state, and transferring it between ranks after a failure."""

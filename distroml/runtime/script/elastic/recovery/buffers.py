@@ -15,7 +15,7 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 MAX_CACHE_BYTES = 64 * 1024
-"""A larger buffer that is not persistent is a cache, and stays with its rank."""
+"""The size above which a non-persistent buffer is treated as a local cache and is not averaged."""
 
 
 class _Buffer(NamedTuple):
@@ -23,7 +23,7 @@ class _Buffer(NamedTuple):
     name: str
     path: str
     first: Tensor
-    """The mean goes into this tensor, since one that was assigned later may share its memory with something else."""
+    """The original tensor, which receives the mean. A tensor assigned later may share memory with another."""
 
     @property
     def is_persistent(self) -> bool:
@@ -31,7 +31,7 @@ class _Buffer(NamedTuple):
 
     @property
     def present(self) -> Tensor | None:
-        """The module's tensor, unless it has changed its shape or type."""
+        """The module's current tensor, or None if it was removed or changed its shape or dtype."""
         tensor, form = (
             buffer_table(self.module).get(self.name),
             (self.first.dtype, self.first.shape),
@@ -40,44 +40,54 @@ class _Buffer(NamedTuple):
 
 
 class Buffers:
-    """Holds the buffers that ``modules`` have when the loop begins."""
+    """The buffers to average over the ranks, collected from ``modules`` when the loop starts."""
 
     def __init__(self, modules: Mapping[str, nn.Module]) -> None:
-        found = (
+        buffers = (
             _Buffer(module, name, f"{prefix}.{name}".lstrip("."), tensor)
             for prefix, module in modules.items()
             for name, tensor in buffer_table(module).items()
             if tensor is not None and tensor.nbytes
         )
-        kept = (one for one in found if one.is_persistent or one.first.nbytes <= MAX_CACHE_BYTES)
-        self._all = sorted(kept, key=lambda one: -one.first.element_size())
+        averaged = (
+            buffer
+            for buffer in buffers
+            if buffer.is_persistent or buffer.first.nbytes <= MAX_CACHE_BYTES
+        )
+        self._all = sorted(averaged, key=lambda buffer: -buffer.first.element_size())
 
     def persistent(self) -> list[Tensor]:
-        """Return the modules' present tensors of those that are saved."""
+        """Return the current tensors of the persistent buffers."""
         tensors = (buffer.present for buffer in self._all if buffer.is_persistent)
         return [tensor for tensor in tensors if tensor is not None]
 
     def packed(self) -> bytes:
-        """Return this rank's values, for ``average``."""
-        tensors = [one.first if one.present is None else one.present for one in self._all]
-        # Of copies, since a tensor whose bytes were viewed cannot be resized any more.
-        return b"".join(tensor_view(one.clone()) for one in on_host(tensors))
+        """Serialize this rank's buffer values for ``average``."""
+        tensors = [
+            buffer.first if buffer.present is None else buffer.present for buffer in self._all
+        ]
+        # Clone first, because a tensor whose bytes were viewed can no longer be resized.
+        return b"".join(tensor_view(tensor.clone()) for tensor in on_host(tensors))
 
     def average(self, by_rank: list[bytes]) -> None:
-        """Give each buffer the mean over the ranks, or rank 0's value if it holds integers."""
+        """Set each buffer to its mean over the ranks, or to rank 0's value if it holds integers."""
         packed = torch.frombuffer(bytearray().join(by_rank), dtype=torch.uint8)
-        parts = packed.view(len(by_rank), -1).split([one.first.nbytes for one in self._all], dim=1)
-        means = [_mean(part, one.first) for one, part in zip(self._all, parts, strict=True)]
-        if device := next((one.first.device for one in self._all if not one.first.is_cpu), None):
+        parts = packed.view(len(by_rank), -1).split(
+            [buffer.first.nbytes for buffer in self._all], dim=1
+        )
+        means = [_mean(part, buffer.first) for buffer, part in zip(self._all, parts, strict=True)]
+        if device := next(
+            (buffer.first.device for buffer in self._all if not buffer.first.is_cpu), None
+        ):
             means = on_device(means, device)
-        for one, mean in zip(self._all, means, strict=True):
-            if one.present is not None:
-                one.first.data.copy_(mean)
-                buffer_table(one.module)[one.name] = one.first
-            elif one.is_persistent:
+        for buffer, mean in zip(self._all, means, strict=True):
+            if buffer.present is not None:
+                buffer.first.data.copy_(mean)
+                buffer_table(buffer.module)[buffer.name] = buffer.first
+            elif buffer.is_persistent:
                 guesses.unsure(
-                    one.path,
-                    f"The buffer '{one.path}' changed its shape or type within the loop.",
+                    buffer.path,
+                    f"The buffer '{buffer.path}' changed its shape or type within the loop.",
                     "It is no longer averaged over the ranks.",
                     "Register it with its final shape and type.",
                 )

@@ -1,8 +1,8 @@
-"""A snapshot that refers to the script's own large tensors instead of copying them.
+"""A memory snapshot that references the script's large tensors instead of copying them.
 
-Weights and optimizer state usually stay as they are until a step's gradients are summed. A rank that learns of a failure by then
-can still copy them. Whether they really have stayed is verified by checksums, since a script may write to them in ways that torch
-does not count. Replicas are equal, so each rank computes the checksums of only its share.
+Weights and optimizer state usually do not change until a step's gradients are reduced, so a rank that detects a failure
+by then can still copy them. Checksums verify that they are unchanged, because a script can write to them without
+advancing torch's version counters. Replicas are identical, so each rank computes only its share of the checksums.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from distroml.runtime.training.state.values.words import rows_of_words
 from distroml.runtime.training.torch_compat import version_of
 
 LARGE_BYTES = 64 * 1024
-"""Smaller tensors are cloned on their device, so a step may change them at any time."""
+"""The size below which tensors are cloned on their device, so that a step may change them at any time."""
 
 Key = tuple[int, str]
 """A tensor's piece or ``COMMON``, and its name."""
 
 
 class LiveSnapshot:
-    """Holds the state between two steps for as long as the script leaves its large tensors alone.
+    """A memory snapshot that stays valid only until the script modifies its large tensors.
 
     Args:
-        snapshot: has the script's own tensors; the small ones are replaced by clones.
-        buffers: are cloned whatever their size, since a forward pass changes them.
+        snapshot: references the script's tensors. The small ones are replaced by clones in place.
+        buffers: tensors to clone regardless of size, because a forward pass changes them.
     """
 
     def __init__(self, snapshot: Snapshot, buffers: Iterable[Tensor]) -> None:
@@ -56,17 +56,17 @@ class LiveSnapshot:
         self._checksums: dict[Key, bytes] = {}
 
     def record_checksums(self, group: RankGroup) -> None:
-        """Get the checksums of all large tensors, before the script goes on. All ranks call this together.
+        """Record the checksums of all large tensors before the script continues. All ranks must call this together.
 
         Raises:
-            CollectiveBroken: a rank is gone. The snapshot can be used all the same.
+            CollectiveBroken: a rank has failed. The snapshot is still usable.
         """
         sizes = {key: tensor.nbytes for key, tensor in self._large.items() if key[0] == COMMON}
         share = _shares(sizes, group.world_size)[group.rank]
         self._checksums = self._compute([*share, *self._large.keys() - sizes.keys()])
-        told = msgspec.msgpack.encode({key: self._checksums[key] for key in share})
+        message = msgspec.msgpack.encode({key: self._checksums[key] for key in share})
         try:
-            rows = gather(group, "the checksums of the state", told)
+            rows = gather(group, "the checksums of the state", message)
         except CollectiveBroken:
             self._checksums = self._compute(list(self._large))
             raise
@@ -74,11 +74,14 @@ class LiveSnapshot:
             self._checksums |= msgspec.msgpack.decode(row, type=dict[Key, bytes])
 
     def was_written(self) -> bool:
-        """Whether torch has counted a write. This is cheap, but misses fused optimizers and writes through ``.data``."""
+        """Return whether torch's version counters show a write to a large tensor.
+
+        This is cheap, but misses fused optimizers and writes through ``.data``.
+        """
         return list(map(version_of, self._large.values())) != self._versions
 
     def is_intact(self) -> bool:
-        """Read all large tensors, and return whether they are as they were."""
+        """Return whether all large tensors are unchanged, by recomputing their checksums."""
         try:
             return not self.was_written() and self._compute(list(self._large)) == self._checksums
         except RuntimeError:  # the device may have failed or be full, which the script reports
@@ -91,7 +94,7 @@ class LiveSnapshot:
 
 
 def _shares(sizes: Mapping[Key, int], ranks: int) -> list[list[Key]]:
-    """Deal tensors out to the ranks, so that each gets about as many bytes."""
+    """Partition the tensors among the ranks so that each gets about the same number of bytes."""
     shares: list[list[Key]] = [[] for _ in range(ranks)]
     loads = [(0, rank) for rank in range(ranks)]
     for key in sorted(sizes, key=lambda key: (-sizes[key], key)):

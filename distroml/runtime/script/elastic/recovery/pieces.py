@@ -1,4 +1,4 @@
-"""The two kinds of state that not every rank of an elastic run has: sharded optimizers, and error feedback."""
+"""The two types of sharded state in an elastic run: optimizer state and error feedback."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from distroml.spec import JobSpec
 
 
 class PieceState(ABC):
-    """There are ``resources.workers`` pieces, on any number of ranks."""
+    """The sharded part of a script's state, split into ``resources.workers`` pieces at any world size."""
 
     copied = "the state (copy_every)"
-    """What messages call that which is not copied after every step, and the setting for it."""
+    """The name, for messages, of the state that is copied periodically, and of the setting that controls it."""
     layout: Layout
     _group: RankGroup
 
@@ -45,19 +45,19 @@ class PieceState(ABC):
 
     @abstractmethod
     def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
-        """Set ``layout`` for ranks that have met."""
+        """Compute ``layout`` for the ranks of a new generation."""
 
     @abstractmethod
     def restore(self, snapshot: Snapshot) -> ByPiece:
         """Restore this rank's state, and return the pieces that it has to keep."""
 
     def is_due(self, step: int) -> bool:
-        """Whether a snapshot is taken after this step."""
+        """Return whether a memory snapshot is due after ``step``."""
         return True
 
     @abstractmethod
     def update_buddies(self) -> None:
-        """Exchange what ``copy`` needs of other ranks."""
+        """Exchange the data that the holders of each piece need before ``copy`` or ``live``."""
 
     @abstractmethod
     def live(self) -> tuple[StateBlob, ByPiece]:
@@ -65,22 +65,24 @@ class PieceState(ABC):
 
     @abstractmethod
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
-        """The common part and the pieces for a snapshot; ``reuse`` is as in ``State.copy``."""
+        """Copy the common part and the pieces to host memory. See ``State.copy`` for ``reuse``."""
 
     @abstractmethod
     def split(self, whole: Snapshot) -> Snapshot:
-        """Cut all pieces out of a snapshot that has none."""
+        """Split an unsharded memory snapshot into its common part and all pieces."""
 
     @abstractmethod
     def merge(self, snapshot: Snapshot) -> Snapshot:
-        """Undo ``split``."""
+        """Merge all pieces of a memory snapshot into whole tensors, reversing ``split``."""
 
 
 class ShardedOptimizers(PieceState):
-    """``zero``. Weights and gradients stay whole, since a script may do anything with them; pieces have optimizer state only.
+    """Optimizer state that is sharded over the ranks, for the ``zero`` strategy.
+
+    Weights and gradients stay whole, because a script may use them in any way.
 
     Args:
-        updated: called after each step of an optimizer, with the parameters that have changed; it calls ``gather_weights``.
+        updated: called with the changed parameters after each optimizer step. It must call ``gather_weights``.
 
     Raises:
         DistroMLError: an optimizer cannot be sharded.
@@ -99,7 +101,7 @@ class ShardedOptimizers(PieceState):
         named = parameters_by_name(model)
         cut = cut_of(state.train_state, self.count, needing_whole(optimizers, named))
         self._pieces = Pieces(model, optimizers, cut, state.device, in_model=True)
-        self._pieces.after_update = lambda names: updated(self, [named[one] for one in names])
+        self._pieces.after_update = lambda names: updated(self, [named[name] for name in names])
 
     def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
         self._group = group
@@ -107,7 +109,7 @@ class ShardedOptimizers(PieceState):
         self._weights = Weights(self._pieces, Transport(group, self._state.device), self.layout)
 
     def gather_weights(self) -> None:
-        """Fetch the parts that other ranks have updated."""
+        """Gather the slices of the weights that other ranks have updated."""
         gather(self._group, "optimizer.step()", b"")
         self._weights.gather()
 
@@ -117,8 +119,11 @@ class ShardedOptimizers(PieceState):
             pieces.take({})  # or the device holds the old and the new state at once
         with pieces.set_aside():
             self._state.restore(snapshot, rank)
-        # Copies: parts that were cut out of whole tensors would keep those in memory.
-        held = {one: host_copies(snapshot.pieces[one].tensors) for one in self.layout.held_by(rank)}
+        # Copy the slices, because views would keep the whole tensors in memory.
+        held = {
+            piece: host_copies(snapshot.pieces[piece].tensors)
+            for piece in self.layout.held_by(rank)
+        }
         pieces.take(
             {
                 piece: StateBlob(pieces.initial(piece).tensors | host_copies(slots), {})
@@ -133,7 +138,7 @@ class ShardedOptimizers(PieceState):
 
     def live(self) -> tuple[StateBlob, ByPiece]:
         slots = {
-            piece: {name: one for name, one in blob.tensors.items() if self._is_slot(name)}
+            piece: {name: tensor for name, tensor in blob.tensors.items() if self._is_slot(name)}
             for piece, blob in self._pieces.give().items()
         }
         with self._pieces.set_aside():
@@ -167,11 +172,15 @@ class ShardedOptimizers(PieceState):
         return _whole(snapshot, slots)
 
     def _is_slot(self, name: str) -> bool:
+        """Return whether ``name`` refers to a parameter's optimizer state."""
         return not name.startswith(MODEL_PREFIX) and self._pieces.parameter_of(name) is not None
 
 
 class FeedbackPieces(PieceState):
-    """Piece i is the error feedback of rank i. Those beyond the last rank have no errors, and all ranks hold them."""
+    """The error feedback of gradient compression, in which piece i belongs to rank i.
+
+    Pieces beyond the last rank have no residuals, and all ranks hold them.
+    """
 
     copied = "the error feedback (compression.copy_every_n_steps)"
 
@@ -188,7 +197,7 @@ class FeedbackPieces(PieceState):
         rank = self._group.rank
         self._state.restore(snapshot, rank)
         self._feedback.load([snapshot.pieces[rank]])
-        return {one: snapshot.pieces[one] for one in self.layout.held_by(rank)} | self._own()
+        return {piece: snapshot.pieces[piece] for piece in self.layout.held_by(rank)} | self._own()
 
     def is_due(self, step: int) -> bool:
         return step % self._spec.compression.copy_every_n_steps == 0
@@ -207,15 +216,19 @@ class FeedbackPieces(PieceState):
         return self._state.copy(common, {}, reuse)[0], pieces
 
     def split(self, whole: Snapshot) -> Snapshot:
-        saved, found = ErrorFeedback(), whole.shared.tensors.items()
+        saved, named_tensors = ErrorFeedback(), whole.shared.tensors.items()
         saved.load([whole.shared])
-        common = {name: one for name, one in found if not name.startswith(STRATEGY_PREFIX)}
+        common = {
+            name: tensor for name, tensor in named_tensors if not name.startswith(STRATEGY_PREFIX)
+        }
         pieces = {piece: saved.piece(piece) for piece in range(self.count)}
         return replace(whole, shared=StateBlob(common, whole.shared.values), pieces=pieces)
 
     def merge(self, snapshot: Snapshot) -> Snapshot:
         blobs = snapshot.pieces.values()
-        return _whole(snapshot, {name: one for blob in blobs for name, one in blob.tensors.items()})
+        return _whole(
+            snapshot, {name: tensor for blob in blobs for name, tensor in blob.tensors.items()}
+        )
 
     def _own(self) -> ByPiece:
         pieces = (self._group.rank, *range(self._group.world_size, self.count))

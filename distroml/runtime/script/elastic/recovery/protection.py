@@ -1,7 +1,8 @@
-"""Protects each committed step in the cheapest way that suits the loop: with a copy, or with a live snapshot.
+"""Makes each committed step recoverable, with a copy or a cheaper live memory snapshot.
 
-A live snapshot serves until the next update begins. From then until the commit only the last copy is left: the survivors have
-new weights, but not the generators and values that the lost rank would have had at the end of that step.
+A live snapshot is valid until the next optimizer update starts. From then until the commit, only the last copy is
+usable: the survivors have the new weights, but not the generators and values that the failed rank would have had at the
+end of that step.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from distroml.runtime.training.communication.device import has_room
 
 
 class StepProtection:
-    """Follows the steps of one process, and gives ``keeping`` a copy when one is due or a failure calls for it.
+    """Decides when one process copies its state: on schedule, or from the live memory snapshot after a failure.
 
     Args:
-        every: the script's own interval between copies.
-        report: is given the interval when that has changed.
+        keeping: stores the copies.
+        every: the number of steps between copies, or None to choose it automatically.
+        report: called with the new interval when it changes.
     """
 
     def __init__(
@@ -45,7 +47,7 @@ class StepProtection:
         """Whether this process committed its last step without a copy."""
 
     def wants_copy(self, step_s: float) -> bool:
-        """Count a step that has ended, and return whether this rank asks all to copy its result."""
+        """Record a finished step's duration, and return whether this rank requests that all ranks copy the state."""
         schedule = self._schedule
         schedule.stepped(step_s)
         if schedule.is_automatic and not schedule.is_due:
@@ -58,7 +60,9 @@ class StepProtection:
     def commit(
         self, group: RankGroup, step: int, own: ByRank, *, copies: bool, saves: bool
     ) -> None:
-        """Protect a step that all ranks have ended. They call this together, with the same flags.
+        """Copy a finished step's state, or take a live memory snapshot of it.
+
+        All ranks must call this together, with the same flags.
 
         Raises:
             CollectiveBroken: a rank is gone.
@@ -74,7 +78,11 @@ class StepProtection:
         self.skipped_copy = self._live is not None
 
     def after_sum(self, group: RankGroup) -> None:
-        """Act on the end of an exchange of gradients, before the script can update anything with them."""
+        """Check the live memory snapshot after a gradient reduction, before the script can apply the gradients.
+
+        After a failure the snapshot is copied. If the script has already invalidated it, an automatic schedule switches
+        to copying every step.
+        """
         if group.broken:
             self.rescue()
         elif self.skipped_copy and (self._live is None or self._live.was_written()):
@@ -83,7 +91,10 @@ class StepProtection:
             )
 
     def before_update(self, group: RankGroup) -> None:
-        """Give up the live snapshot, which also frees the gradients of the step before."""
+        """Release the live memory snapshot, copying it first after a failure.
+
+        This also frees the previous step's gradients.
+        """
         if torch.compiler.is_compiling():
             return  # the checksums notice such an update
         if group.broken:
@@ -91,7 +102,7 @@ class StepProtection:
         self._live = None
 
     def rescue(self) -> None:
-        """Copy the live snapshot if it is still intact, since the present step will not be committed."""
+        """Copy the live memory snapshot if it is intact, because the current step will not be committed."""
         live, self._live = self._live, None
         if live is not None and live.is_intact():
             self._keeping.keep_copy_of(live.snapshot)
@@ -101,11 +112,14 @@ class StepProtection:
         self._keeping.close()
 
     def _check_room(self) -> None:
-        """Copy always if the device cannot hold the leftover gradients, which a live snapshot keeps beyond ``zero_grad``."""
+        """Switch to copying every step if the device has no room for leftover gradients.
+
+        A live memory snapshot keeps them allocated beyond ``zero_grad``.
+        """
         state = self._state
         left = (parameter for parameter in state.parameters if parameter.grad is not None)
         size_bytes = sum(parameter.nbytes for parameter in left)
-        # Twice, as a margin for later steps that need more than those so far.
+        # Require twice the size, as a margin for later steps that need more memory.
         if size_bytes <= self._room_bytes or has_room(state.device, 2 * size_bytes):
             self._room_bytes = max(self._room_bytes, size_bytes)
         else:

@@ -1,4 +1,4 @@
-"""``ReplicatedState``: the snapshot of a rank that has all of the state: where it comes from, and where it goes."""
+"""Stores, saves and recovers the state of an elastic script when every rank has all of it."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot,
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 WRITERS_PER_NODE = 2
-"""When all ranks restart, these write the state for the others. One of them may be the rank that was lost."""
+"""The number of ranks per node that write the state when all restart, allowing for one failed rank."""
 
 
 class ReplicatedState:
-    """Lives as long as the loop. All ranks call the methods that take a group together; those raise ``CollectiveBroken``.
+    """The owner of one rank's memory snapshot of a replicated state, for the lifetime of the loop.
+
+    All ranks must call the methods that take a group together. Those methods may raise ``CollectiveBroken``.
 
     Args:
-        saver: None: this is not a job, and nobody would read a snapshot.
+        saver: writes the state file. If it is None, the script is not in a job and steps are not copied.
     """
 
     def __init__(self, state: State, saver: Saver | None) -> None:
@@ -38,12 +40,12 @@ class ReplicatedState:
 
     @property
     def size_bytes(self) -> int:
-        """The size of a copy."""
+        """The size of the tensors in this rank's memory snapshot."""
         parts = self._snapshot.parts.values() if self._snapshot else ()
         return sum(tensor.nbytes for part in parts for tensor in part.tensors.values())
 
     def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
-        """Restore the state that all ranks resume from."""
+        """Agree with the other ranks on the state to resume from, and restore the script's objects to it."""
         handover, local = meeting.handover_path, self._snapshot
         file = None if local else self._newest_file(handover)
         recovery = SnapshotRecovery(group, self._state, meeting, file, self._settled_in)
@@ -62,17 +64,21 @@ class ReplicatedState:
         return max((path for path in paths if path and path.exists()), key=step_in, default=None)
 
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
-        """All ranks have ended ``step``; it counts once this returns. ``saves``: a call of ``save`` follows."""
+        """Commit a step that all ranks have finished, copying the state if needed.
+
+        Args:
+            saves: whether a call to ``save`` follows.
+        """
         if self._saver is not None:
             self.keep_copy_of(self.live(group, step, own))
 
     def live(self, group: RankGroup, step: int, own: ByRank) -> Snapshot:
-        """Return the snapshot of a step that all ranks have just ended, with the script's own tensors."""
+        """Return a memory snapshot of the step just finished, referencing the script's tensors without copying."""
         return Snapshot(step, self._state.live(), own, group.world_size)
 
     def keep_copy_of(self, live: Snapshot) -> None:
-        """Copy what ``live`` has returned. This needs no other rank."""
-        # While it is overwritten there is none, so nobody can save or send half of one.
+        """Store a host copy of a snapshot that ``live`` returned, without involving other ranks."""
+        # Unset the snapshot while it is overwritten, so that a partial one is never saved or sent.
         before, self._snapshot = self._snapshot, None
         self._snapshot = replace(live, shared=self._state.copy(live.shared, {}, before)[0])
 
@@ -82,7 +88,10 @@ class ReplicatedState:
             self._saver.save(self._snapshot)
 
     def save_on_leaving(self, group: RankGroup, step: int, *, can_exchange: bool) -> None:
-        """A ``break`` or an error ends this rank's loop after ``step`` complete steps. The others may not come."""
+        """Save the last copy, if possible, when a ``break`` or an error exits the loop after ``step`` steps.
+
+        The other ranks may still be in their loops.
+        """
         if not group.broken:
             self.save(group)
             self._tell_of_unsaved_steps(group, step, "the state (copy_every)")
@@ -94,19 +103,22 @@ class ReplicatedState:
             )
 
     def is_needed_on_disk(self, rank: int, nodes: Sequence[str]) -> bool:
-        """Whether a rank must ``hand_over`` if all restart. ``nodes`` has the node of each rank, or is empty."""
+        """Return whether ``rank`` must call ``hand_over`` when all ranks restart.
+
+        ``nodes`` lists the node of each rank, or is empty if that is unknown.
+        """
         return not nodes or nodes[:rank].count(nodes[rank]) < WRITERS_PER_NODE
 
     def hand_over(self, path: Path) -> None:
-        """Leave what this rank has to the next process of its worker.
+        """Write this rank's memory snapshot to ``path`` for its worker's next process.
 
         Raises:
-            DistroMLError: it cannot be written.
+            DistroMLError: the file cannot be written.
         """
         if self._snapshot is not None:
             write(self._snapshot, path, durable=False)
 
     def close(self) -> None:
-        """Free the memory."""
+        """Drop the memory snapshot, and release its host memory."""
         self._snapshot = None
         self._state.close()

@@ -1,7 +1,7 @@
-"""``ReplicatedState`` for a state of which each rank has only some pieces.
+"""Stores, saves and recovers the state of an elastic script when each rank has only some pieces.
 
-A rank overwrites its snapshot only after a vote (``recovery.vote``); one that is cut off in the vote keeps both versions.
-The saved file has whole tensors, so any strategy on any number of ranks resumes from it.
+A rank overwrites its memory snapshot only after a vote (``recovery.vote``). If the vote is interrupted, it keeps both
+versions. The state file has whole tensors, so a run can resume from it with any strategy and world size.
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ class _PieceRecovery(SnapshotRecovery):
 
 
 class ShardedState(ReplicatedState):
-    """For ``zero`` and for error feedback, which ``pieces`` distinguishes."""
+    """The owner of one rank's memory snapshots of a sharded state (``zero`` or error feedback)."""
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
         super().__init__(state, saver)
         self._pieces, self._has_old_ranks = pieces, False
         self._spare: Snapshot | None = None
-        """A version of which this rank does not know whether the others have advanced to it."""
+        """A second version, stored while this rank does not know which of the two the other ranks have."""
 
     @property
     def newest_step(self) -> int:
@@ -90,23 +90,32 @@ class ShardedState(ReplicatedState):
     # --- between generations -----------------------------------------------------------------------------------
 
     def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
-        """Also raises ``StateLost``."""
-        handed = _handover_paths(meeting.handover_path) if meeting.handover_path else ()
-        if handed and not self._versions():
+        """Recover this rank's pieces together with the other ranks, and restore the script's objects.
+
+        Raises:
+            StateLost: a piece has no holder left and there is no state file, so this process must restart.
+        """
+        handover_paths = _handover_paths(meeting.handover_path) if meeting.handover_path else ()
+        if handover_paths and not self._versions():
             self._snapshot, self._spare = (
-                read_fitting(one, self._state) if one.exists() else None for one in handed
+                read_fitting(path, self._state) if path.exists() else None
+                for path in handover_paths
             )
         snapshot, resumed = self._recover(group, meeting)
         self._has_old_ranks = resumed.has_old_ranks
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
         self._spare, self._settled_in = None, group.generation
-        for path in handed:
+        for path in handover_paths:
             path.unlink(missing_ok=True)
         return resumed
 
     def _versions(self) -> dict[int, Snapshot]:
-        return {one.step: one for one in (self._snapshot, self._spare) if one is not None}
+        return {
+            snapshot.step: snapshot
+            for snapshot in (self._snapshot, self._spare)
+            if snapshot is not None
+        }
 
     def _holding(self) -> Holding:
         versions = self._versions()
@@ -155,7 +164,7 @@ class ShardedState(ReplicatedState):
         super().close()
         self._spare = None
 
-    # --- within one --------------------------------------------------------------------------------------------
+    # --- within a generation -----------------------------------------------------------------------------------
 
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
         before = self._snapshot
@@ -180,7 +189,7 @@ class ShardedState(ReplicatedState):
         return Snapshot(step, shared, own, group.world_size, pieces, self._snapshot.began)
 
     def keep_copy_of(self, live: Snapshot) -> None:
-        """Keep it beside the last copy, since the holders of other pieces may have only that."""
+        """Store a copy of ``live`` in addition to the last copy, which may be all that other ranks have."""
         shared, pieces = self._state.copy(live.shared, live.pieces, None)
         self._spare = replace(live, shared=shared, pieces=pieces)
 
@@ -208,6 +217,7 @@ class ShardedState(ReplicatedState):
             self._tell_of_unsaved_steps(group, step, self._pieces.copied)
 
     def _save_if_all_leave(self, group: RankGroup) -> bool:
+        """Save the state if all ranks are leaving the loop together, and return whether it was saved."""
         with suppress(CollectiveBroken):
             if all_leave(group):
                 if not self._has_old_ranks and all(gather_values(group, bool(self._spare), bool)):
@@ -215,7 +225,7 @@ class ShardedState(ReplicatedState):
                 try:
                     self.save(group)
                 finally:
-                    group.barrier()  # nobody gives up its pieces before the file has them
+                    group.barrier()  # no rank drops its pieces before the file is written
                 return True
         return False
 

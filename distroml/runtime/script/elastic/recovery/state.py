@@ -1,4 +1,4 @@
-"""The registered objects while the loop runs: copied into a snapshot, and restored from one."""
+"""Copies a script's registered objects into a memory snapshot, and restores them from one."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ _RANDOM, _LAYOUT = "#random", "layout"
 
 
 class State:
-    """All that is registered.
+    """The training state of an elastic script: its registered objects and random generators.
 
     Args:
-        generators: those that the script has in variables.
+        generators: the random generators found in the script's variables, by name.
 
     Raises:
-        DistroMLError: the parameters are on several devices, or something cannot be copied.
+        DistroMLError: the parameters are on several devices, or an object cannot be copied.
     """
 
     def __init__(self, registry: Registry, generators: dict[str, object]) -> None:
@@ -47,7 +47,7 @@ class State:
         self._of_model = self._trained.all
         optimized = parameters_of(*registry.optimizers.values())
         self.parameters = list(dict.fromkeys([*self._of_model, *optimized]))
-        """Also those that are frozen, and those that only an optimizer has."""
+        """All parameters, including frozen ones and those that only an optimizer references."""
         self.device = _device_of(self.parameters)
         self._memory = Memory()
         self._buffers = Buffers(self._trained.modules)
@@ -57,15 +57,15 @@ class State:
         self.layout = hashlib.sha256(
             serialization.model_sha256(self.train_state) + names.encode()
         ).digest()
-        """Equal where the same things are registered."""
+        """A digest of the model's structure and the registered names, used to match ranks and state files."""
         serialization.to_store(serialization.dump(self.train_state))
 
     def fingerprint(self) -> bytes:
-        """A fingerprint that is equal on ranks with equal parameters."""
+        """Return a fingerprint that is equal on ranks with equal parameters."""
         return self._trained.fingerprint().to_bytes(8)
 
     def check_unchanged(self) -> None:
-        """Raises ``DistroMLError`` where the model has other parameters than a newcomer would build."""
+        """Raise ``DistroMLError`` if model parameters were added, removed or replaced since the loop started."""
         self._trained.refresh()
         if self._trained.all is not self._of_model:
             raise DistroMLError(
@@ -74,16 +74,16 @@ class State:
             )
 
     def loss_scale(self) -> float:
-        """The factor in the gradients, if the script has one ``GradScaler``."""
-        scalers = [one for one in self._own.values() if isinstance(one, torch.amp.GradScaler)]
+        """Return the scale of the registered ``GradScaler``, or 1 unless there is exactly one."""
+        scalers = [obj for obj in self._own.values() if isinstance(obj, torch.amp.GradScaler)]
         return scalers[0].get_scale() if len(scalers) == 1 else 1.0
 
     def own(self) -> dict[str, bytes]:
-        """What may differ between ranks."""
-        return {name: values.encode(thing, name) for name, thing in self._own.items()}
+        """Serialize the objects that may differ between ranks, by name."""
+        return {name: values.encode(obj, name) for name, obj in self._own.items()}
 
     def buffers(self) -> bytes:
-        """Those of the modules, for ``average_buffers``."""
+        """Serialize the modules' buffers for ``average_buffers``."""
         return self._buffers.packed()
 
     def average_buffers(self, by_rank: list[bytes]) -> None:
@@ -93,14 +93,16 @@ class State:
         return self._buffers.persistent()
 
     def shared(self, reuse: Snapshot | None) -> StateBlob:
-        """A copy of what is equal on all ranks, in host memory; see ``copy``."""
+        """Copy the state that is identical on all ranks to host memory. See ``copy`` for ``reuse``."""
         return self.copy(self.live(), {}, reuse)[0]
 
     def live(self) -> StateBlob:
-        """Return what is equal on all ranks, with the script's own tensors."""
+        """Return the state that is identical on all ranks, referencing the script's tensors without copying."""
         gradients = [
-            None if one.grad is None else (one.grad.to_dense(), one.grad.is_sparse)
-            for one in self.parameters
+            None
+            if parameter.grad is None
+            else (parameter.grad.to_dense(), parameter.grad.is_sparse)
+            for parameter in self.parameters
         ]
         self.train_state.values = {"gradients": gradients}
         blob = serialization.dump(self.train_state)
@@ -110,51 +112,60 @@ class State:
     def copy(
         self, common: StateBlob, pieces: ByPiece, reuse: Snapshot | None
     ) -> tuple[StateBlob, ByPiece]:
-        """Copy the parts of a live state to host memory.
+        """Copy the common part and the pieces of a live state to host memory.
 
         Args:
-            reuse: the only snapshot that this rank has. It is used up, even if this raises.
+            reuse: this rank's only memory snapshot, which is overwritten. It becomes invalid even if this raises.
         """
         live = {part: blob.tensors for part, blob in {COMMON: common, **pieces}.items()}
         if reuse is None:
             copies = {part: host_copies(tensors) for part, tensors in live.items()}
         else:
-            for former in (reuse.shared, *(reuse.pieces[one] for one in pieces)):
-                former.tensors.clear()  # what came from a file or another rank goes first
-            flat = iter(self._memory.copy([one for each in live.values() for one in each.values()]))
-            copies = {part: {name: next(flat) for name in each} for part, each in live.items()}
+            for former in (reuse.shared, *(reuse.pieces[piece] for piece in pieces)):
+                former.tensors.clear()  # first free tensors that came from a file or another rank
+            flat = iter(
+                self._memory.copy(
+                    [tensor for tensors in live.values() for tensor in tensors.values()]
+                )
+            )
+            copies = {
+                part: {name: next(flat) for name in tensors} for part, tensors in live.items()
+            }
         shared = StateBlob(copies[COMMON], common.values)
-        return shared, {one: StateBlob(copies[one], {}) for one in pieces}
+        return shared, {piece: StateBlob(copies[piece], {}) for piece in pieces}
 
     def close(self) -> None:
-        """Give up the memory of snapshots."""
+        """Release the host memory that is reused for copies."""
         self._memory = Memory()
 
     def fits(self, snapshot: Snapshot) -> bool:
+        """Return whether ``snapshot`` was taken with the same model structure and registered objects."""
         return snapshot.shared.values.get(_LAYOUT) == self.layout.hex()
 
     def restore(self, snapshot: Snapshot, rank: int) -> None:
-        """Restore the state that ``rank`` had in the snapshot."""
+        """Restore the registered objects to the state that ``rank`` had in a memory snapshot."""
         for parameter in self.parameters:
             parameter.grad = None
         tensors = dict(snapshot.shared.tensors)
         # Optimizers keep the tensors that they are given, unless they move them to the device.
-        kept, optimizers = tensors, optimizers_of(self.train_state).values()
+        to_copy, optimizers = tensors, optimizers_of(self.train_state).values()
         if self.device != CPU and all(map(loads_as_usual, optimizers)):
-            kept = {name: one for name, one in tensors.items() if not _goes_to_device(name)}
+            to_copy = {
+                name: tensor for name, tensor in tensors.items() if not _goes_to_device(name)
+            }
             for optimizer in optimizers:
                 optimizer.state.clear()  # or the device holds the old and the new state at once
-        blob = StateBlob(tensors | host_copies(kept), snapshot.shared.values)
+        blob = StateBlob(tensors | host_copies(to_copy), snapshot.shared.values)
         serialization.load(self.train_state, blob)
         gradients = self.train_state.values.pop("gradients")
         for parameter, saved in zip(self.parameters, gradients, strict=True):
             if saved is not None:
                 dense, is_sparse = saved
-                dense = dense.to(self.device)  # it may have been saved on another kind
+                dense = dense.to(self.device)  # it may have been saved on another device type
                 parameter.grad = dense.to_sparse(1) if is_sparse else dense
         for name, by_rank in snapshot.own.items():
             values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
-        if rank >= snapshot.world_size:  # it must not draw what another rank does
+        if rank >= snapshot.world_size:  # a new rank must not repeat another rank's random numbers
             self._randomness.seed(torch.initial_seed(), snapshot.step, rank)
 
 
@@ -169,7 +180,7 @@ def _as_one(modules: dict[str, nn.Module]) -> nn.Module:
 
 
 def _device_of(parameters: list[nn.Parameter]) -> torch.device:
-    devices = sorted({str(one.device) for one in parameters})
+    devices = sorted({str(parameter.device) for parameter in parameters})
     if len(devices) != 1:
         raise DistroMLError(
             f"distroml.elastic needs all parameters of a rank on one device; they are on {', '.join(devices)}."

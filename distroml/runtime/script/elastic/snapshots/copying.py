@@ -6,26 +6,29 @@ import math
 from typing import Literal, NamedTuple
 
 SMALL_STATE_BYTES = 64 * 2**20
-"""A state up to this size is copied after every step, which takes about ten milliseconds at most."""
+"""The largest state that is always copied after every step, which takes about 10 ms at most."""
 TIME_SHARE = 0.02
 """The share of the steps' time that copies of a larger state may take."""
 MAX_INTERVAL = 1000
 
 
 class CopyPolicy(NamedTuple):
+    """The interval at which the state is copied to host memory, and the reason for it."""
+
     every: int | None
-    """The steps between two copies; None: ``CopySchedule`` chooses them by time."""
+    """The number of steps between copies, or None to let ``CopySchedule`` choose it from timings."""
     reason: str = ""
-    """What the log says of a large state. It is empty if the script has chosen for itself."""
+    """The explanation that is logged for a large state. It is empty if the script set ``copy_every``."""
 
 
 def choose_copies(
     asked: int | Literal["auto"] | None, *, on_gpu: bool, may_leave_early: bool
 ) -> CopyPolicy:
-    """Decide how often the state is copied.
+    """Decide how often the state is copied to host memory.
 
-    On a GPU a copy can take longer than a step, and few failures fall into the update, where they cost steps. On a CPU it is the
-    other way round. A loop that is left after an update saves its last copy, which the script may take for its result.
+    On a GPU a copy can take longer than a step, and few failures occur during the optimizer update, where they cost
+    steps. On a CPU the opposite holds. A loop that may exit early is copied every step, because it saves its last copy,
+    which the script may treat as its result.
     """
     if asked is not None:
         return CopyPolicy(None if asked == "auto" else asked)
@@ -48,10 +51,10 @@ def choose_copies(
 
 
 class CopySchedule:
-    """Spaces the copies of one process by how long they and the steps take.
+    """Schedules one process's state copies from the measured durations of copies and steps.
 
     Args:
-        every: the script's own interval, in steps.
+        every: a fixed interval in steps, or None to choose it automatically.
     """
 
     def __init__(self, every: int | None) -> None:
@@ -75,12 +78,14 @@ class CopySchedule:
         return self._steps >= self.interval
 
     def stepped(self, seconds: float) -> None:
+        """Record the duration of a finished step."""
         self._steps += 1
         self._steps_s += seconds
 
     def copied(self, size_bytes: int, seconds: float) -> None:
+        """Record the size and duration of a copy, and start a new interval."""
         self._copies += 1
-        # The first copy also allocates and pins its memory, so its time says little.
+        # The first copy also allocates and pins its memory, so its duration is not representative.
         counts = self._copies > 1 and size_bytes > SMALL_STATE_BYTES
         self._copy_s = seconds if counts else 0.0
         self._steps, self._steps_s = 0, 0.0

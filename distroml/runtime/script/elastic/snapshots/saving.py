@@ -1,4 +1,4 @@
-"""When rank 0 writes the snapshot to a file, from which the run resumes if no rank survives."""
+"""Schedules rank 0's writes of the state file, from which the run resumes if no rank survives."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TIME_SHARE = 0.02
 
 
 class Saver:
-    """Saves to ``path``: ``every`` so many steps, or by the clock where that is None."""
+    """Writes the state to ``path`` at intervals of ``every`` steps, or by elapsed time if that is None."""
 
     def __init__(self, path: Path, every: int | None) -> None:
         self.path, self._every = path, every
@@ -24,7 +24,11 @@ class Saver:
         return step % self._every == 0 if self._every else time.monotonic() >= self._due_s
 
     def save(self, snapshot: Snapshot, began_s: float | None = None) -> None:
-        """``began_s``: when (monotonic) the work for it began, if that was earlier."""
+        """Write a memory snapshot to the file, and schedule the next save.
+
+        Args:
+            began_s: the monotonic time at which preparing the snapshot started, if before this call.
+        """
         began_s = began_s or time.monotonic()
         write(snapshot, self.path)
         self._due_s = began_s + max(LEAST_INTERVAL_S, (time.monotonic() - began_s) / TIME_SHARE)

@@ -1,4 +1,4 @@
-"""A run between two steps: what a step is rolled back to, what a newcomer is sent, and what is saved."""
+"""The memory snapshot of an elastic script, used for rollbacks and transfers, and its file format."""
 
 from __future__ import annotations
 
@@ -32,18 +32,21 @@ ByPiece = dict[int, StateBlob]
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The state after a step. It shares no memory with the objects of the script, unless it is called live."""
+    """A memory snapshot of a script's state after a step.
+
+    It shares no memory with the script's objects, unless a ``live`` method returned it.
+    """
 
     step: int
-    """Steps completed."""
+    """The number of completed steps."""
     shared: StateBlob
-    """Modules, optimizers and gradients."""
+    """The state that is identical on all ranks: modules, optimizers and gradients."""
     own: ByRank
     world_size: int
     pieces: ByPiece = field(default_factory=dict)
-    """The tensors that this rank holds and others do not."""
+    """The pieces of a sharded state that this rank holds."""
     began: tuple[int, int] = (0, 0)
-    """With pieces: the generation that last agreed on it, and the step from which that resumed."""
+    """The generation that last recovered a sharded state, and the step from which it resumed."""
 
     @property
     def parts(self) -> ByPiece:
@@ -51,15 +54,19 @@ class Snapshot:
         return {COMMON: self.shared, **self.pieces}
 
     def as_blob(self) -> StateBlob:
+        """Flatten the snapshot, except for its step, into one blob to send or save."""
         own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))
         tensors = self.shared.tensors | {_OWN: torch.frombuffer(own, dtype=torch.uint8)}
         for piece, blob in self.pieces.items():
-            tensors |= {f"{_PIECES}/{piece}/{name}": one for name, one in blob.tensors.items()}
-        more = {_PIECES: list(self.pieces), _BEGAN: list(self.began)}
-        return StateBlob(tensors, self.shared.values | more)
+            tensors |= {
+                f"{_PIECES}/{piece}/{name}": tensor for name, tensor in blob.tensors.items()
+            }
+        metadata = {_PIECES: list(self.pieces), _BEGAN: list(self.began)}
+        return StateBlob(tensors, self.shared.values | metadata)
 
     @classmethod
     def of_blob(cls, blob: StateBlob, step: int) -> Snapshot:
+        """Rebuild a snapshot from the result of ``as_blob``."""
         tensors, values = dict(blob.tensors), dict(blob.values)
         data = tensor_view(tensors.pop(_OWN))
         own, world_size = msgspec.msgpack.decode(data, type=tuple[ByRank, int])
@@ -73,19 +80,19 @@ class Snapshot:
 
 
 def write(snapshot: Snapshot, path: Path, *, durable: bool = True) -> None:
-    """Replace the file atomically.
+    """Write a memory snapshot to ``path``, replacing the file atomically.
 
     Args:
-        durable: whether to wait for the disk. A file for the next process of the same worker need not outlive the host.
+        durable: whether to sync to disk. A file for the worker's next process need not survive a host crash.
 
     Raises:
-        DistroMLError: it cannot be written.
+        DistroMLError: the file cannot be written.
     """
     blob = snapshot.as_blob()
     tensors = {
         # Pieces may share memory, which safetensors refuses.
-        name: one.to("cpu", copy=name.startswith(_PIECES)).contiguous()
-        for name, one in blob.tensors.items()
+        name: tensor.to("cpu", copy=name.startswith(_PIECES)).contiguous()
+        for name, tensor in blob.tensors.items()
     }
     metadata = {
         "elastic": FORMAT,
@@ -107,16 +114,16 @@ def write(snapshot: Snapshot, path: Path, *, durable: bool = True) -> None:
 
 
 def step_in(path: Path) -> int:
-    """Steps completed in a file; raises as ``read`` does."""
+    """Return the number of completed steps in a state file, or raise ``DistroMLError`` if it is unreadable."""
     with _opened(path) as file:
         return int(file.metadata()["step"])
 
 
 def read(path: Path) -> Snapshot:
-    """Undo ``write``.
+    """Read a memory snapshot from a state file, and verify its checksum.
 
     Raises:
-        DistroMLError: the file is damaged, or of another kind.
+        DistroMLError: the file is damaged or has a different format.
     """
     with _opened(path) as file:
         metadata, names = file.metadata(), file.keys()

@@ -1,5 +1,7 @@
-"""Registered objects other than modules and optimizers, as bytes and back. They are restored in
-place: the script holds references to them."""
+"""Serializes and restores registered objects other than modules and optimizers.
+
+Objects are restored in place, because the script holds references to them.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +28,15 @@ _Encoded = tuple[Any, list[tuple[str, str, tuple[int, ...], bytearray]]]
 
 
 def can_restore(thing: object) -> bool:
-    """Whether it can be given another state in place."""
+    """Return whether the object's state can be restored in place."""
     return has_state_dict(thing) or _is_record(thing) or isinstance(thing, _CONTAINERS)
 
 
 def encode(thing: Any, name: str) -> bytes:
-    """Encode an object's state.
+    """Serialize an object's state.
 
     Raises:
-        DistroMLError: something in it is not a plain value; names it.
+        DistroMLError: the state contains something that is not a plain value.
     """
     aside = Aside()
     plain = to_plain(_state_of(thing), name, aside)
@@ -44,18 +46,23 @@ def encode(thing: Any, name: str) -> bytes:
             "arrays, and lists, tuples, sets or dicts of them; register objects that have a state_dict by themselves."
         )
     tensors = [
-        (key, dtype_name(one.dtype), tuple(one.shape), tensor_view(one) if one.numel() else b"")
-        for key, one in aside.tensors.items()
+        (
+            key,
+            dtype_name(tensor.dtype),
+            tuple(tensor.shape),
+            tensor_view(tensor) if tensor.numel() else b"",
+        )
+        for key, tensor in aside.tensors.items()
     ]
     return msgspec.msgpack.encode((plain, tensors))
 
 
 def restore(thing: Any, name: str, data: bytes, device: torch.device) -> None:
-    """Give it the state that ``encode`` took."""
+    """Restore an object in place from the ``data`` that ``encode`` returned."""
     plain, listed = msgspec.msgpack.decode(data, type=_Encoded)
     tensors = {
-        key: as_tensor(TensorBytes(key, dtype, shape, memoryview(held))).clone()
-        for key, dtype, shape, held in listed
+        key: as_tensor(TensorBytes(key, dtype, shape, memoryview(content))).clone()
+        for key, dtype, shape, content in listed
     }
     saved = from_plain(plain, tensors, device)
     if has_state_dict(thing):
@@ -66,15 +73,15 @@ def restore(thing: Any, name: str, data: bytes, device: torch.device) -> None:
         _updated(thing, saved)
 
 
-def _is_record(thing: object) -> bool:
-    has_fields = dataclasses.is_dataclass(thing) and not isinstance(thing, type)
-    return isinstance(thing, SimpleNamespace | Namespace) or has_fields
+def _is_record(obj: object) -> bool:
+    has_fields = dataclasses.is_dataclass(obj) and not isinstance(obj, type)
+    return isinstance(obj, SimpleNamespace | Namespace) or has_fields
 
 
-def _state_of(thing: Any) -> Any:
-    if has_state_dict(thing):
-        return thing.state_dict()
-    return vars(thing) if isinstance(thing, SimpleNamespace | Namespace) else thing
+def _state_of(obj: Any) -> Any:
+    if has_state_dict(obj):
+        return obj.state_dict()
+    return vars(obj) if isinstance(obj, SimpleNamespace | Namespace) else obj
 
 
 def _updated(live: Any, saved: Any) -> Any:
@@ -103,7 +110,10 @@ def _updated(live: Any, saved: Any) -> Any:
 
 
 def _inner(live: Any, saved: Any) -> Any:
-    """An array in a container is replaced, as a tensor is: the step may have put one there whose memory is another's."""
+    """Return the restored value of a container's member, updating ``live`` in place where that is safe.
+
+    Arrays and tensors are replaced, because the step may have stored one that shares memory with another object.
+    """
     if isinstance(live, Enum):
-        return next((one for one in type(live) if one.value == saved), saved)
+        return next((member for member in type(live) if member.value == saved), saved)
     return saved if isinstance(live, np.ndarray) else _updated(live, saved)
