@@ -48,9 +48,9 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken,
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.drift.replicas import Replicas
-from distroml.runtime.training.recovery.executor import RecoveryExecutor
 from distroml.runtime.training.recovery.holdings import Handover
-from distroml.runtime.training.recovery.rank_status import (
+from distroml.runtime.training.recovery.resume.executor import RecoveryExecutor
+from distroml.runtime.training.recovery.resume.rank_status import (
     RankStatus,
     check_agreement,
     check_same_code,

@@ -45,7 +45,7 @@ BETWEEN_RANKS = (
     "runtime/training/step/notes.py",
     "runtime/worker/sharded_recovery.py",
     "runtime/worker/recovery.py",
-    "runtime/training/recovery/rank_status.py",
+    "runtime/training/recovery/resume/rank_status.py",
 )
 _LAYOUT = {
     tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENCODING,

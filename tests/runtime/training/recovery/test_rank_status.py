@@ -8,7 +8,7 @@ import pytest
 
 from distroml.model.layout.recovery_plan import Position, Saved, plan_recovery
 from distroml.runtime.script.elastic.recovery.status import ScriptStatus, newest_saved
-from distroml.runtime.training.recovery.rank_status import RankStatus
+from distroml.runtime.training.recovery.resume.rank_status import RankStatus
 
 SETTINGS = 100, b"a" * 32, b"b" * 32
 

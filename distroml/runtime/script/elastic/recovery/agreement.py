@@ -22,7 +22,7 @@ from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import Delivery
-from distroml.runtime.training.recovery.executor import RecoveryExecutor
+from distroml.runtime.training.recovery.resume.executor import RecoveryExecutor
 from distroml.runtime.training.recovery.state_transfer import Transfer, pack, worth_striping
 from distroml.runtime.training.recovery.striped_transfer import choose_senders
 from distroml.spec import JobSpec
