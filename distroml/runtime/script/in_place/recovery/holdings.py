@@ -55,7 +55,7 @@ class Holdings:
         usable = tuple(top for top in self.snapshots if self.tensors(top) is not None)
         return Standing(
             is_new=is_new,
-            top=self.top,
+            step_boundary=self.top,
             kept_from=self.journal.kept_from,
             snapshots=usable,
             noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Section
 
@@ -23,7 +23,7 @@ class Standing(Struct, frozen=True, kw_only=True):
 
     is_new: bool
     """Whether the process has just started and has no resume point yet."""
-    top: int = OPENING
+    step_boundary: int = field(default=OPENING, name="top")
     """The last step boundary that the script passed, or the one at which a newcomer will resume."""
     kept_from: int = OPENING
     snapshots: tuple[int, ...] = ()
@@ -80,7 +80,9 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     changed = CHANGED if any(standing.has_changed for standing in standings) else ""
     if not tops and floor == OPENING:
         return Restart(changed or TOO_EARLY)
-    if not tops or any(not standing.is_new and standing.top < floor for standing in standings):
+    if not tops or any(
+        not standing.is_new and standing.step_boundary < floor for standing in standings
+    ):
         return Restart(changed or "no rank has a complete snapshot with all results since")
     # Only by repeating an exchange of gradients can a newcomer show that it computes what the lost rank did.
     if trained := [standing.trained for standing in standings if standing.trained is not None]:
@@ -92,7 +94,7 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
             )
     top = tops[-1] if trained else tops[0]
     holders = [rank for rank, standing in enumerate(standings) if top in standing.snapshots]
-    source = max(holders, key=lambda rank: standings[rank].top)
+    source = max(holders, key=lambda rank: standings[rank].step_boundary)
     newcomers = [rank for rank, standing in enumerate(standings) if standing.is_new]
     helpers = [rank for rank in holders if rank != source]
     return Resume(top, source, newcomers, _deliveries(standings, top), helpers)
@@ -100,7 +102,7 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
 
 def _deliveries(standings: Sequence[Standing], top: int) -> list[Delivery]:
     counts = [dict(standing.results) for standing in standings]
-    first = min([top, *(standing.top for standing in standings if not standing.is_new)])
+    first = min([top, *(standing.step_boundary for standing in standings if not standing.is_new)])
     by_route: dict[tuple[int, tuple[int, ...]], list[Section]] = {}
     for section in sorted({section for rank_counts in counts for section in rank_counts}):
         if OPENING < section[1] < first:

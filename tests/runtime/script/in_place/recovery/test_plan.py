@@ -21,7 +21,7 @@ NEW = Standing(is_new=True)
 def survivor(**changes: Any) -> Standing:
     """By default it has completed the exchange of gradients after top 5."""
     results = ((("world", 0), 3), (("world", 4), 2), (("world", 5), 1))
-    usual = {"top": 5, "kept_from": 4, "snapshots": (4, 5), "noted": (4, 5), "trained": 5}
+    usual = {"step_boundary": 5, "kept_from": 4, "snapshots": (4, 5), "noted": (4, 5), "trained": 5}
     return Standing(is_new=False, **{**usual, "results": results, **changes})
 
 
@@ -55,9 +55,9 @@ def test_a_survivor_that_is_a_collective_behind_gets_its_result() -> None:
     ("standings", "reason"),
     [
         ([NEW, survivor(obstacle="it differs")], "it differs"),
-        ([NEW, survivor(top=1, kept_from=0, snapshots=(1,), noted=())], TOO_EARLY),
+        ([NEW, survivor(step_boundary=1, kept_from=0, snapshots=(1,), noted=())], TOO_EARLY),
         ([NEW, survivor(), survivor(kept_from=6, snapshots=())], "no rank has a complete"),
-        ([NEW, survivor(), survivor(top=3, kept_from=2)], "no rank has a complete"),
+        ([NEW, survivor(), survivor(step_boundary=3, kept_from=2)], "no rank has a complete"),
         ([NEW, survivor(kept_from=5, snapshots=(5,), trained=0)], "no kept exchange"),
     ],
 )
