@@ -37,15 +37,15 @@ def test_no_step_is_lost_while_each_piece_has_a_holder(data, workers, all_voted)
 
     version = newest_whole(holdings, workers)
 
-    assert (version is not None) == all(set(one) & set(survivors) for one in before.holders)
+    assert (version is not None) == all(set(holders) & set(survivors) for holders in before.holders)
     if version is not None:
         assert version.step >= (8 if all_voted else 7)
-        held = [set(one) for one in version.held]
+        held = [set(pieces) for pieces in version.held]
         for piece, source, target in moves_to(after, version.held):
             assert piece in version.held[source]
             assert piece not in held[target]
             held[target].add(piece)
-        assert all(one >= set(after.held_by(rank)) for rank, one in enumerate(held))
+        assert all(pieces >= set(after.held_by(rank)) for rank, pieces in enumerate(held))
 
 
 def test_a_version_behind_the_checkpoint_does_not_count():

@@ -51,8 +51,10 @@ def _inputs(step: int) -> Tensor:
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:
-    assert all(one.isfinite().all() for one in tensors)
-    return hashlib.sha256(b"".join(one.cpu().numpy().tobytes() for one in tensors)).hexdigest()
+    assert all(tensor.isfinite().all() for tensor in tensors)
+    return hashlib.sha256(
+        b"".join(tensor.cpu().numpy().tobytes() for tensor in tensors)
+    ).hexdigest()
 
 
 def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
@@ -76,7 +78,9 @@ def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
                 hidden = rare(hidden)
             with nullcontext() if last or step == 5 else run.no_sync():
                 body[2:](norm(hidden)).square().mean().backward()
-        assert all(one.grad.isfinite().all() for one in body.parameters()), "NCCL's garbage"
+        assert all(parameter.grad.isfinite().all() for parameter in body.parameters()), (
+            "NCCL's garbage"
+        )
         optimizer.step()
         passing(f"end {step}")
     return _digest(model.state_dict().values())
@@ -246,5 +250,10 @@ def measured(options: str = "{}") -> Any:
         forward(inputs).square().mean().backward()
         optimizer.step()
         passing(f"end {step}")
-    peak = torch.accelerator.max_memory_allocated() / sum(one.nbytes for one in model.parameters())
-    return seen | {"peak": peak, "digest": _digest([one.detach() for one in model.parameters()])}
+    peak = torch.accelerator.max_memory_allocated() / sum(
+        parameter.nbytes for parameter in model.parameters()
+    )
+    return seen | {
+        "peak": peak,
+        "digest": _digest([parameter.detach() for parameter in model.parameters()]),
+    }

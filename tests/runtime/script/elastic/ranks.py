@@ -56,10 +56,10 @@ class Ranks:
         self._gpus = Host(folder / "host", size).environ(ROOT) if on_gpus else {}
         self._news = threading.Event()
         self._all = [
-            Seat(Relay(self, self._news.set, folder / str(one), spec)) for one in range(size)
+            Seat(Relay(self, self._news.set, folder / str(rank), spec)) for rank in range(size)
         ]
         self.seats = list(self._all)
-        """By rank in the next generation."""
+        """The seats in the rank order of the next generation."""
         self.generation = self.started = 0
         self.resumed: list[tuple[int | None, str]] = []
         """Step and source of each generation that got so far."""
@@ -80,7 +80,7 @@ class Ranks:
         return [end["result"] for end in ends]
 
     def live_a_generation(self, *, vacate: bool = False) -> list[dict[str, Any]]:
-        """Until all scripts have ended, or one has failed; how each has ended, if it has."""
+        """Run until all scripts exit or one fails, and return the outcome of each so far."""
         self.generation += 1
         joins = [self._join(rank) for rank in range(len(self.seats))]
         for seat, join in zip(self.seats, joins, strict=True):
@@ -98,7 +98,9 @@ class Ranks:
             if not seat.relay.await_parked(self.generation, TIMEOUT_S):
                 seat.clear()
         marks = [seat.relay.progress.marks for seat in self.seats if seat.relay.progress]
-        self.resumed += [(one.resume_step, one.source) for one in marks if one and one.source][:1]
+        self.resumed += [(mark.resume_step, mark.source) for mark in marks if mark and mark.source][
+            :1
+        ]
         return ends
 
     def close(self) -> None:

@@ -46,7 +46,7 @@ def passing(place: str) -> None:
 
 
 def digest(*things: Any) -> str:
-    states = [one.state_dict() if hasattr(one, "state_dict") else one for one in things]
+    states = [obj.state_dict() if hasattr(obj, "state_dict") else obj for obj in things]
     text = json.dumps(states, sort_keys=True, default=lambda tensor: tensor.tolist())
     return hashlib.sha256(text.encode()).hexdigest()
 
@@ -187,7 +187,7 @@ def wide(options: str = "{}", manner: str = "") -> Any:
             break
         if springs(f"error {step}"):
             raise ValueError("a bad sample")
-    assert all(one.isfinite().all() for one in model.parameters())
+    assert all(parameter.isfinite().all() for parameter in model.parameters())
     if manner == "count":
         return sum(slots["exp_avg"].numel() for slots in first.state.values())
     return digest(model, scaler, average)

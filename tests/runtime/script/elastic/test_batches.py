@@ -71,9 +71,9 @@ def test_each_sample_comes_once_per_epoch_while_the_world_shrinks() -> None:
     seen, state = [], of_rank(NUMBERS).state_dict()
     for size in (4, 3, 3, 3, 2, 1, 4):
         ranks = [of_rank(DataLoader(NUMBERS, shuffle=True), rank, size) for rank in range(size)]
-        for one in ranks:
-            one.load_state_dict(state)
-            seen.append(next(one).item())
+        for rank_batches in ranks:
+            rank_batches.load_state_dict(state)
+            seen.append(next(rank_batches).item())
         state = ranks[0].state_dict()
     assert sorted(seen[:10]) == sorted(seen[10:]) == list(NUMBERS)
     assert seen[:10] != seen[10:]

@@ -54,7 +54,7 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
         job_id = (await client.submit(spec | {"code": await client.upload_code(folder)}))["job_id"]
         job = await cluster.until(
             lambda: client.job(job_id),
-            lambda job: [one["step"] for one in job["workers"]] == [20, 20],
+            lambda job: [worker["step"] for worker in job["workers"]] == [20, 20],
             "both ranks to complete 20 steps",
             timeout_s=TIMEOUT_S,
         )
@@ -62,12 +62,12 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
         await until_status(cluster, client, job_id, "COMPLETED", timeout_s=TIMEOUT_S)
 
         async def lines():
-            return "\n".join(one["line"] for one in (await client.logs(job_id))["lines"])
+            return "\n".join(entry["line"] for entry in (await client.logs(job_id))["lines"])
 
         said = await cluster.until(lines, lambda said: "accuracy" in said, "the last line")
         assert expected in said
         assert "rank 0 resumes after step 20, from rank " in said
-        kept = [one["path"] for one in (await client.files(job_id))["files"]]
+        kept = [file["path"] for file in (await client.files(job_id))["files"]]
         assert "checkpoint-19/model.pt" in kept, "a survivor wrote it, and will not write it again"
 
 

@@ -127,7 +127,7 @@ def test_the_world_shrinks_and_grows(start: Start) -> None:
     job.seats.append(lost)
     states, losses = zip(*job.finish(), strict=True)
     assert len(set(states)) == 1
-    assert [len(one) for one in losses] == [6, 6, 6]
+    assert [len(rank_losses) for rank_losses in losses] == [6, 6, 6]
     assert ([step for step, _ in job.resumed], job.started) == ([0, 1, 3], 5)
 
 

@@ -20,7 +20,7 @@ def test_tensors_do_not_overlap_and_blocks_stay(before: list[int], sizes: list[i
     assert all(size.bit_count() == 1 for size in blocks)
     spans = sorted((block, at, at + size) for (block, at), size in zip(places, sizes, strict=True))
     assert all(end <= blocks[block] for block, _, end in spans)
-    assert all(one[0] < other[0] or one[2] <= other[1] for one, other in pairwise(spans))
+    assert all(span[0] < other[0] or span[2] <= other[1] for span, other in pairwise(spans))
 
 
 def test_sizes_just_above_a_power_of_two_waste_little() -> None:
