@@ -26,9 +26,8 @@ from distroml.spec.store_urls import is_for_datasets_only
 from distroml.spec.strategies import DECOUPLED
 
 if TYPE_CHECKING:
-    from distroml.model.commands import AnyCommand
+    from distroml.model.commands.base import Command
     from distroml.model.datasets.dataset import Parsing
-    from distroml.model.datasets.task_jobs import Preparation
     from distroml.spec.frameworks.huggingface_section import Arguments
 
 FIRST: Final = 1
@@ -446,7 +445,7 @@ class _Need(NamedTuple):
 
 
 _T = TypeVar("_T")
-_Prepared = TypeVar("_Prepared", bound="Preparation")
+_StructT = TypeVar("_StructT", bound=Struct)
 _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
 """Formats that only ``prepare`` writes, and that no order names."""
 _WEBHOOK_EVENTS: Final = {"job.anomaly": 15}
@@ -484,7 +483,7 @@ def sparing_parsing(parsing: Parsing) -> Parsing:
     return as_of(max([FIRST, *(need.level for need in _needs_in(parsing, "parsing."))]), parsing)
 
 
-def sparing_preparation(how: _Prepared) -> _Prepared:
+def sparing_preparation(how: _StructT) -> _StructT:
     """The same for how a dataset is prepared."""
     return as_of(max([FIRST, *(need.level for need in _needs_in(how, ""))]), how)
 
@@ -509,7 +508,7 @@ def knows(level: int, command: type[Struct]) -> bool:
     return COMMANDS.get(command.__name__, FIRST) <= level
 
 
-def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
+def refusal(level: int, command: Command) -> NotBuilt | None:
     """Why a command may not enter the log of a cluster at ``level``; None: it may."""
     if (wanted := getattr(command, "level", FIRST)) > NEWEST:
         return NotBuilt(f"This node knows level {NEWEST}, not {wanted}; upgrade it first.")
@@ -555,7 +554,7 @@ def unreadable(level: int, format: str, settings: Container[str]) -> str:
     )
 
 
-def _new_source(command: AnyCommand) -> _Need | None:
+def _new_source(command: Command) -> _Need | None:
     order = getattr(command, "order", None)
     if order and is_for_datasets_only(order.url):
         return _Need(

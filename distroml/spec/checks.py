@@ -13,16 +13,17 @@ from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
-from distroml.spec.gpus import check_gpus
+from distroml.spec.fields.sections import ALIASES, METHODS, SCHEDULES, STRATEGIES
+from distroml.spec.gpus import VISIBLE_GPUS, model_words
 from distroml.spec.health import ON_DIVERGENCE, check_health
 from distroml.spec.node_labels import check_selector, check_topology
 from distroml.spec.scripts import check_script
 from distroml.spec.store_urls import parse_store
-from distroml.spec.strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
+from distroml.spec.strategies import check_strategy
 from distroml.spec.tracking import check_tracking
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 _ENTRYPOINT = re.compile(r"[A-Za-z_][\w]*(\.[A-Za-z_][\w]*)*:[A-Za-z_][\w]*\Z")
 
@@ -137,7 +138,7 @@ def check(spec: JobSpec) -> None:
     check_tracking(spec.tracking)
     check_selector(spec.node_selector)
     _check_backend(spec)
-    check_gpus(spec)
+    _check_gpus(spec)
     _check_choices(spec)
     check_topology(spec.topology, one_node=spec.resources.one_node)
     _check_backfill(spec)
@@ -295,6 +296,40 @@ def _check_backend(spec: JobSpec) -> None:
             "distributed.backend 'mpi' is not available for jobs: MPI cannot replace a worker that is lost. Use gloo or "
             "nccl. A program that mpirun starts gets the calls of dist on MPI from distroml.communicator().",
             field="distributed.backend",
+        )
+
+
+def _check_gpus(spec: JobSpec) -> None:
+    """Refuse what is not built, what contradicts itself, and what would have no effect."""
+    resources = spec.resources
+    if (gpus := resources.gpus_per_worker) > 1:
+        raise NotBuilt(
+            f"resources.gpus_per_worker must be 0 or 1. For {gpus * resources.workers} GPUs, ask for as many "
+            "resources.workers; distributed.strategy spreads a model over them.",
+            field="resources.gpus_per_worker",
+        )
+    if resources.gpu_model and not model_words(resources.gpu_model):
+        raise InvalidSpec(
+            f"resources.gpu_model must have a word of a model that 'distroml gpus' lists, not {resources.gpu_model!r}.",
+            field="resources.gpu_model",
+        )
+    chosen = {
+        "resources.gpu_model": bool(resources.gpu_model),
+        "resources.deterministic_kernels": not resources.deterministic_kernels
+        and spec.script is None,
+    }
+    for field, is_set in chosen.items():
+        if is_set and spec.backend != "nccl":
+            raise InvalidSpec(
+                f"{field} is for jobs with GPUs; add --gpus-per-worker 1, or leave it out.",
+                field=field,
+            )
+    # An adapter has always claimed its GPU among those that the variable names.
+    if spec.names_gpus and (resources.gpu_model or (gpus and spec.script is not None)):
+        field = "resources.gpu_model" if resources.gpu_model else "resources.gpus_per_worker"
+        raise InvalidSpec(
+            f"With {field} the cluster chooses the GPUs and sets {VISIBLE_GPUS}; leave that variable out.",
+            field=field,
         )
 
 

@@ -4,47 +4,21 @@ from __future__ import annotations
 
 import math
 import re
-from typing import TYPE_CHECKING, Annotated, Final
-
-from msgspec import Meta, Struct
+from typing import TYPE_CHECKING, Final
 
 from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, meant
 from distroml.errors import InvalidSpec
-from distroml.spec.names import BUILT_IN, MAX_REFERENCE_CHARACTERS, parse_reference
+from distroml.spec.fields.sections import Mix as Mix
+from distroml.spec.names import BUILT_IN, parse_reference
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
-MAX_MIXED: Final = 32
 MAX_WORD_CHARACTERS: Final = 63
 """Nodes that know no registered datasets cannot read a specification with a longer ``dataset``."""
 _FORMS: Final = "a registered dataset, such as wiki or wiki@3"
 _FUNCTION: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*\Z")
-
-
-class Mix(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Several registered datasets as one."""
-
-    mix: Annotated[
-        dict[str, float],
-        Meta(
-            max_length=MAX_MIXED,
-            description="weights by dataset, such as {wiki@3: 0.7, code@1: 0.3}: their shares of the samples",
-        ),
-    ]
-
-
-DatasetChoice = (
-    Annotated[
-        str,
-        Meta(
-            max_length=MAX_REFERENCE_CHARACTERS,
-            description="synthetic, digits or text; or a registered dataset: wiki@3, or wiki for its newest version",
-        ),
-    ]
-    | Mix
-)
 
 
 def is_built_in(dataset: str | Mix) -> bool:

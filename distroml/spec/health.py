@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
-
-from msgspec import Meta, Struct
+from typing import TYPE_CHECKING, Final
 
 from distroml.errors import InvalidSpec
-from distroml.spec.strategies import MAX_INTERVAL_STEPS, mesh_shape
+from distroml.spec.fields.sections import AUDIT_EVERY_N_STEPS as AUDIT_EVERY_N_STEPS
+from distroml.spec.fields.sections import MAX_SKIP_RANGES as MAX_SKIP_RANGES
+from distroml.spec.fields.sections import MIN_SPIKE_WINDOW as MIN_SPIKE_WINDOW
+from distroml.spec.fields.sections import Health as Health
+from distroml.spec.strategies import mesh_shape
 
 if TYPE_CHECKING:
     from distroml.common.step_ranges import Ranges
-    from distroml.spec import JobSpec
-
-AUDIT_EVERY_N_STEPS: Final = 100
-MAX_SKIP_RANGES: Final = 1000
-MIN_SPIKE_WINDOW: Final = 20
+    from distroml.spec.fields.job import JobSpec
 
 _DETECTING: Final = ("spike_factor", "spike_min_rise", "spike_window")
 ON_DIVERGENCE: Final = {
@@ -24,131 +22,6 @@ ON_DIVERGENCE: Final = {
     "rollback": (*_DETECTING, "rollback_before_steps", "rollback_after_steps", "max_rollbacks"),
 }
 """Each with the fields that it reads."""
-
-_Step = Annotated[int, Meta(ge=1, le=1_000_000_000)]
-_Range = Annotated[tuple[_Step, ...], Meta(min_length=2, max_length=2)]
-"""No tuple of fixed length: in a union with a number that has limits, msgspec crashes the garbage collector."""
-
-
-class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """Checks for corruption, divergence and slow ranks."""
-
-    compare_every_n_steps: (
-        Annotated[
-            int,
-            Meta(
-                ge=0,
-                le=MAX_INTERVAL_STEPS,
-                description="steps between comparisons of the workers' copies of weights and optimizer state, beside those "
-                "before checkpoints; 0: none at all; null: as often as 1 % of the steps' time allows",
-            ),
-        ]
-        | None
-    ) = None
-    audit_every_n_steps: (
-        Annotated[
-            int,
-            Meta(
-                ge=0,
-                le=MAX_INTERVAL_STEPS,
-                description="one step in so many is also computed on other nodes, and compared; 1: all, 0: none; "
-                f"null: {AUDIT_EVERY_N_STEPS}, or none if the adapter has its own train_step",
-            ),
-        ]
-        | None
-    ) = None
-    repeat_not_finite: Annotated[
-        bool,
-        Meta(
-            description="a step whose loss or gradients are NaN or infinite is computed again before the update"
-        ),
-    ] = True
-    on_divergence: (
-        Annotated[
-            str,
-            Meta(
-                description="what follows a loss that is not finite, or far above the recent ones: stop, skip or rollback; "
-                "null: training goes on"
-            ),
-        ]
-        | None
-    ) = None
-    spike_factor: (
-        Annotated[
-            float,
-            Meta(
-                ge=1,
-                le=1e9,
-                description="a spike exceeds the usual loss by so many times the largest recent deviation; null: only what "
-                "is not finite counts",
-            ),
-        ]
-        | None
-    ) = 6.0
-    spike_min_rise: (
-        Annotated[
-            float,
-            Meta(
-                ge=0,
-                le=1e30,
-                description="and by at least so much; null: a tenth of the usual loss or of how far it has fallen",
-            ),
-        ]
-        | None
-    ) = None
-    spike_window: Annotated[
-        int,
-        Meta(ge=MIN_SPIKE_WINDOW, le=1000, description="how many trained steps count as recent"),
-    ] = 100
-    max_skips: Annotated[
-        int,
-        Meta(
-            ge=1,
-            le=1000,
-            description="skip: after so many recent skips the next spike fails the job",
-        ),
-    ] = 10
-    rollback_before_steps: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=MAX_INTERVAL_STEPS,
-            description="rollback: trained steps before a spike that are undone and skipped",
-        ),
-    ] = 10
-    rollback_after_steps: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=MAX_INTERVAL_STEPS,
-            description="rollback: steps after a spike that are skipped",
-        ),
-    ] = 10
-    max_rollbacks: Annotated[
-        int,
-        Meta(
-            ge=1,
-            le=7,
-            description="rollback: after so many recent rollbacks the next spike fails the job",
-        ),
-    ] = 3
-    slow_ranks: (
-        Annotated[
-            str,
-            Meta(
-                description="what happens to a rank that keeps the others waiting: move (it leaves a slow host), report or off; "
-                "null: move, if the strategy allows it"
-            ),
-        ]
-        | None
-    ) = None
-    skip_steps: Annotated[
-        tuple[_Step | _Range, ...],
-        Meta(
-            max_length=MAX_SKIP_RANGES,
-            description="steps whose batches are left out, counted from 1: single ones, or [first, last]",
-        ),
-    ] = ()
 
 
 def audit_interval(spec: JobSpec, *, has_own_step: bool = False) -> int:

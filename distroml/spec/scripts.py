@@ -15,7 +15,7 @@ from distroml.spec.datasets import is_built_in
 from distroml.spec.fields import Scope, declarations
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 _OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
 _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")

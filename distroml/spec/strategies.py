@@ -4,37 +4,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 from msgspec.structs import asdict
 
 from distroml.errors import InvalidSpec
-from distroml.spec.fields import Scope, Since
+from distroml.spec.fields.sections import DEFAULT_METHOD
+from distroml.spec.fields.sections import METHODS as METHODS
+from distroml.spec.fields.sections import SCHEDULES as SCHEDULES
+from distroml.spec.fields.sections import STRATEGIES as STRATEGIES
+from distroml.spec.fields.sections import Compression as Compression
+from distroml.spec.fields.sections import Distributed as Distributed
+from distroml.spec.fields.sections import MeshShape as MeshShape
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
-MAX_WORKERS: Final = 1024
-MAX_COPIES: Final = 4
-MAX_INTERVAL_STEPS: Final = 1_000_000
-MAX_ROUND_STEPS: Final = 2000
-"""Local steps between two meetings. Their metrics are reported at once, and must fit what a worker keeps of them."""
-
-STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
-    "data_parallel": ("reduction",),
-    "zero": ("copies", "zero_stage", "gather_after_update", "reduction"),
-    "fsdp": ("copies", "mesh", "reduction"),
-    "hsdp": ("copies", "mesh", "reduction"),
-    "pipeline": ("copies", "mesh", "schedule", "reduction"),
-    "tensor": ("copies", "mesh"),
-    "hybrid": ("copies", "mesh", "schedule"),
-    "local_sgd": ("copies", "sync_every_n_steps", "copy_every_n_syncs"),
-    "diloco": ("copies", "sync_every_n_steps", "copy_every_n_syncs", "outer_lr", "outer_momentum"),
-    "parameter_server": ("copies", "servers", "max_staleness"),
-}
-"""Each strategy, with those fields of ``distributed`` that it reads and others do not."""
-ALIASES: Final = {"pipeline_parallel": "pipeline", "tensor_parallel": "tensor"}
 MESH_AXES: Final[dict[str, tuple[str, ...]]] = {
     "fsdp": ("shard",),
     "hsdp": ("replica", "shard"),
@@ -47,175 +33,8 @@ DECOUPLED: Final = ("local_sgd", "diloco", "parameter_server")
 """The strategies whose workers compute steps before they hear of each other."""
 FOR_SCRIPTS: Final = ("data_parallel", "zero")
 """The strategies that ``distroml.elastic`` has."""
-SCHEDULES: Final = ("1f1b", "gpipe", "interleaved", "zero_bubble")
-
-METHODS: Final[dict[str, tuple[str, ...]]] = {
-    "bf16": (),
-    "fp16": (),
-    "powersgd": ("rank", "copy_every_n_steps"),
-    "topk": ("ratio", "copy_every_n_steps"),
-    "onebit": ("copy_every_n_steps",),
-}
-"""Each method of compression, with those fields of ``compression`` that it reads and others do not."""
-DEFAULT_METHOD: Final = "bf16"
 CASTS: Final = ("bf16", "fp16")
 """The methods that every strategy can use. The others need ``data_parallel``."""
-
-_Count = Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
-_Steps = Annotated[int, Meta(ge=1, le=MAX_INTERVAL_STEPS)]
-
-
-class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How the workers are arranged; the product of the four sizes is resources.workers."""
-
-    replica: Annotated[_Count, Meta(description="replicas of the whole model")] = 1
-    shard: Annotated[_Count, Meta(description="parts in which each parameter is stored")] = 1
-    pipeline: Annotated[_Count, Meta(description="stages, each with some of the layers")] = 1
-    tensor: Annotated[_Count, Meta(description="slices in which a layer is computed")] = 1
-
-
-class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How the ranks work together."""
-
-    strategy: Annotated[str, Meta(description=", ".join(STRATEGIES)), Scope.BOTH] = "data_parallel"
-    backend: Annotated[
-        str,
-        Meta(
-            description="gloo or nccl. Each worker has a GPU of its own, and NCCL connects them, if this is nccl or resources.gpus_per_worker is 1"
-        ),
-    ] = "gloo"
-    reduction: Annotated[
-        str,
-        Meta(
-            description="deterministic (gradients summed in the order of logical shards: bitwise identical "
-            "whatever fails and however many workers there are) or fast (summed in any order, by NCCL's own collectives, "
-            "and under sharding after each micro-batch: fewer launches and less memory, but not bitwise identical)"
-        ),
-    ] = "deterministic"
-    mesh: Annotated[MeshShape | None, Since(6)] = None
-    copies: Annotated[
-        int,
-        Meta(
-            ge=1,
-            le=MAX_COPIES,
-            description="workers, on different nodes, that hold each piece of a sharded state; 1: a lost worker costs the "
-            "steps since the last checkpoint",
-        ),
-        Since(6),
-        Scope.BOTH,
-    ] = 2
-    zero_stage: Annotated[
-        Annotated[
-            int,
-            Meta(
-                ge=1,
-                le=2,
-                description="zero: 1 shards optimizer state, 2 gradients too (stage 3 is the strategy fsdp); null: 2 unless "
-                "the adapter may need unsharded gradients",
-            ),
-        ]
-        | None,
-        Since(6),
-    ] = None
-    gather_after_update: Annotated[
-        bool,
-        Meta(
-            description="zero: train_step has unsharded weights after optimizer.step(), and each step copies the worker's pieces"
-        ),
-        Since(6),
-    ] = False
-    schedule: Annotated[
-        str,
-        Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}"),
-        Since(6),
-    ] = "1f1b"
-    sync_every_n_steps: Annotated[
-        int,
-        Meta(
-            ge=1,
-            le=MAX_ROUND_STEPS,
-            description="local_sgd and diloco: steps that each worker takes by itself",
-        ),
-        Since(6),
-    ] = 20
-    copy_every_n_syncs: Annotated[
-        _Steps,
-        Meta(
-            description="local_sgd and diloco: rounds between copies of a worker's optimizer state to another one; a recovery "
-            "repeats the steps since the last copy"
-        ),
-        Since(6),
-    ] = 5
-    outer_lr: Annotated[
-        float,
-        Meta(gt=0.0, le=10.0, description="diloco: learning rate of the outer optimizer"),
-        Since(6),
-    ] = 0.7
-    outer_momentum: Annotated[
-        float,
-        Meta(ge=0.0, lt=1.0, description="diloco: Nesterov momentum of the outer optimizer"),
-        Since(6),
-    ] = 0.9
-    servers: Annotated[
-        _Count,
-        Meta(description="parameter_server: how many of the workers hold the parameters"),
-        Since(6),
-    ] = 1
-    max_staleness: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=64,
-            description="parameter_server: by how many steps a worker's weights may lag behind",
-        ),
-        Since(6),
-    ] = 0
-
-    @property
-    def kind(self) -> str:
-        """The strategy under its usual name."""
-        return ALIASES.get(self.strategy, self.strategy)
-
-
-class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How gradients are made smaller before they are sent."""
-
-    enabled: Annotated[
-        bool,
-        Meta(description="whether gradients are compressed; left out: true if a method is named"),
-    ] = False
-    method: Annotated[
-        Annotated[str, Meta(description=f"{', '.join(METHODS)}; null: {DEFAULT_METHOD}")] | None,
-        Since(6),
-    ] = None
-    rank: Annotated[
-        int,
-        Meta(ge=1, le=1024, description="powersgd: rank of each matrix's approximation"),
-        Since(6),
-    ] = 4
-    ratio: Annotated[
-        float,
-        Meta(gt=0.0, le=1.0, description="topk: the share of the elements that is sent"),
-        Since(6),
-    ] = 0.01
-    copy_every_n_steps: Annotated[
-        _Steps,
-        Meta(
-            description="powersgd, topk and onebit: steps between copies of a worker's error feedback to another one; a "
-            "recovery repeats the steps since the last copy"
-        ),
-        Since(6),
-    ] = 50
-
-    @property
-    def codec(self) -> str | None:
-        """The method in use; None: gradients are sent as they are."""
-        return (self.method or DEFAULT_METHOD) if self.enabled else None
-
-    @property
-    def has_error_feedback(self) -> bool:
-        """Whether each logical shard keeps what compression has left out of its gradients."""
-        return self.codec in ("powersgd", "topk", "onebit")
 
 
 def with_plain_compression(document: Any) -> Any:

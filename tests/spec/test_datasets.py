@@ -11,7 +11,7 @@ from distroml.cli.specfile import read_spec
 from distroml.errors import InvalidSpec
 from distroml.model import levels
 from distroml.spec import convert_spec
-from distroml.spec.datasets import MAX_MIXED, Mix
+from distroml.spec.fields.sections import MAX_MIXED, Mix
 
 
 def mix(**weights: object) -> dict[str, Any]:

@@ -21,8 +21,7 @@ from distroml.model.layout.footprint import (
     on_device,
     on_host,
 )
-from distroml.spec import JobSpec
-from distroml.spec.strategies import MAX_WORKERS, Distributed
+from distroml.spec import MAX_WORKERS, Distributed, JobSpec
 
 ADVISED_SHARE: Final = 0.8
 """How much of a memory an advised setting may fill. The rest is for activations."""

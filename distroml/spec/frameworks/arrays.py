@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from distroml.errors import InvalidSpec
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 ADAPTERS: Final = {"jax": "distroml.JaxAdapter", "tensorflow": "distroml.KerasAdapter"}
 _LOWER_PRECISION: Final = {

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from distroml.errors import InvalidSpec
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 _COMPONENT: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
 _REFERENCE: Final = (

@@ -9,7 +9,7 @@ from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_fre
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 FOLDER: Final = ""
 """Among suffixes: the output is a folder, of any name."""

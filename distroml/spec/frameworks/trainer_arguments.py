@@ -25,7 +25,7 @@ from distroml.spec.frameworks.huggingface_section import (
 )
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 
 class _Counterpart(NamedTuple):

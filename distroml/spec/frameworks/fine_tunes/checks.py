@@ -35,7 +35,7 @@ from distroml.spec.frameworks.huggingface_section import (
 )
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 CHOICES: Final[dict[str, Collection[str]]] = {
     "task": (CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION),

@@ -18,7 +18,7 @@ from distroml.spec.frameworks.huggingface_section import (
 )
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 SINGLE, MULTI = "single_label_classification", "multi_label_classification"
 REGRESSION: Final = "regression"

@@ -12,7 +12,7 @@ from distroml.spec.frameworks.fine_tunes.schedule import is_fraction, saves_mile
 from distroml.spec.frameworks.huggingface_section import CLASSIFICATION, Arguments, HuggingFace
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 
 def check_evaluation(spec: JobSpec, args: Arguments) -> None:

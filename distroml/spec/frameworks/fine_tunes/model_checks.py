@@ -14,7 +14,7 @@ from distroml.spec.frameworks.huggingface_section import (
 )
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 QUANTIZATION: Final = "huggingface.quantization_config"
 QUANTIZED_FORM: Final = (

@@ -12,7 +12,7 @@ from distroml.spec.frameworks.fine_tunes.fields import ARGS, refuse
 from distroml.spec.frameworks.huggingface_section import Arguments, HuggingFace
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 SCHEDULES_WITHOUT_OPTIONS: Final = ("linear", "constant", "constant_with_warmup")
 TORCH_OPTIMIZERS: Final = (None, "adamw_torch_fused", "adamw_torch", "sgd")

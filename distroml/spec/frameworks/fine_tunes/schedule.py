@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from distroml.spec.frameworks.huggingface_section import Arguments
 
 if TYPE_CHECKING:
-    from distroml.spec import JobSpec
+    from distroml.spec.fields.job import JobSpec
 
 _NO_ARGUMENTS: Final = Arguments()
 

@@ -1,0 +1,656 @@
+"""The sections of ``JobSpec``, with the limits and choices that their fields declare.
+
+Each class sets ``__module__`` to the module that exports it, because pickles of every release refer to it by that name.
+String annotations would be resolved in that module too, so this file must not postpone the evaluation of annotations.
+"""
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from distroml.spec.fields import Scope, Since
+from distroml.spec.names import MAX_REFERENCE_CHARACTERS
+
+MAX_WORKERS: Final = 1024
+MAX_COPIES: Final = 4
+MAX_INTERVAL_STEPS: Final = 1_000_000
+MAX_ROUND_STEPS: Final = 2000
+"""Local steps between two meetings. Their metrics are reported at once, and must fit what a worker keeps of them."""
+
+STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
+    "data_parallel": ("reduction",),
+    "zero": ("copies", "zero_stage", "gather_after_update", "reduction"),
+    "fsdp": ("copies", "mesh", "reduction"),
+    "hsdp": ("copies", "mesh", "reduction"),
+    "pipeline": ("copies", "mesh", "schedule", "reduction"),
+    "tensor": ("copies", "mesh"),
+    "hybrid": ("copies", "mesh", "schedule"),
+    "local_sgd": ("copies", "sync_every_n_steps", "copy_every_n_syncs"),
+    "diloco": ("copies", "sync_every_n_steps", "copy_every_n_syncs", "outer_lr", "outer_momentum"),
+    "parameter_server": ("copies", "servers", "max_staleness"),
+}
+"""Each strategy, with those fields of ``distributed`` that it reads and others do not."""
+ALIASES: Final = {"pipeline_parallel": "pipeline", "tensor_parallel": "tensor"}
+SCHEDULES: Final = ("1f1b", "gpipe", "interleaved", "zero_bubble")
+
+METHODS: Final[dict[str, tuple[str, ...]]] = {
+    "bf16": (),
+    "fp16": (),
+    "powersgd": ("rank", "copy_every_n_steps"),
+    "topk": ("ratio", "copy_every_n_steps"),
+    "onebit": ("copy_every_n_steps",),
+}
+"""Each method of compression, with those fields of ``compression`` that it reads and others do not."""
+DEFAULT_METHOD: Final = "bf16"
+
+MAX_MIXED: Final = 32
+AUDIT_EVERY_N_STEPS: Final = 100
+MAX_SKIP_RANGES: Final = 1000
+MIN_SPIKE_WINDOW: Final = 20
+
+_Count = Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
+_Steps = Annotated[int, Meta(ge=1, le=MAX_INTERVAL_STEPS)]
+_Step = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+_Range = Annotated[tuple[_Step, ...], Meta(min_length=2, max_length=2)]
+"""No tuple of fixed length: in a union with a number that has limits, msgspec crashes the garbage collector."""
+
+
+class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """What one run occupies."""
+
+    __module__ = "distroml.spec"
+
+    workers: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_WORKERS,
+            description="number of workers; all of them start or none, unless min_workers is set",
+        ),
+        Scope.BOTH,
+    ] = 1
+    min_workers: Annotated[
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=MAX_WORKERS,
+                description="fewest workers to run with while slots are missing; null: all of them",
+            ),
+        ]
+        | None,
+        Scope.BOTH,
+    ] = None
+    spares: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_WORKERS,
+            description="prepared processes that replace a lost worker at once",
+        ),
+    ] = 0
+    gpus_per_worker: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=16,
+            description="0 or 1. Each worker has a GPU of its own if this is 1 or distributed.backend is nccl",
+        ),
+        Scope.BOTH,
+    ] = 0
+    nodes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_WORKERS,
+            description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
+            "more are used if these lack capacity. Writing 1 sets one_node, unless all fields of resources are written "
+            "or no node could hold the job",
+        ),
+        Since(4),
+        Scope.SCRIPTS,
+    ] = 1
+    memory_bytes: Annotated[
+        Annotated[
+            int,
+            Meta(
+                ge=16 * 1024**2,
+                le=2**50,
+                description="memory limit of one worker, including its child processes; the project's limit applies if it is lower, "
+                "or if this is null",
+            ),
+        ]
+        | None,
+        Since(5),
+        Scope.BOTH,
+    ] = None
+    cpus: Annotated[
+        Annotated[
+            float,
+            Meta(ge=0.01, le=4096, description="the same for CPU time, in CPUs"),
+        ]
+        | None,
+        Since(5),
+        Scope.BOTH,
+    ] = None
+    one_node: Annotated[
+        bool,
+        Meta(
+            description="all workers run on one node, also after a failure; the job waits until one has enough free slots"
+        ),
+        Since(8),
+        Scope.BOTH,
+    ] = False
+    gpu_model: Annotated[
+        str,
+        Meta(
+            max_length=63,
+            description="words that the model of its GPUs must have, such as 'A100' or 'A100 80GB'; empty: any model",
+        ),
+        Since(11),
+        Scope.BOTH,
+    ] = ""
+    deterministic_kernels: Annotated[
+        bool,
+        Meta(
+            description="false lets a GPU use kernels that are not deterministic; a failure may then change the result's bits"
+        ),
+        Since(11),
+    ] = True
+
+    @property
+    def fewest(self) -> int:
+        """Ranks that the run must have at least."""
+        return self.workers if self.min_workers is None else self.min_workers
+
+
+class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The knobs of the optimisation itself."""
+
+    __module__ = "distroml.spec"
+
+    batch_size: Annotated[
+        int, Meta(ge=1, le=1_048_576, description="samples in a batch, all workers together")
+    ] = 64
+    lr: Annotated[float, Meta(gt=0.0, le=1000.0, description="learning rate")] = 1e-3
+    epochs: Annotated[int, Meta(ge=1, le=1_000_000, description="passes over the dataset")] = 1
+    optimizer: Annotated[str, Meta(description="adam, adamw or sgd")] = "adam"
+    weight_decay: Annotated[
+        float, Meta(ge=0.0, le=10.0, description="how strongly weights are drawn towards 0")
+    ] = 0.0
+    momentum: Annotated[float, Meta(ge=0.0, lt=1.0, description="sgd only")] = 0.0
+    accumulate: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=65_536,
+            description="parts in which each worker computes its share of a batch, one after the other; their gradients "
+            "are added up, so memory shrinks and the batch stays",
+        ),
+        Since(2),
+    ] = 1
+    clip_norm: Annotated[
+        Annotated[
+            float,
+            Meta(
+                gt=0.0,
+                description="maximum total norm of an optimizer's gradients; several optimizers are clipped "
+                "separately; null: not clipped",
+            ),
+        ]
+        | None,
+        Since(2),
+    ] = None
+    drop_last: Annotated[
+        bool, Meta(description="leave out the last batch of an epoch if it is not full"), Since(2)
+    ] = False
+
+
+class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """When the state is saved and where."""
+
+    __module__ = "distroml.spec"
+
+    enabled: Annotated[
+        bool,
+        Meta(description="whether the run saves its state, and resumes from there after failures"),
+    ] = True
+    every_n_steps: Annotated[
+        int, Meta(ge=1, le=1_000_000_000, description="steps between checkpoints")
+    ] = 200
+    store: Annotated[
+        str,
+        Meta(
+            max_length=1024,
+            description="local (the nodes' own disks, --store-dir, each file on several of them), file:///directory that all "
+            "nodes see, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix; options such as ?endpoint=URL, "
+            "never credentials",
+        ),
+        Scope.BOTH,
+    ] = "local"
+    replicas: Annotated[
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=16,
+                description="number of nodes that have a copy of each file; for the store local only "
+                "(null: 2)",
+            ),
+        ]
+        | None,
+        Scope.BOTH,
+    ] = None
+    keep_last: Annotated[
+        int, Meta(ge=1, le=1000, description="how many of the newest checkpoints are kept")
+    ] = 5
+    keep_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="checkpoints at multiples of this step are kept too",
+            ),
+        ]
+        | None
+    ) = None
+    keep_best: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1000,
+            description="how many checkpoints with the best value of best_metric are kept too",
+        ),
+    ] = 0
+    best_metric: Annotated[
+        str,
+        Meta(
+            min_length=1, max_length=63, description="metric by which keep_best ranks checkpoints"
+        ),
+    ] = "loss"
+    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    delta: Annotated[
+        bool,
+        Meta(description="write only tensors that have changed since an earlier checkpoint"),
+    ] = False
+    compression: Annotated[str, Meta(description="none or zstd")] = "none"
+    export_best: Annotated[
+        bool,
+        Meta(
+            description="keep the best checkpoint, and export that by default instead of the newest"
+        ),
+        Since(17),
+    ] = False
+
+    @property
+    def best_count(self) -> int:
+        """How many of the best checkpoints are kept."""
+        return max(self.keep_best, int(self.export_best))
+
+    def sort_key(self, value: float, step: int) -> tuple[float, int]:
+        """Return a key that sorts the best value of ``best_metric`` first, and of equal ones the earliest."""
+        return -value if self.best_is == "max" else value, step
+
+
+class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """When a run has learnt what it can: it then ends COMPLETED."""
+
+    __module__ = "distroml.spec"
+
+    metric: Annotated[
+        str, Meta(min_length=1, max_length=128, description="metric of the evaluation")
+    ] = "eval_loss"
+    patience: Annotated[
+        int, Meta(ge=1, le=1_000_000, description="evaluations in a row without improvement")
+    ] = 3
+    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    min_delta: Annotated[
+        float, Meta(ge=0.0, description="an improvement must be larger than this")
+    ] = 0.0
+
+
+class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """What a new job begins with: another job's committed checkpoint, or a file of weights."""
+
+    __module__ = "distroml.spec"
+
+    job: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=64,
+                description="id of the job to begin with, or its name where no other has that",
+            ),
+        ]
+        | None
+    ) = None
+    step: (
+        Annotated[int, Meta(ge=0, description="step of the checkpoint; null: the newest committed")]
+        | None
+    ) = None
+    weights_only: Annotated[
+        bool,
+        Meta(description="take the model alone and start at step 0; else resume from its step"),
+    ] = False
+    file: Annotated[
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=4096,
+                description="instead of a job: a safetensors file, or a state_dict that torch.save wrote, on the nodes' disks",
+            ),
+        ]
+        | None,
+        Since(2),
+    ] = None
+
+
+class Mix(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Several registered datasets as one."""
+
+    __module__ = "distroml.spec.datasets"
+
+    mix: Annotated[
+        dict[str, float],
+        Meta(
+            max_length=MAX_MIXED,
+            description="weights by dataset, such as {wiki@3: 0.7, code@1: 0.3}: their shares of the samples",
+        ),
+    ]
+
+
+DatasetChoice = (
+    Annotated[
+        str,
+        Meta(
+            max_length=MAX_REFERENCE_CHARACTERS,
+            description="synthetic, digits or text; or a registered dataset: wiki@3, or wiki for its newest version",
+        ),
+    ]
+    | Mix
+)
+
+
+class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """How the workers are arranged; the product of the four sizes is resources.workers."""
+
+    __module__ = "distroml.spec.strategies"
+
+    replica: Annotated[_Count, Meta(description="replicas of the whole model")] = 1
+    shard: Annotated[_Count, Meta(description="parts in which each parameter is stored")] = 1
+    pipeline: Annotated[_Count, Meta(description="stages, each with some of the layers")] = 1
+    tensor: Annotated[_Count, Meta(description="slices in which a layer is computed")] = 1
+
+
+class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """How the ranks work together."""
+
+    __module__ = "distroml.spec.strategies"
+
+    strategy: Annotated[str, Meta(description=", ".join(STRATEGIES)), Scope.BOTH] = "data_parallel"
+    backend: Annotated[
+        str,
+        Meta(
+            description="gloo or nccl. Each worker has a GPU of its own, and NCCL connects them, if this is nccl or resources.gpus_per_worker is 1"
+        ),
+    ] = "gloo"
+    reduction: Annotated[
+        str,
+        Meta(
+            description="deterministic (gradients summed in the order of logical shards: bitwise identical "
+            "whatever fails and however many workers there are) or fast (summed in any order, by NCCL's own collectives, "
+            "and under sharding after each micro-batch: fewer launches and less memory, but not bitwise identical)"
+        ),
+    ] = "deterministic"
+    mesh: Annotated[MeshShape | None, Since(6)] = None
+    copies: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_COPIES,
+            description="workers, on different nodes, that hold each piece of a sharded state; 1: a lost worker costs the "
+            "steps since the last checkpoint",
+        ),
+        Since(6),
+        Scope.BOTH,
+    ] = 2
+    zero_stage: Annotated[
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=2,
+                description="zero: 1 shards optimizer state, 2 gradients too (stage 3 is the strategy fsdp); null: 2 unless "
+                "the adapter may need unsharded gradients",
+            ),
+        ]
+        | None,
+        Since(6),
+    ] = None
+    gather_after_update: Annotated[
+        bool,
+        Meta(
+            description="zero: train_step has unsharded weights after optimizer.step(), and each step copies the worker's pieces"
+        ),
+        Since(6),
+    ] = False
+    schedule: Annotated[
+        str,
+        Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}"),
+        Since(6),
+    ] = "1f1b"
+    sync_every_n_steps: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_ROUND_STEPS,
+            description="local_sgd and diloco: steps that each worker takes by itself",
+        ),
+        Since(6),
+    ] = 20
+    copy_every_n_syncs: Annotated[
+        _Steps,
+        Meta(
+            description="local_sgd and diloco: rounds between copies of a worker's optimizer state to another one; a recovery "
+            "repeats the steps since the last copy"
+        ),
+        Since(6),
+    ] = 5
+    outer_lr: Annotated[
+        float,
+        Meta(gt=0.0, le=10.0, description="diloco: learning rate of the outer optimizer"),
+        Since(6),
+    ] = 0.7
+    outer_momentum: Annotated[
+        float,
+        Meta(ge=0.0, lt=1.0, description="diloco: Nesterov momentum of the outer optimizer"),
+        Since(6),
+    ] = 0.9
+    servers: Annotated[
+        _Count,
+        Meta(description="parameter_server: how many of the workers hold the parameters"),
+        Since(6),
+    ] = 1
+    max_staleness: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=64,
+            description="parameter_server: by how many steps a worker's weights may lag behind",
+        ),
+        Since(6),
+    ] = 0
+
+    @property
+    def kind(self) -> str:
+        """The strategy under its usual name."""
+        return ALIASES.get(self.strategy, self.strategy)
+
+
+class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """How gradients are made smaller before they are sent."""
+
+    __module__ = "distroml.spec.strategies"
+
+    enabled: Annotated[
+        bool,
+        Meta(description="whether gradients are compressed; left out: true if a method is named"),
+    ] = False
+    method: Annotated[
+        Annotated[str, Meta(description=f"{', '.join(METHODS)}; null: {DEFAULT_METHOD}")] | None,
+        Since(6),
+    ] = None
+    rank: Annotated[
+        int,
+        Meta(ge=1, le=1024, description="powersgd: rank of each matrix's approximation"),
+        Since(6),
+    ] = 4
+    ratio: Annotated[
+        float,
+        Meta(gt=0.0, le=1.0, description="topk: the share of the elements that is sent"),
+        Since(6),
+    ] = 0.01
+    copy_every_n_steps: Annotated[
+        _Steps,
+        Meta(
+            description="powersgd, topk and onebit: steps between copies of a worker's error feedback to another one; a "
+            "recovery repeats the steps since the last copy"
+        ),
+        Since(6),
+    ] = 50
+
+    @property
+    def codec(self) -> str | None:
+        """The method in use; None: gradients are sent as they are."""
+        return (self.method or DEFAULT_METHOD) if self.enabled else None
+
+    @property
+    def has_error_feedback(self) -> bool:
+        """Whether each logical shard keeps what compression has left out of its gradients."""
+        return self.codec in ("powersgd", "topk", "onebit")
+
+
+class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """Checks for corruption, divergence and slow ranks."""
+
+    __module__ = "distroml.spec.health"
+
+    compare_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=0,
+                le=MAX_INTERVAL_STEPS,
+                description="steps between comparisons of the workers' copies of weights and optimizer state, beside those "
+                "before checkpoints; 0: none at all; null: as often as 1 % of the steps' time allows",
+            ),
+        ]
+        | None
+    ) = None
+    audit_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=0,
+                le=MAX_INTERVAL_STEPS,
+                description="one step in so many is also computed on other nodes, and compared; 1: all, 0: none; "
+                f"null: {AUDIT_EVERY_N_STEPS}, or none if the adapter has its own train_step",
+            ),
+        ]
+        | None
+    ) = None
+    repeat_not_finite: Annotated[
+        bool,
+        Meta(
+            description="a step whose loss or gradients are NaN or infinite is computed again before the update"
+        ),
+    ] = True
+    on_divergence: (
+        Annotated[
+            str,
+            Meta(
+                description="what follows a loss that is not finite, or far above the recent ones: stop, skip or rollback; "
+                "null: training goes on"
+            ),
+        ]
+        | None
+    ) = None
+    spike_factor: (
+        Annotated[
+            float,
+            Meta(
+                ge=1,
+                le=1e9,
+                description="a spike exceeds the usual loss by so many times the largest recent deviation; null: only what "
+                "is not finite counts",
+            ),
+        ]
+        | None
+    ) = 6.0
+    spike_min_rise: (
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=1e30,
+                description="and by at least so much; null: a tenth of the usual loss or of how far it has fallen",
+            ),
+        ]
+        | None
+    ) = None
+    spike_window: Annotated[
+        int,
+        Meta(ge=MIN_SPIKE_WINDOW, le=1000, description="how many trained steps count as recent"),
+    ] = 100
+    max_skips: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1000,
+            description="skip: after so many recent skips the next spike fails the job",
+        ),
+    ] = 10
+    rollback_before_steps: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_INTERVAL_STEPS,
+            description="rollback: trained steps before a spike that are undone and skipped",
+        ),
+    ] = 10
+    rollback_after_steps: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_INTERVAL_STEPS,
+            description="rollback: steps after a spike that are skipped",
+        ),
+    ] = 10
+    max_rollbacks: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=7,
+            description="rollback: after so many recent rollbacks the next spike fails the job",
+        ),
+    ] = 3
+    slow_ranks: (
+        Annotated[
+            str,
+            Meta(
+                description="what happens to a rank that keeps the others waiting: move (it leaves a slow host), report or off; "
+                "null: move, if the strategy allows it"
+            ),
+        ]
+        | None
+    ) = None
+    skip_steps: Annotated[
+        tuple[_Step | _Range, ...],
+        Meta(
+            max_length=MAX_SKIP_RANGES,
+            description="steps whose batches are left out, counted from 1: single ones, or [first, last]",
+        ),
+    ] = ()
