@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from distroml.common.text import json_text, toml_text
+from distroml.common.text import json_text
 from distroml.common.text.causes import cause
 from distroml.common.text.decoding import Unreadable
 from distroml.common.text.values import Types
@@ -54,8 +54,14 @@ def _yaml(text: str, types: Types) -> Any:
     return yaml_text.parse(text, types)
 
 
+def _toml(text: str, types: Types) -> Any:
+    from distroml.common.text import toml_text  # most commands read no TOML
+
+    return toml_text.parse(text)
+
+
 _PARSERS: dict[str, Callable[[str, Types], Any]] = {
     "json": lambda text, _: json_text.parse(text),
     "yaml": _yaml,
-    "toml": lambda text, _: toml_text.parse(text),
+    "toml": _toml,
 }

@@ -5,7 +5,6 @@ A field is a setting of a node or one of a job specification.
 
 from __future__ import annotations
 
-import difflib
 import functools
 import re
 from collections.abc import Iterable, Iterator
@@ -48,6 +47,8 @@ def meant(name: str, known: Iterable[str]) -> str:
         known: names or dotted paths. The outermost wins a tie, then the first; among inexact matches,
             siblings of ``name`` are preferred.
     """
+    import difflib  # needed only for error messages
+
     parent, _, leaf = name.rpartition(".")
     leaf = _ALSO_CALLED.get(_plain(leaf), _plain(leaf))
     beside: dict[str, str] = {}

@@ -6,7 +6,6 @@ The log holds a few hundred bytes of each version. Its index, which lists files 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from difflib import get_close_matches
 from itertools import chain
 from typing import Annotated, Final, Literal
 
@@ -348,6 +347,8 @@ def listed(versions: Sequence[DatasetVersion]) -> str:
 
 
 def _unknown(shelf: Catalog, project: str, reference: str) -> str:
+    from difflib import get_close_matches  # needed only for error messages
+
     name, at, _ = reference[:MAX_SHOWN].partition("@")
     if at and name in shelf.versions:
         return f"{reference[:MAX_SHOWN]!r} names no version; project '{project}' has {listed(shelf.versions[name])}."
