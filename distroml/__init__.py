@@ -1,7 +1,7 @@
 """DistroML: fault-tolerant distributed training with no special node.
 
-What a user's training code and notebooks import. Names are loaded when first used, so that importing this
-package never imports torch.
+This package exports the API for training code and notebooks. Names are loaded on first use, so importing the package
+never imports torch.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ __all__ = [
 
 
 def __dir__() -> list[str]:
-    """So that notebooks complete names which are not loaded yet."""
+    """List the lazily loaded names too, so that notebooks can complete them."""
     return sorted({*globals(), *__all__})
 
 
@@ -120,6 +120,6 @@ def __getattr__(name: str) -> Any:
     try:
         return getattr(importlib.import_module(_LAZY[name]), name)
     except ModuleNotFoundError as error:
-        if told := advice(error):
-            raise ModuleNotFoundError(f"distroml.{name}: {told}", name=error.name) from None
+        if hint := advice(error):
+            raise ModuleNotFoundError(f"distroml.{name}: {hint}", name=error.name) from None
         raise

@@ -1,4 +1,4 @@
-"""Former names of modules that others rely on. They can still be imported, unpickled and run with ``python -m``."""
+"""Aliases that let moved modules be imported, unpickled and run under their former names."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _PICKLED: Final = {
     "spec_strategies": "spec.strategies",
     "tracking": "spec.tracking",
 }
-"""They define public names or parts of a ``JobSpec``, which pickles refer to by their module."""
+"""Moved modules that define public names or sections of ``JobSpec``, which pickles refer to by module."""
 _MENTIONED: Final = (
     "accounts client.answers client.authorization client.causes client.failover client.logins client.oidc "
     "client.python.call client.python.connections client.python.functions client.python.searches client.responses "
@@ -53,8 +53,11 @@ _MENTIONED: Final = (
     "runtime.training.metrics selection spec_errors spec_scripts store_urls text text.causes text.decoding "
     "text.documents text.json_text text.lookalikes text.toml_text text.values tokens trees webhooks worker_groups"
 )
-"""An older ``submit`` has these loaded. cloudpickle makes a function that uses ``distroml`` import each of them whose
-name it mentions, as in ``torchvision.datasets`` or ``row.text``. Nothing in them is used, so they import as empty."""
+"""Former modules that a function pickled by an older ``submit`` may import without using them.
+
+If a function uses ``distroml``, cloudpickle makes it import every loaded submodule whose name it mentions, even as in
+``torchvision.datasets`` or ``row.text``. These modules therefore import as empty packages.
+"""
 
 MOVED: Final = {
     f"distroml.{former}": f"distroml.{present}"
@@ -63,14 +66,14 @@ MOVED: Final = {
 PICKLED_AS: Final = {
     f"distroml.{present}": f"distroml.{former}" for former, present in _PICKLED.items()
 }
-"""The name that nodes of every version can import, by the present one."""
+"""Map from a module's current name to the former name, which nodes of every version can import."""
 _EMPTY: Final = {name.rpartition(".")[0] for name in MOVED} | {
     f"distroml.{name}" for name in _MENTIONED.split()
 }
 
 
 class Finder:
-    """Is asked last, so it never hides a module that exists."""
+    """Import hook for former module names. It is last in ``sys.meta_path``, so it never hides a real module."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
@@ -81,7 +84,7 @@ class Finder:
 
 
 class _Alias:
-    """Loads no second copy of a module: both names mean the same one."""
+    """Loader that binds a former name to the current module instead of loading a second copy."""
 
     def __init__(self, present: ModuleSpec) -> None:
         self._present = present
@@ -93,7 +96,7 @@ class _Alias:
         sys.modules[module.__name__] = importlib.import_module(self._present.name)
 
     def get_code(self, name: str) -> CodeType:
-        """What ``python -m`` runs."""
+        """Return the current module's code, for ``python -m``."""
         loader: Any = self._present.loader
         code: CodeType = loader.get_code(self._present.name)
         return code

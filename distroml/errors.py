@@ -1,4 +1,4 @@
-"""One exception tree for everything DistroML can refuse or fail at.
+"""The exception hierarchy of DistroML.
 
 Every error names what was wrong, where, and what to do. The tree is mapped once, here, to a problem
 type and HTTP status (RFC 9457) for the API, and to an exit code for the command line::
@@ -8,7 +8,7 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── BodyTooLarge      413
     │   └── UnsupportedMedia  415
     ├── InvalidSpec           422  a field has a wrong type, name or range
-    │   ├── InvalidTree       422  a list of files has a path, a link or a size that cannot be taken
+    │   ├── InvalidTree       422  a list of files contains an invalid path, link or size
     │   ├── CodeMissing       422  the cluster does not have the code that a job names: send it
     │   └── NotBuilt          422  understood, but this version cannot do it
     ├── InvalidDataset        422  the files of a dataset cannot be listed, or read as their format
@@ -32,7 +32,7 @@ type and HTTP status (RFC 9457) for the API, and to an exit code for the command
     │   ├── FilesAway         503  one may be on nodes that cannot be reached now
     │   └── CheckpointAway    503  its files may be on nodes that cannot be reached now
     ├── DataAway              503  the store of a dataset cannot be reached now
-    └── (DistroMLError)       500  a defect of ours
+    └── (DistroMLError)       500  a bug in DistroML
 """
 
 from __future__ import annotations
@@ -41,17 +41,20 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 UNDECODABLE = (ValueError, RecursionError)
-"""What msgspec raises for invalid untrusted bytes: its DecodeError and a UnicodeDecodeError are
-ValueErrors, and deep nesting under a field that is skipped exhausts the stack."""
+"""The exceptions that msgspec raises for invalid input.
+
+``DecodeError`` and ``UnicodeDecodeError`` are both ``ValueError``. Deep nesting under a skipped field exhausts the
+stack.
+"""
 
 
 class DistroMLError(Exception):
-    """Base of all errors; ``detail`` is for people, ``extra`` for programs.
+    """Base class of DistroML's errors, with a human-readable ``detail`` and machine-readable ``extra``.
 
     Args:
-        detail: one or two sentences: what is wrong, where, and what to do about it.
+        detail: one or two sentences that state what is wrong, where, and what to do about it.
         field: dotted path of the offending input, such as ``resources.workers``.
-        extra: further members of the problem document; values must be JSON-able.
+        extra: additional members of the problem document. Values must be JSON-serializable.
     """
 
     slug: ClassVar[str] = "internal-error"
@@ -73,43 +76,43 @@ class InvalidRequest(DistroMLError):
 
 
 class BodyTooLarge(InvalidRequest):
-    """The body is larger than this endpoint reads."""
+    """The request body is larger than this endpoint accepts."""
 
     slug, title, status = "body-too-large", "Body too large", 413
 
 
 class UnsupportedMedia(InvalidRequest):
-    """The body has a content type that this endpoint does not read."""
+    """The request body has a content type that this endpoint does not accept."""
 
     slug, title, status = "unsupported-media-type", "Unsupported media type", 415
 
 
 class InvalidSpec(DistroMLError):
-    """A job specification is well-formed but wrong; ``field`` names the place."""
+    """A job specification is invalid; ``field`` names the offending field."""
 
     slug, title, status, exit_code = "invalid-spec", "Invalid job specification", 422, 2
 
 
 class InvalidTree(InvalidSpec):
-    """A list of files has a path, a link or a size that cannot be taken; ``field`` names the entry."""
+    """A list of files contains an invalid path, link or size; ``field`` names the entry."""
 
     slug, title = "invalid-tree", "Invalid list of files"
 
 
 class CodeMissing(InvalidSpec):
-    """The cluster does not have all of the code that is named; send it again."""
+    """The cluster does not have all of the code that the request refers to; upload it again."""
 
     slug, title = "code-missing", "Code not uploaded"
 
 
 class NotBuilt(InvalidSpec):
-    """A feature that is understood but that this version does not have."""
+    """The requested feature is recognized, but not available in this version."""
 
     slug, title = "not-built", "Not available in this version"
 
 
 class InvalidDataset(DistroMLError):
-    """The files of a dataset cannot be listed, or read as their format."""
+    """The files of a dataset cannot be listed, or are not valid in their format."""
 
     slug, title, status, exit_code = "invalid-dataset", "Invalid dataset", 422, 2
 
@@ -139,7 +142,7 @@ class PermissionDenied(DistroMLError):
 
 
 class QuotaExceeded(DistroMLError):
-    """It is more than the project may use; an administrator can raise its quota."""
+    """The request exceeds the project's quota; an administrator can raise the quota."""
 
     slug, title, status, exit_code = "quota-exceeded", "Quota exceeded", 403, 77
 
@@ -151,7 +154,7 @@ class NotFound(DistroMLError):
 
 
 class MethodNotAllowed(DistroMLError):
-    """The path exists, the method does not."""
+    """The path exists, but does not support this HTTP method."""
 
     slug, title, status, exit_code = "method-not-allowed", "Method not allowed", 405, 2
 
@@ -169,7 +172,7 @@ class WorkerLost(Conflict):
 
 
 class WorkerFenced(Conflict):
-    """Another process has registered for this worker's rank; this one has to end."""
+    """Another process has registered for this worker's rank; this worker must exit."""
 
     slug, title = "worker-fenced", "Worker fenced"
 
@@ -235,7 +238,10 @@ class DataAway(DistroMLError):
 
 
 def all_kinds(kind: type[DistroMLError] = DistroMLError) -> Iterator[type[DistroMLError]]:
-    """The classes of this module, parents first; other modules refine them under the same slugs."""
+    """Yield ``kind`` and its subclasses defined in this module, parents first.
+
+    Subclasses in other modules are skipped, because they reuse these slugs.
+    """
     yield kind
     for below in kind.__subclasses__():
         if below.__module__ == __name__:

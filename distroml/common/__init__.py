@@ -1,1 +1,1 @@
-"""Helpers that know nothing of jobs or clusters: text, the host, files and caches."""
+"""Utilities that do not depend on jobs or clusters: text, the host, files and caches."""

@@ -11,10 +11,10 @@ POLICY = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""Nothing inline, nothing from elsewhere, and no string ever becomes markup.
+"""The Content-Security-Policy: no inline code, no other origins, and no conversion of strings to markup.
 
-'self' does not let in what a job has written: that is served as bytes, with ``nosniff``. ``data:`` is for the thumbnails of
-samples; an image from there can neither run nor fetch anything.
+'self' does not admit files that a job wrote, because those are served as raw bytes with ``nosniff``. ``data:`` is for
+thumbnails of samples; such an image can neither run code nor fetch anything.
 """
 CONTENT_TYPES = {
     ".html": "text/html",
@@ -26,10 +26,10 @@ BUILT = resources.files("distroml") / "http" / "dashboard"
 
 
 def built_files() -> dict[str, bytes]:
-    """The page and all that it loads, by their paths relative to it."""
+    """Return the contents of the dashboard's page and static assets, keyed by relative path."""
     static = (
-        one for one in (BUILT / "static").iterdir() if PurePath(one.name).suffix in CONTENT_TYPES
+        file for file in (BUILT / "static").iterdir() if PurePath(file.name).suffix in CONTENT_TYPES
     )
     return {PAGE: (BUILT / PAGE).read_bytes()} | {
-        f"static/{one.name}": one.read_bytes() for one in static
+        f"static/{file.name}": file.read_bytes() for file in static
     }

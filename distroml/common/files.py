@@ -1,6 +1,6 @@
-"""Atomic replacement of files, locks, and names that survive a loss of power. All raise ``OSError``.
+"""File locks, and atomic and durable file writes. All functions can raise ``OSError``.
 
-Syncing a file keeps its contents; its name is in its directory.
+Syncing a file makes only its contents durable. For its name to survive a power loss, the directory must be synced too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock a file until it is closed. False if another has the lock."""
+    """Try to lock a file exclusively until it is closed, and return whether the lock was acquired."""
     if sys.platform == "win32":
         try:
             msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
@@ -40,9 +40,9 @@ def try_lock(descriptor: int) -> bool:
 
 
 def sync(descriptor: int, *, data_only: bool = False) -> None:
-    """Return when an open file survives a loss of power; with ``data_only``, perhaps without its times."""
+    """Flush an open file to stable storage. With ``data_only``, its timestamps may not be flushed."""
     if sys.platform == "darwin":
-        try:  # there fsync leaves the data in the drive's cache
+        try:  # on macOS, fsync leaves the data in the drive's cache
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
             if error.errno not in _NO_FULL_SYNC:  # a second try could hide lost data
@@ -55,18 +55,18 @@ def sync(descriptor: int, *, data_only: bool = False) -> None:
 
 
 def sync_file(path: Path) -> None:
-    """Return when the contents of a file are durable."""
-    with path.open("r+b" if sys.platform == "win32" else "rb") as file:  # Windows syncs only so
+    """Flush the contents of the file at ``path`` to stable storage."""
+    with path.open("r+b" if sys.platform == "win32" else "rb") as file:  # Windows needs r+b
         os.fsync(file.fileno())
 
 
 def sync_directory(path: Path) -> None:
-    """Return when the names in a directory are durable."""
-    if sys.platform == "win32":  # it cannot open directories
+    """Flush a directory's entries to stable storage, where the system supports it."""
+    if sys.platform == "win32":  # Windows cannot open directories
         return
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    except PermissionError:  # one may be allowed to write there and not to list it
+    except PermissionError:  # a directory can be writable but not readable
         return
     try:
         sync(descriptor)
@@ -78,18 +78,19 @@ def sync_directory(path: Path) -> None:
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """Make a directory and its parents, as far as they are missing, durably."""
-    missing = [one for one in (path, *path.parents) if not one.exists()]
+    """Create a directory and any missing parents durably."""
+    missing = [directory for directory in (path, *path.parents) if not directory.exists()]
     path.mkdir(mode, parents=True, exist_ok=True)
-    for made in missing:
-        sync_directory(made.parent)
+    for created in missing:
+        sync_directory(created.parent)
 
 
 @contextlib.contextmanager
 def replacing(path: Path, draft: Path) -> Iterator[Path]:
-    """The block writes ``draft``, which then replaces ``path`` atomically. On failure the draft is removed. Syncs nothing.
+    """Yield ``draft`` for the caller to write, then atomically rename it to ``path``.
 
-    The caller names the draft, since whatever lists the directory or cleans up after a crash must recognize it.
+    On failure the draft is removed. Nothing is synced. The caller chooses the draft's name, because code that lists the
+    directory or cleans up after a crash must recognize it.
     """
     try:
         yield draft
@@ -101,7 +102,10 @@ def replacing(path: Path, draft: Path) -> Iterator[Path]:
 
 
 def replace_durably(draft: Path, path: Path) -> None:
-    """Give a finished file its name: after a loss of power ``path`` is complete, and once this returns it is the new one."""
+    """Atomically and durably rename the finished file ``draft`` to ``path``.
+
+    A power loss leaves either the old or the new file, complete. Once this returns, it leaves the new one.
+    """
     sync_file(draft)
     _replace(draft, path)
     sync_directory(path.parent)
@@ -130,7 +134,7 @@ def write_durably(path: Path, data: bytes, *, mode: int, overwrite: bool) -> Non
 
 
 def _replace(draft: Path, path: Path) -> None:
-    """Windows refuses while either is open, as it is for a moment in a reader or a virus scanner."""
+    """Rename ``draft`` to ``path``, retrying on Windows while a reader or virus scanner has either file open."""
     for _ in range(REPLACE_ATTEMPTS - 1 if sys.platform == "win32" else 0):
         with contextlib.suppress(PermissionError):
             draft.replace(path)

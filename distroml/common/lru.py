@@ -1,4 +1,4 @@
-"""Bounded dictionaries: by number of entries, or by size in bytes. Pure."""
+"""Dictionaries bounded by number of entries or by size in bytes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def trim(entries: dict[_K, _V], limit: int) -> None:
 
 
 def put_newest(entries: dict[_K, _V], key: _K, value: _V, limit: int) -> None:
-    """Store an entry as the last to be evicted, even if its key was there before, and ``trim``."""
+    """Insert or move an entry to the end of the eviction order, then trim to ``limit`` entries."""
     entries.pop(key, None)
     entries[key] = value
     trim(entries, limit)
 
 
 class Recent(Generic[_K, _V]):
-    """The newest value stays, however large it is. Not thread-safe."""
+    """An LRU cache bounded by size in bytes. It always retains the newest value, and is not thread-safe."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes, self._size_bytes = limit_bytes, 0

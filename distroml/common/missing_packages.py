@@ -1,4 +1,4 @@
-"""Packages that ``distroml-client`` lacks or that only an extra installs, and the error where one is needed."""
+"""Installation hints for packages that are not part of ``distroml-client`` or that only an extra installs."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ FOR_FRAMEWORKS: Final = {
 
 
 def advice(error: BaseException) -> str:
-    """Which package an import missed, and how to install it; empty for any other error."""
+    """Return an installation hint if ``error`` is a failed import of a training package, otherwise ""."""
     if isinstance(error, ModuleNotFoundError) and error.name in FOR_TRAINING:
         return f"{error.name} is not installed: pip install distroml"
     return ""
 
 
 def missing_for_framework(framework: str) -> str:
-    """What this process lacks for a framework, and how to install it; empty if nothing. Imports none of it."""
+    """Return an installation hint for a framework's missing packages, or "" if none is missing. Nothing is imported."""
     missing = [name for name in FOR_FRAMEWORKS.get(framework, ()) if find_spec(name) is None]
     return lack_of(framework, missing, "this node") if missing else ""
 
 
 def lack_of(framework: str, missing: list[str], where: str) -> str:
+    """Format the message that a framework's packages are missing on the machine described by ``where``."""
     return f"framework '{framework}' needs {', '.join(missing)} on {where}: pip install 'distroml[{framework}]'"
 
 
 def install_hint(module: str | None) -> str:
-    """For the end of a sentence about a missing module; empty unless a framework's extra has it."""
+    """Return a parenthesized pip command for the extra that provides ``module``, or "" if none does."""
     extras = (extra for extra, modules in FOR_FRAMEWORKS.items() if module in modules)
     return next((f" (pip install 'distroml[{extra}]')" for extra in extras), "")

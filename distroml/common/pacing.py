@@ -1,4 +1,4 @@
-"""Long computations in a thread beside an event loop."""
+"""Pacing for long computations in a thread, so that they do not starve the event loop."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _T = TypeVar("_T")
 
 
 def paced(items: Iterable[_T]) -> Iterator[_T]:
-    """The items, with a pause after each slice.
+    """Yield the items, sleeping briefly after every ``ITEMS_PER_SLICE`` to release the GIL.
 
-    Beside a thread that never pauses, the event loop waits 5 ms for the GIL after each system call, and heartbeats are late.
+    If a thread never pauses, the event loop waits 5 ms for the GIL after each system call, which delays heartbeats.
     """
     for count, item in enumerate(items):
         if count and not count % ITEMS_PER_SLICE:

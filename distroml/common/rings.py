@@ -1,4 +1,4 @@
-"""Taking turns among more items than can be served at once."""
+"""Round-robin selection from a sequence."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ _T = TypeVar("_T")
 
 
 def ring_slice(items: Sequence[_T], first: int, count: int) -> list[_T]:
-    """Up to ``count`` items from position ``first`` on, each at most once. After the last item comes the first."""
+    """Return up to ``count`` items starting at index ``first``, wrapping around but never repeating an item."""
     return [items[(first + offset) % len(items)] for offset in range(min(count, len(items)))]

@@ -1,4 +1,4 @@
-"""One piece of work for all threads that want its result at the same time."""
+"""Deduplication of concurrent calls across threads."""
 
 from __future__ import annotations
 
@@ -13,29 +13,32 @@ FOLLOW_LIMIT_S = 600.0
 
 
 class SingleFlight:
+    """A thread-safe group of calls in which concurrent callers with the same key share one execution."""
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._under_way: dict[Hashable, Future[bytes]] = {}
 
     def share(self, key: Hashable, work: Callable[[], bytes]) -> bytes:
-        """The result of ``work``, or of the call with the same key that is under way; the same for an exception."""
-        mine: Future[bytes] = Future()
+        """Call ``work``, or wait for the call in progress with the same key and share its result or exception."""
+        future: Future[bytes] = Future()
         with self._lock:
-            flight = self._under_way.setdefault(key, mine)
-        if flight is not mine:
+            flight = self._under_way.setdefault(key, future)
+        if flight is not future:
             return _followed(flight)
         try:
-            mine.set_result(work())
+            future.set_result(work())
         except BaseException as error:
-            mine.set_exception(error)
+            future.set_exception(error)
             raise
         finally:
             with self._lock:
                 del self._under_way[key]
-        return mine.result()
+        return future.result()
 
 
 def _followed(flight: Future[bytes]) -> bytes:
+    """Wait for another thread's call, and return its result or raise a copy of its exception."""
     try:
         error = flight.exception(FOLLOW_LIMIT_S)
     except TimeoutError:

@@ -1,4 +1,4 @@
-"""Sets of steps, as the first and last of each stretch: in order, and with a gap between any two."""
+"""Sets of steps, represented as sorted, non-adjacent, inclusive ``(first, last)`` ranges."""
 
 from __future__ import annotations
 
@@ -11,8 +11,12 @@ MAX_SHOWN = 8
 
 
 def merged(*given: Iterable[int | tuple[int, int]]) -> Ranges:
-    """The union of single steps and of ranges, which may come in any order."""
-    pairs = ((one, one) if isinstance(one, int) else one for some in given for one in some)
+    """Return the union of single steps and ranges, given in any order."""
+    pairs = (
+        (entry, entry) if isinstance(entry, int) else entry
+        for entries in given
+        for entry in entries
+    )
     ranges: list[tuple[int, int]] = []
     for first, last in sorted(pairs):
         if ranges and first <= ranges[-1][1] + 1:
@@ -23,23 +27,23 @@ def merged(*given: Iterable[int | tuple[int, int]]) -> Ranges:
 
 
 def range_of(ranges: Ranges, step: int) -> tuple[int, int] | None:
-    """The one that has ``step``."""
+    """Return the range that contains ``step``, or None."""
     at = bisect_right(ranges, step, key=itemgetter(0))
     return ranges[at - 1] if at and step <= ranges[at - 1][1] else None
 
 
 def until(ranges: Ranges, step: int) -> Ranges:
-    """Without the steps after ``step``."""
+    """Return the steps up to and including ``step``."""
     return tuple((first, min(last, step)) for first, last in ranges if first <= step)
 
 
 def after(ranges: Ranges, step: int) -> Ranges:
-    """Only the steps after ``step``."""
+    """Return the steps after ``step``."""
     return tuple((max(first, step + 1), last) for first, last in ranges if last > step)
 
 
 def without(ranges: Ranges, others: Ranges) -> Ranges:
-    """The steps that are not among ``others``."""
+    """Return the steps of ``ranges`` that are not in ``others``."""
     left: list[tuple[int, int]] = []
     for first, last in ranges:
         begin = first
@@ -55,7 +59,9 @@ def without(ranges: Ranges, others: Ranges) -> Ranges:
 
 
 def back_from(ranges: Ranges, step: int, others: int) -> int:
-    """The step from which, before ``step``, so many are outside of the ranges; at least 1."""
+    """Count back ``others`` steps from ``step``, skipping those in ``ranges``, and return the step reached (at least
+    1).
+    """
     begin = step - others
     for first, last in reversed(until(ranges, step - 1)):
         if last < begin:
@@ -69,7 +75,7 @@ def count(ranges: Ranges) -> int:
 
 
 def steps_text(ranges: Ranges) -> str:
-    """Such as ``step 7`` or ``steps 7, 20 to 24``."""
+    """Format ranges for a message, as in ``step 7`` or ``steps 7, 20 to 24``."""
     shown = [str(first) if first == last else f"{first} to {last}" for first, last in ranges]
     more = f" and {count(ranges[MAX_SHOWN:])} more" * (len(ranges) > MAX_SHOWN)
     return f"step{'s' * (count(ranges) != 1)} {', '.join(shown[:MAX_SHOWN])}{more}"

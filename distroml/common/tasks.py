@@ -8,7 +8,7 @@ from typing import Any
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
-    """Cancel the tasks and wait until all have ended. What they raise is dropped; the caller's own cancellation is not."""
+    """Cancel the tasks and wait for them. Their exceptions are discarded, but cancellation of the caller propagates."""
     ending = list(tasks)
     for task in ending:
         task.cancel()

@@ -1,4 +1,4 @@
-"""TFRecords, of which TensorBoard's event files consist: length, its checksum, data, its checksum. Pure."""
+"""The TFRecord framing of TensorBoard's event files: length, length checksum, data, data checksum."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _ALL_BITS = 0xFFFFFFFF
 
 
 def framed(data: bytes) -> bytes:
-    """The record that holds ``data``."""
+    """Return ``data`` framed as one TFRecord."""
     header = HEADER.pack(len(data), checksum(struct.pack("<Q", len(data))))
     return header + data + FOOTER.pack(checksum(data))
 
 
 def checksum(data: bytes) -> int:
-    """CRC-32C, masked as TFRecords have it."""
+    """Return the masked CRC-32C that TFRecords use."""
     crc = _ALL_BITS
     for byte in data:
         crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)

@@ -1,5 +1,8 @@
-"""How a node's periodic loops wait. Waking a process beside busy workers costs more than most rounds of such a loop do, so
-they all wake at the same moments."""
+"""Timer coalescing for a node's periodic loops.
+
+Waking a process next to busy workers costs more than most iterations of such a loop, so all loops wake at the same
+moments.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ GRIDS_S: Final = (0.2, 0.1)
 
 
 def aligned_s(interval_s: float, now_s: float) -> float:
-    """The pause until the last point within an interval of the coarsest grid that divides it. Other intervals are kept."""
+    """Return a delay of at most ``interval_s`` that ends on a shared time grid.
+
+    The coarsest grid that divides the interval is used. If no grid divides it, the interval is returned unchanged.
+    """
     for grid_s in GRIDS_S:
         steps = round(interval_s / grid_s)
         if steps >= 1 and math.isclose(steps * grid_s, interval_s):
@@ -21,12 +27,15 @@ def aligned_s(interval_s: float, now_s: float) -> float:
 
 
 async def pause(interval_s: float) -> None:
-    """Sleep between two rounds, for at most ``interval_s``."""
+    """Sleep for at most ``interval_s``, waking together with the other periodic loops."""
     await asyncio.sleep(aligned_s(interval_s, asyncio.get_running_loop().time()))
 
 
 async def wait_and_clear(event: asyncio.Event, interval_s: float) -> None:
-    """As ``pause``, or until ``event`` is set; it is cleared. Unlike ``asyncio.timeout``, this cancels no task."""
+    """Wait until ``event`` is set or the aligned interval has passed, then clear the event.
+
+    Unlike ``asyncio.timeout``, this cancels no task.
+    """
     if not event.is_set():
         loop = asyncio.get_running_loop()
         timer = loop.call_later(aligned_s(interval_s, loop.time()), event.set)

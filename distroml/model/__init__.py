@@ -1,9 +1,12 @@
-"""The nouns of DistroML: jobs, generations, nodes, checkpoints, incidents, and their states.
+"""The data model of DistroML: jobs, generations, nodes, checkpoints, incidents, and their states.
 
-These frozen records are what the log replicates and the API shows. They hold facts and decisions, no
-behaviour beyond small derived properties; ``consensus.machine`` is the only place that makes new
-versions of them. They cannot form cycles, so the garbage collector need not track them (``gc=False``): with
-thousands of jobs a full collection would otherwise stand still for longer than an election timeout. Times are Unix seconds, taken where a command was proposed (never read on apply).
+The Raft log replicates these frozen records and the API shows them. They have no behavior beyond small derived
+properties, and only ``consensus.machine`` creates new versions of them.
+
+The records cannot form cycles, so the garbage collector does not track them (``gc=False``). With thousands of jobs, a
+full collection would otherwise pause for longer than an election timeout.
+
+Times are Unix seconds, read when a command is proposed and never when it is applied.
 """
 
 from distroml.model.jobs.events import Event

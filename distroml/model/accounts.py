@@ -1,4 +1,4 @@
-"""Who asks, and what they may do: roles, callers, tokens."""
+"""Records for authentication and authorization: roles, callers and tokens."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 ALL_PROJECTS: Final = "*"
-"""In place of a project's name: every project, also those that are made later."""
+"""The wildcard project name. It matches every project, including those created later."""
 
 
 class Role(StrEnum):
-    """What somebody may do in a project. Each role includes the ones before it."""
+    """A level of access to a project. Each role includes the ones before it."""
 
     READ = "read"
     SUBMIT = "submit"
     ADMIN = "admin"
 
     def includes(self, other: Role) -> bool:
-        """Whether it allows all that ``other`` allows."""
+        """Return whether this role allows everything that ``other`` allows."""
         return _STRENGTH[self] >= _STRENGTH[other]
 
 
@@ -28,7 +28,7 @@ _STRENGTH: Final = {role: strength for strength, role in enumerate(Role)}
 
 
 class Actor(Struct, frozen=True, gc=False, kw_only=True):
-    """Who asked for a command, as the log keeps it."""
+    """The requester of a command, as recorded in the log."""
 
     name: str
     token_id: str = ""
@@ -36,31 +36,33 @@ class Actor(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Caller(Struct, frozen=True, gc=False, kw_only=True):
-    """Who sent a request, as their credentials prove."""
+    """The authenticated sender of a request."""
 
     name: str
     roles: dict[str, Role] = {}
-    """By project, or for ``ALL_PROJECTS``."""
+    """The caller's roles, keyed by project name or ``ALL_PROJECTS``."""
     subject: str = ""
-    """Unique, unlike the name: what rate limits and idempotency keys belong to. Empty without credentials."""
+    """The unique identity that scopes rate limits and idempotency keys (names are not unique). Empty without
+    credentials.
+    """
     token_id: str = ""
-    """Empty unless the credentials are one of the cluster's own tokens."""
+    """The token's id if the caller used one of the cluster's own tokens, otherwise empty."""
     expires_at: float | None = None
     session: str = ""
     """The key in ``Accounts.sessions``, if the credentials are a browser's cookie."""
 
     def actor(self, address: str) -> Actor:
-        """The caller as a command names them."""
+        """Return the ``Actor`` that represents this caller in a command."""
         return Actor(name=self.name, token_id=self.token_id, address=address)
 
     def manages(self, token: Token) -> bool:
-        """Whether the caller is an admin of every project that a token opens."""
+        """Return whether the caller is an admin of every project in which ``token`` has a role."""
         return all(self.may(Role.ADMIN, project) for project in token.roles or (ALL_PROJECTS,))
 
     def may(self, role: Role, project: str) -> bool:
-        """Whether the caller has at least ``role`` in a project, or in ``ALL_PROJECTS``."""
+        """Return whether the caller has at least ``role`` in ``project`` or in ``ALL_PROJECTS``."""
         held = (self.roles.get(project), self.roles.get(ALL_PROJECTS))
-        return any(one is not None and one.includes(role) for one in held)
+        return any(granted is not None and granted.includes(role) for granted in held)
 
 
 ANYBODY: Final = Caller(name="anybody", roles={ALL_PROJECTS: Role.ADMIN})
@@ -70,7 +72,7 @@ NOBODY: Final = Caller(name="nobody")
 
 
 class TokenStatus(StrEnum):
-    """Whether a token works."""
+    """The validity of an access token."""
 
     ACTIVE = "active"
     EXPIRED = "expired"
@@ -78,7 +80,7 @@ class TokenStatus(StrEnum):
 
 
 class Token(Struct, frozen=True, gc=False, kw_only=True):
-    """What the cluster keeps of a token. Its secret cannot be derived from that."""
+    """The stored record of an access token. The secret cannot be derived from it."""
 
     token_id: str
     sha256: str
@@ -91,10 +93,10 @@ class Token(Struct, frozen=True, gc=False, kw_only=True):
     revoked_at: float | None = None
     last_used_at: float | None = None
     pinned: bool = False
-    """A node has it in a file and may offer it at every start, so its revocation is never evicted."""
+    """Whether a node has the token in a file and may offer it at every start. Its revocation is then never evicted."""
 
     def status(self, now: float) -> TokenStatus:
-        """Whether it works at that time."""
+        """Return whether the token is active, expired or revoked at time ``now``."""
         if self.revoked_at is not None:
             return TokenStatus.REVOKED
         if self.expires_at is not None and self.expires_at <= now:
@@ -102,7 +104,7 @@ class Token(Struct, frozen=True, gc=False, kw_only=True):
         return TokenStatus.ACTIVE
 
     def caller(self) -> Caller:
-        """Whoever sends it."""
+        """Return the caller that this token authenticates."""
         return Caller(
             name=self.name,
             roles=self.roles,
@@ -116,14 +118,15 @@ class Accounts(Struct, frozen=True, gc=False, kw_only=True):
     """The part of the replicated state that defines who may make requests."""
 
     required: bool = False
-    """Every node asks for credentials, whatever its own settings are."""
+    """Whether every node requires credentials, regardless of its own settings."""
     tokens: dict[str, Token] = {}
-    """By id, oldest first."""
+    """The tokens by id, oldest first."""
     sessions: dict[str, Caller] = {}
     """Browsers that are signed in, by the SHA-256 of their cookie, oldest first."""
 
     def without_project(self, project: str, at: float) -> Accounts:
-        """Without any role in a removed project, which would open a later one of that name.
+        """Return a copy without the roles in a removed project, which would grant access to a later project of that
+        name.
 
         A token that has no role left is revoked.
         """

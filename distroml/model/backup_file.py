@@ -1,11 +1,11 @@
-"""The file of a backup: a tar archive that nodes write, clients verify and a founding node unpacks. Blocking.
+"""The backup file format: a tar archive that nodes write, clients verify and a founding node unpacks. All I/O blocks.
 
 ========================  =====================================================================
 ``backup.json``           ``Header``
-``state.msgpack``         the replicated state, as in a snapshot
+``state.msgpack``         the replicated state, as in a Raft snapshot
 ``store/…, history/…``    files of the nodes' disks, under the names that they have there
-``missing.json``          what should be among those and could not be had
-``SHA256SUMS``            of all of the above, for ``sha256sum -c``
+``missing.json``          the files that should be included but were unavailable
+``SHA256SUMS``            checksums of all of the above, for ``sha256sum -c``
 ========================  =====================================================================
 """
 
@@ -33,15 +33,15 @@ STORE, HISTORY = "store", "history"
 FILE_NAME: Final = re.compile(rf"({STORE}|{HISTORY})(/[A-Za-z0-9][\w.-]*)+\Z", re.ASCII)
 CHUNK_BYTES: Final = 1024**2
 MAX_DOCUMENT_BYTES: Final = 1024**3
-"""Of what is read into memory: twice the limit of a snapshot."""
+"""The maximum size of a member that is read into memory: twice the limit of a Raft snapshot."""
 MAX_NAMED: Final = 100
-"""Of what is missing; the rest is counted."""
+"""The maximum number of missing files that are listed. The rest are only counted."""
 
 _END: Final = bytes(2 * tarfile.BLOCKSIZE)
 
 
 class Header(Struct, frozen=True, kw_only=True):
-    """What a backup is of."""
+    """The metadata of a backup: its format, its origin and its position in the log."""
 
     format: int = FORMAT
     level: int
@@ -57,13 +57,13 @@ class Header(Struct, frozen=True, kw_only=True):
 
 
 class Missing(Struct, kw_only=True):
-    """Files that the state names and that no node gave."""
+    """Files that the replicated state refers to, but that no node could provide for a backup."""
 
     count: int = 0
     reasons: list[str] = []
-    """Each says what is missing, and after a colon why."""
+    """One ``<what is missing>: <why>`` string for each of the first ``MAX_NAMED`` files."""
     only_copies: list[str] = []
-    """Directories that no backup has, since their files are on one node only. They are not counted."""
+    """Directories that are never backed up because their files exist on only one node. ``count`` excludes them."""
 
     @property
     def subjects(self) -> set[str]:
@@ -76,7 +76,7 @@ class Missing(Struct, kw_only=True):
 
 
 class Backup(Struct, frozen=True, kw_only=True):
-    """A file that was read to its end, and found intact."""
+    """A backup file that was read completely and verified."""
 
     header: Header
     state: bytes
@@ -86,14 +86,14 @@ class Backup(Struct, frozen=True, kw_only=True):
 
 
 class Outline(Struct, frozen=True, kw_only=True):
-    """What a backup says of itself, unverified."""
+    """An unverified summary of a backup's contents."""
 
     header: Header
     missing: Missing
     uid: str
     job_ids: frozenset[str]
     checkpoints: dict[str, CheckpointStatus]
-    """Those on the nodes' disks, by their directories."""
+    """The status of each checkpoint in the nodes' local store, keyed by its directory."""
 
 
 class _Job(Struct):
@@ -110,7 +110,7 @@ class _Snapshot(Struct):
 
 
 class _Versions(Struct):
-    """What the header has in every format."""
+    """The header fields that every version of the format has."""
 
     format: int
     level: int
@@ -118,19 +118,20 @@ class _Versions(Struct):
 
 
 class Writer:
-    """Makes the bytes of an archive, member by member."""
+    """A streaming encoder that produces a backup archive member by member."""
 
     def __init__(self, at: float, sums: IO[bytes]) -> None:
-        """``sums`` is an empty temporary file: there may be millions of members."""
+        """Start an archive. ``sums`` is an empty temporary file for the checksums, since there may be millions."""
         self._at, self._sums = at, sums
 
     def member(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
-        """All of a file that does not change any more."""
+        """Yield the archive bytes for ``file``, which must no longer change, and record its checksum."""
         digest = hashlib.sha256()
         yield from self._framed(name, file, digest.update)
         self._sums.write(_sum_line(name, digest.hexdigest()))
 
     def end(self, missing: Missing) -> Iterator[bytes]:
+        """Yield the end of the archive: the list of missing files, the checksums and the tar trailer."""
         yield from self.member(MISSING, io.BytesIO(as_json(missing)))
         yield from self._framed(SUMS, self._sums, lambda _: None)
         yield _END
@@ -154,10 +155,10 @@ def read(path: Path, take: Callable[[str, Iterable[bytes]], None] = lambda *_: N
     """Read and verify a backup.
 
     Args:
-        take: is given each file of the nodes' disks, before that is verified.
+        take: callback that receives the name and chunks of each store or history file, before the file is verified.
 
     Raises:
-        StoreError: it cannot be read, is truncated, altered, or of a newer version; says which.
+        StoreError: the backup is unreadable, truncated, altered, or from a newer version.
     """
     try:
         with path.open("rb") as file, tempfile.SpooledTemporaryFile(CHUNK_BYTES) as sums:
@@ -169,7 +170,7 @@ def read(path: Path, take: Callable[[str, Iterable[bytes]], None] = lambda *_: N
 
 
 def outline(path: Path) -> Outline | None:
-    """Read a backup's documents, and skip its files, which may be terabytes. None if it is no backup at all.
+    """Summarize a backup without reading its files, which may be terabytes. Return None if ``path`` is not a backup.
 
     Raises:
         StoreError: it begins like a backup, but cannot be read.
@@ -194,10 +195,10 @@ def outline(path: Path) -> Outline | None:
             uid=state.uid,
             job_ids=frozenset(state.jobs),
             checkpoints={
-                one.directory: one.status
+                checkpoint.directory: checkpoint.status
                 for job in state.jobs.values()
-                for one in job.checkpoints
-                if one.store == LOCAL
+                for checkpoint in job.checkpoints
+                if checkpoint.store == LOCAL
             },
         )
     except _Unusable as error:
@@ -207,7 +208,7 @@ def outline(path: Path) -> Outline | None:
 
 
 class _Unusable(Exception):
-    """Says what is wrong, as the end of a sentence about the file."""
+    """A backup is invalid. The message completes a sentence that starts with the file's path."""
 
 
 def _read(file: IO[bytes], sums: IO[bytes], take: Callable[[str, Iterable[bytes]], None]) -> Backup:
@@ -247,12 +248,12 @@ def _read(file: IO[bytes], sums: IO[bytes], take: Callable[[str, Iterable[bytes]
 
 
 def _members(file: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
-    """Never ends by itself: the last member has to say so."""
+    """Yield each member of the archive with its contents. The caller must stop at the last one; reading past it raises."""
     size_bytes, after = file.seek(0, io.SEEK_END), ""
     file.seek(0)
     while True:
         try:
-            # Opened anew for each member, since an archive keeps all those that it has seen.
+            # Reopen for each member, because a TarFile caches every member that it has read.
             with tarfile.open(fileobj=file, mode="r:") as archive:
                 member = archive.next()
         except (tarfile.TarError, ValueError):
@@ -282,18 +283,18 @@ def _contents(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
 
 def _check_version(header: bytes) -> None:
     try:
-        made = msgspec.json.decode(header, type=_Versions)
+        versions = msgspec.json.decode(header, type=_Versions)
     except UNDECODABLE as error:
         raise _Unusable(f"was altered: {HEADER} cannot be decoded ({error})") from None
-    if made.format > FORMAT or made.level > levels.NEWEST:
+    if versions.format > FORMAT or versions.level > levels.NEWEST:
         raise _Unusable(
-            f"is of a newer version, {made.version[:40]} (format {made.format}, level {made.level}); this one knows "
+            f"is of a newer version, {versions.version[:40]} (format {versions.format}, level {versions.level}); this one knows "
             f"format {FORMAT} and level {levels.NEWEST}. Install the version that made it"
         )
 
 
 def _compare(listed: Iterable[bytes], found: IO[bytes]) -> None:
-    """Raises with the name of the first member whose line in the list is not that of its contents."""
+    """Compare the listed checksums with the computed ones in ``found``, and raise at the first mismatch."""
     found.seek(0)
     rest = b""
     for chunk in listed:

@@ -1,4 +1,4 @@
-"""What a cluster knows of its backups, and of having been restored."""
+"""Replicated records of a cluster's backups and restores."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ class LastBackup(Struct, frozen=True, gc=False, kw_only=True):
     """The newest backup that a client has received completely, and verified."""
 
     at: float
-    """When its state was read."""
+    """When the backup's state was read."""
     index: int
-    """How much of the log its state has."""
+    """The last log index that the backup includes."""
     with_files: bool
 
 
 class Refounding(Struct, frozen=True, gc=False, kw_only=True):
-    """A cluster was founded anew from an earlier state of itself: restored from a backup, or revived."""
+    """The record that a cluster was re-created from its own earlier state, by a restore or a revival."""
 
     request: str
-    """The flag that asked for it, with its value. A node that is started with it again does nothing."""
+    """The flag and value that requested it. Restarting a node with the same flag has no further effect."""
     at: float
     index: int
-    """At which its log began."""
+    """The index at which the new log started."""
 
 
 class UnconfirmedRestore(Struct, frozen=True, gc=False, kw_only=True):
@@ -34,13 +34,14 @@ class UnconfirmedRestore(Struct, frozen=True, gc=False, kw_only=True):
     backup_at: float
     """When the backup's state was read."""
     paused: tuple[str, ...] = ()
-    """The jobs that prepare datasets. They would overwrite files that the original may have registered since."""
+    """The paused jobs that prepare datasets. They could overwrite files that the original cluster has registered since.
+    """
     unread_stores: tuple[str, ...] = ()
     """The stores that could not be searched for saves from after the backup."""
 
 
 class ScriptSave(Struct, frozen=True, gc=False, kw_only=True):
-    """What a script's job needs to resume from its files in a shared store."""
+    """The metadata that a script job needs to resume from its files in a shared store."""
 
     folder: KeptFolder
     generation: Generation
@@ -48,5 +49,5 @@ class ScriptSave(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def owners_directory(cluster_uid: str) -> str:
-    """Name the directory of a shared store that has one file for each job of this cluster, named by the job's id."""
+    """Return the directory of a shared store that has one file per job of this cluster, named by job id."""
     return f".clusters/{cluster_uid}"

@@ -1,4 +1,4 @@
-"""What each cluster level introduced, and what may be sent to nodes of a lower level.
+"""Cluster levels: the features, commands and fields that each level introduced, and encoding for lower levels.
 
 A cluster works at one **level**, which is part of its replicated state. It is the newest that *all*
 of its nodes know, and is raised once, by ``distroml upgrade finish``, after the last of them was
@@ -91,7 +91,7 @@ class Feature:
     SHARD_OWNERS: Final = 7
     """Logical shards stay with their ranks, instead of being dealt out in order."""
     FILES_SET_ASIDE: Final = 8
-    """The state lists the files that restarts of a script have set aside."""
+    """The state lists the files that restarts of a script have displaced."""
     HANG_STACKS: Final = 8
     """The cause of a hang has the stacks of the ranks."""
     JOB_CHAINS: Final = 8
@@ -153,7 +153,7 @@ class Feature:
     NODES_WITHOUT_TORCH: Final = 17
     """Every leader gives scripts to a node that lacks torch, and keeps adapters away from it."""
     EXCLUSIONS: Final = 17
-    """What a job finds closes a host or a GPU to nobody else, and ends by itself."""
+    """A job's findings exclude a host or GPU only for that job or its user, and the exclusion ends automatically."""
     FINE_TUNE_OPTIMIZERS: Final = 17
     """A fine-tune can have any optimizer of Transformers."""
     HUB_CHAT_TEMPLATES: Final = 17
@@ -246,7 +246,11 @@ COMMANDS: Final[dict[str, int]] = {
 """Commands that are newer than the first level."""
 
 FIELDS: Final[dict[str, int]] = {
-    **{f"{one.owner.__name__}.{one.name}": one.level for one in declarations(JobSpec) if one.level},
+    **{
+        f"{field.owner.__name__}.{field.name}": field.level
+        for field in declarations(JobSpec)
+        if field.level
+    },
     "ClusterState.level": 2,
     "Job.stopped": 2,
     "Job.limited": 2,
@@ -379,15 +383,17 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.dropped_leftovers": 17,
     "JobHealth.faulty_gpus": 17,
 }
-"""Fields of commands, of the state and of all that is in them that are newer than the first level.
+"""The level of each field, at any depth of a command or of the state, that is newer than the first level.
 
-Those of a specification are not listed here: each declares its level with ``Since``.
+Fields of a job specification are not listed by hand: each declares its level with ``Since``.
 """
 
 OPTIONS: Final[dict[str, int]] = {
     "dataset_options.noise": 2,
 }
-"""Options of built-in models and datasets: keys of a dictionary, which older nodes would read and not know."""
+"""The levels of the built-in models' and datasets' options. Older nodes would decode these dictionary keys but ignore
+them.
+"""
 
 VALUES: Final[dict[str, dict[object, int]]] = {
     "framework": {"pytorch": 1, "huggingface": 12, "jax": 12, "tensorflow": 12},
@@ -436,12 +442,12 @@ OTHER_VALUES: Final[dict[str, int]] = {
 
 
 class _Need(NamedTuple):
-    """Something that a specification sets, and the level that introduced it."""
+    """A field or value that a specification sets, and the level that introduced it."""
 
     field: str
     level: int
     is_value: bool = False
-    """The level is that of the value, not of the field."""
+    """Whether the level applies to the value rather than to the field."""
 
 
 _T = TypeVar("_T")
@@ -450,11 +456,13 @@ _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
 """Formats that only ``prepare`` writes, and that no order names."""
 _WEBHOOK_EVENTS: Final = {"job.anomaly": 15}
 _LONG_MAP: Final = 16
-"""A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
+"""The number of declared fields from which a Struct, unlike a dict, gets a longer MessagePack header even if fewer are
+written.
+"""
 
 
 def as_of(level: int, value: _T) -> _T:
-    """``value`` without the fields that are newer than ``level``. To be encoded, not to be used: they are UNSET.
+    """Return ``value`` with all fields newer than ``level`` set to UNSET. The result is only for encoding.
 
     Those fields must have their default values. Which fields are written depends on nothing but the
     level, so equal values give equal bytes on nodes of all versions (``omit_defaults`` looks at
@@ -464,32 +472,32 @@ def as_of(level: int, value: _T) -> _T:
 
 
 def beyond(level: int, spec: JobSpec) -> str | None:
-    """Dotted path of the first field of a specification that is set and newer than ``level``; None: there is none."""
+    """Return the dotted path of the first field that ``spec`` sets and ``level`` does not support, or None."""
     unmet = _first_unmet(level, spec)
     return None if unmet is None else unmet.field
 
 
 def oldest_encoding(spec: JobSpec) -> JobSpec:
-    """The specification, to be encoded as by the oldest version that knows all the fields it sets.
+    """Prepare ``spec`` for encoding at the lowest level that supports all the fields it sets.
 
-    So its bytes stay the same when newer versions have more fields, and older ones read it whenever
-    they can run it.
+    Its bytes then stay the same when newer versions add fields, and older versions can decode it whenever they can run
+    it.
     """
     return as_of(max([FIRST, *(need.level for need in _needs(spec))]), spec)
 
 
 def sparing_parsing(parsing: Parsing) -> Parsing:
-    """The same for how the files of a dataset are read."""
+    """Prepare a dataset's parsing options for encoding at the lowest level that supports all the fields they set."""
     return as_of(max([FIRST, *(need.level for need in _needs_in(parsing, "parsing."))]), parsing)
 
 
 def sparing_preparation(how: _StructT) -> _StructT:
-    """The same for how a dataset is prepared."""
+    """Prepare a dataset's ``Preparation`` for encoding at the lowest level that supports all the fields it sets."""
     return as_of(max([FIRST, *(need.level for need in _needs_in(how, ""))]), how)
 
 
 def without_defaults(spec: JobSpec) -> JobSpec:
-    """The specification, to be encoded without the fields that have their defaults, which are the same in all versions.
+    """Prepare ``spec`` for encoding without the fields that have their defaults, which are the same in all versions.
 
     Nodes decode that several times as fast, and their jobs share the sections that it leaves out.
     """
@@ -499,17 +507,17 @@ def without_defaults(spec: JobSpec) -> JobSpec:
 
 
 def of_field(kind: type[Struct], name: str) -> int:
-    """The level that introduced a field, which is listed under the class that declares it."""
+    """Return the level that introduced a field of ``kind`` or of one of its base classes."""
     return max(FIELDS.get(f"{base.__name__}.{name}", FIRST) for base in kind.__mro__)
 
 
 def knows(level: int, command: type[Struct]) -> bool:
-    """Whether all nodes of a cluster at ``level`` can read such a command."""
+    """Return whether all nodes of a cluster at ``level`` can decode this type of command."""
     return COMMANDS.get(command.__name__, FIRST) <= level
 
 
 def refusal(level: int, command: Command) -> NotBuilt | None:
-    """Why a command may not enter the log of a cluster at ``level``; None: it may."""
+    """Return the error with which a cluster at ``level`` must reject ``command``, or None if the command is supported."""
     if (wanted := getattr(command, "level", FIRST)) > NEWEST:
         return NotBuilt(f"This node knows level {NEWEST}, not {wanted}; upgrade it first.")
     if level >= NEWEST:
@@ -526,7 +534,7 @@ def refusal(level: int, command: Command) -> NotBuilt | None:
         needs += _needs_in(order.preparation, "") if order.preparation else ()
         unmet = next((need for need in needs if need.level > level), None)
     if unmet is None and (webhook := getattr(command, "webhook", None)):
-        needed = max((_WEBHOOK_EVENTS.get(one, FIRST) for one in webhook.events), default=FIRST)
+        needed = max((_WEBHOOK_EVENTS.get(event, FIRST) for event in webhook.events), default=FIRST)
         unmet = _Need("events", needed, is_value=True) if needed > level else None
     if unmet is None and level < Feature.DATA_SOURCES:
         unmet = _new_source(command)
@@ -541,7 +549,7 @@ def refusal(level: int, command: Command) -> NotBuilt | None:
 
 
 def unreadable(level: int, format: str, settings: Container[str]) -> str:
-    """Why older nodes of a cluster at ``level`` could not read a dataset with such an index; empty if they can."""
+    """Return why some nodes at ``level`` could not read a dataset with this format and settings, or "" if all can."""
     if level < (VALUES["parsing.format"] | _PREPARED_FORMATS).get(format, FIRST):
         what, instead = f"of the format {format}", ""
     elif level < Feature.IMAGE_METADATA and "metadata" in settings:
@@ -571,7 +579,7 @@ def _first_unmet(level: int, spec: JobSpec) -> _Need | None:
 
 
 def _needs(spec: JobSpec) -> list[_Need]:
-    """What a specification sets, in the order of its fields."""
+    """Return the level requirements of everything that ``spec`` sets."""
     needs = list(_needs_in(spec, ""))
     if spec.script is not None and spec.resources.gpus_per_worker:
         needs.append(_Need("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
@@ -582,8 +590,8 @@ def _needs(spec: JobSpec) -> list[_Need]:
     if spec.huggingface is not None:
         needs += _needs_of_fine_tune(spec.huggingface.args)
     if spec.distributed.kind in DECOUPLED:
-        given = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
-        needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in given)
+        names = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
+        needs += (_Need(f"health.{name}", Feature.DECOUPLED_SKIPS) for name in names)
     return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
 
 
@@ -619,7 +627,7 @@ def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:
             yield from _needs_in(held, f"{path}.")
         elif isinstance(held, dict):
             options = (f"{path}.{key}" for key in held)
-            yield from (_Need(one, OPTIONS[one]) for one in options if one in OPTIONS)
+            yield from (_Need(option, OPTIONS[option]) for option in options if option in OPTIONS)
 
 
 def _of_value(path: str, value: object) -> int:
@@ -629,14 +637,16 @@ def _of_value(path: str, value: object) -> int:
 
 @functools.cache
 def _declared(kind: type[Struct]) -> tuple[tuple[str, Any, int], ...]:
-    """Name, default and level of each field. Kept, since ``msgspec.structs.fields`` evaluates all annotations each time."""
+    """Return each field's name, default and level. Cached, because ``msgspec.structs.fields`` evaluates all
+    annotations.
+    """
     fields = msgspec.structs.fields(kind)
-    return tuple((one.name, _default(one), of_field(kind, one.name)) for one in fields)
+    return tuple((field.name, _default(field), of_field(kind, field.name)) for field in fields)
 
 
 @functools.cache
 def _defaults(kind: type[JobSpec]) -> tuple[tuple[str, ...], tuple[Any, ...], JobSpec]:
-    """The names of its fields, their defaults, and an instance in which all are UNSET."""
+    """Return the field names of ``kind``, their defaults, and an instance in which all fields are UNSET."""
     names, usual = kind.__struct_fields__, kind()
     return names, astuple(usual), replace(usual, **dict.fromkeys(names, UNSET))
 
@@ -649,18 +659,18 @@ def _default(field: FieldInfo) -> Any:
 
 def _cut(value: Any, level: int) -> Any:
     if isinstance(value, tuple):
-        return tuple([_cut(one, level) for one in value])
+        return tuple([_cut(item, level) for item in value])
     if isinstance(value, dict):
-        return {key: _cut(one, level) for key, one in value.items()}
+        return {key: _cut(item, level) for key, item in value.items()}
     cutter = _cutter(type(value), level) if isinstance(value, Struct) else None
     return value if cutter is None else cutter(value)
 
 
 @functools.cache
 def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
-    """A function that strips a struct's fields that are newer than a level; None if there are none.
+    """Return a function that strips a Struct's fields that are newer than ``level``, or None if there are none.
 
-    Made once, since a snapshot is taken within a turn of the event loop, and has thousands of jobs.
+    The function is cached, because a Raft snapshot with thousands of jobs is taken within one event loop iteration.
     """
     newer, inner = _fields(kind, level)
     unset = dict.fromkeys(newer, UNSET)
@@ -685,12 +695,12 @@ def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
 
 @functools.cache
 def _fields(kind: type[Struct], level: int) -> tuple[frozenset[str], tuple[str, ...]]:
-    """The fields of a struct that are newer than a level, and those in whose values something may be."""
+    """Return the fields of a Struct that are newer than ``level``, and the other fields that may contain newer ones."""
     fields = msgspec.structs.fields(kind)
-    newer = {one.name for one in fields if of_field(kind, one.name) > level}
+    newer = {field.name for field in fields if of_field(kind, field.name) > level}
     inner = (
-        one.name
-        for one in fields
-        if one.name not in newer and any(any(_fields(at, level)) for at in structs_in(one.type))
+        field.name
+        for field in fields
+        if field.name not in newer and any(any(_fields(at, level)) for at in structs_in(field.type))
     )
     return frozenset(newer), tuple(inner)

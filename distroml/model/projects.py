@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 MAX_PROJECTS: Final = 256
 MAX_STORES: Final = 16
 MAX_VIEWS: Final = 32
-"""Saved views of one project."""
+"""The maximum number of saved views per project."""
 NAME_RULE: Final = (
     "1 to 63 lower-case letters, digits, '-' or '_', with a letter or digit at both ends"
 )
@@ -34,7 +34,7 @@ _Settings = TypeVar("_Settings", bound=Struct)
 
 
 class Quota(Struct, frozen=True, gc=False, kw_only=True):
-    """The most that all jobs of a project may use together; None: no limit."""
+    """Limits on the combined usage of a project's jobs. None means unlimited."""
 
     slots: int | None = None
     gpus: int | None = None
@@ -43,16 +43,16 @@ class Quota(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PreemptionPolicy(Struct, frozen=True, gc=False, kw_only=True):
-    """When a running job of a project is preempted for one that waits."""
+    """The rules under which a project's running jobs are preempted for waiting jobs."""
 
     by_priority: bool = False
-    """For a job of the same project that has a higher priority."""
+    """Whether to preempt for a job of the same project that has a higher priority."""
     over_share: bool = False
-    """For a job of another project, while this one has more than its fair share."""
+    """Whether to preempt for a job of another project while this project exceeds its fair share."""
     may_opt_out: bool = False
     """A job may be submitted with ``preemptible: false``."""
     min_run_s: int = 60
-    """A job is left alone for this long after it has started or resumed."""
+    """The minimum time that a job runs after starting or resuming before it can be preempted."""
 
     @property
     def enabled(self) -> bool:
@@ -71,11 +71,11 @@ class Project(Struct, frozen=True, gc=False, kw_only=True):
     stores: tuple[str, ...] = ()
     """URLs at or below which its members may keep checkpoints, besides on the nodes' own disks."""
     worker_memory_bytes: int | None = None
-    """The most memory that one of its workers may use, with all that it starts."""
+    """The memory limit of one worker, including its child processes."""
     worker_cpus: float | None = None
-    """The same for CPU time, in CPUs."""
+    """The CPU limit of one worker, including its child processes, in CPUs."""
     uid: str = ""
-    """Distinguishes it from earlier projects of its name, whose runs may be in the archive."""
+    """An id that distinguishes the project from earlier ones of the same name, whose runs may be in the archive."""
 
 
 class SavedView(Struct, frozen=True, gc=False, kw_only=True):
@@ -87,7 +87,7 @@ class SavedView(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class QuotaPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
-    """Limits to change; null lifts one."""
+    """Changes to a project's quota. Null removes a limit."""
 
     slots: _Amount | UnsetType | None = UNSET
     gpus: _Amount | UnsetType | None = UNSET
@@ -105,7 +105,7 @@ class PreemptionPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknow
 
 
 class ProjectPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
-    """Settings of a project to change. What is left out stays as it is."""
+    """Changes to a project's settings. Omitted fields stay unchanged."""
 
     description: Annotated[str, Meta(max_length=500)] | UnsetType = UNSET
     weight: Annotated[int, Meta(ge=1, le=10_000)] | UnsetType = UNSET
@@ -123,7 +123,7 @@ class NewProject(ProjectPatch, frozen=True, gc=False, kw_only=True):
 
 
 def patched(settings: _Settings, patch: Struct) -> _Settings:
-    """``settings`` with the fields that ``patch`` sets, at any depth."""
+    """Return ``settings`` with the fields that ``patch`` sets replaced, recursively."""
     changes = {
         name: patched(getattr(settings, name), value) if isinstance(value, Struct) else value
         for name, value in asdict(patch).items()

@@ -1,8 +1,8 @@
-"""All that agents report: level-triggered facts about a node and its workers.
+"""The level-triggered reports that agents send about their node and its workers.
 
-A ``NodeReport`` is the *complete* list of what one agent knows, sent to its peers at every heartbeat and at
-once after a change. A lost or repeated report therefore does no harm, and a new leader has all facts as soon as
-each agent has spoken once. Nothing here enters the log.
+A ``NodeReport`` holds the *complete* state of one agent. It is sent to the peers with every heartbeat and immediately
+after a change. A lost or repeated report therefore does no harm, and a new leader is up to date once each agent has
+reported. Reports never enter the log.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from distroml.model.nodes.loose_files import DiskSearch
 MISCONFIGURED_EXIT = 78
 """``EX_CONFIG`` of sysexits.h: with it a script signals that it would only fail again."""
 GIVEN_UP = "recovery in place is given up, and all ranks restart: "
-"""Begins the error of a script that ends for that, and is followed by the reason."""
+"""The prefix of the error with which a script exits when in-place recovery is abandoned. The reason follows it."""
 HOST_LEAVES = "its distroml-run has received a signal"
 """The error of a script whose host is about to leave the run."""
 STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one after a restart"
@@ -32,7 +32,7 @@ STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one
 
 
 class WorkerPhase(StrEnum):
-    """What a worker process is doing, in the usual order."""
+    """The lifecycle phase of a worker process. The phases are listed in their usual order."""
 
     SPAWNING = "SPAWNING"
     SPARE = "SPARE"
@@ -41,7 +41,7 @@ class WorkerPhase(StrEnum):
     RESTORING = "RESTORING"
     TRAINING = "TRAINING"
     PARKED = "PARKED"
-    """It left a generation that is over, and holds its state, if it has one, for the next one."""
+    """The worker has left a finished generation and holds its state, if any, for the next one."""
     FINISHING = "FINISHING"
     FINISHED = "FINISHED"
     FAILED = "FAILED"
@@ -49,14 +49,14 @@ class WorkerPhase(StrEnum):
 
 
 class DataCursor(Struct, frozen=True, gc=False):
-    """Where in the data a step boundary lies: ``batch`` is the next one of ``epoch`` to be consumed."""
+    """The position in the data at a step boundary: ``batch`` is the next batch of ``epoch`` to consume."""
 
     epoch: int
     batch: int
 
 
 class ShardFact(Struct, frozen=True, gc=False, kw_only=True):
-    """One rank's share of a checkpoint is durable in the store."""
+    """A report that one rank's shard of a checkpoint is durable in the store."""
 
     step: int
     cursor: DataCursor
@@ -70,9 +70,9 @@ class ShardFact(Struct, frozen=True, gc=False, kw_only=True):
     save_request: int = 0
     """The newest request for a checkpoint that the ranks had agreed on by then."""
     finite: bool | None = None
-    """This share's part in ``Checkpoint.finite``."""
+    """Whether this shard's values are finite; see ``Checkpoint.finite``."""
     audited: bool = False
-    """As in ``Checkpoint``."""
+    """Whether the rank was auditing steps; see ``Checkpoint.audited``."""
 
 
 class WorkerFailure(Struct, frozen=True, gc=False, kw_only=True):
@@ -83,9 +83,9 @@ class WorkerFailure(Struct, frozen=True, gc=False, kw_only=True):
     traceback: str
     at: float
     collateral: bool = False
-    """True where it is the echo of another rank's end (a broken collective)."""
+    """Whether the error only resulted from another rank's failure, as a broken collective does."""
     checkpoint_step: int | None = None
-    """For the kinds of ``CHECKPOINT_ERRORS``: which one."""
+    """The step of the affected checkpoint, for the failure types in ``CHECKPOINT_ERRORS``."""
 
 
 CHECKPOINT_ERRORS: dict[FailureKind, type[StoreError]] = {
@@ -102,50 +102,51 @@ def kind_of(error: BaseException) -> FailureKind:
 
 
 class Marks(Struct, frozen=True, gc=False, kw_only=True):
-    """When (Unix seconds) a worker passed the stages of a recovery, in the generation that it reports."""
+    """The Unix times at which a worker passed each stage of recovery in its current generation."""
 
     left_at: float | None = None
-    """Out of the collectives of the generation before; None for a new process."""
+    """When the worker left the previous generation's collectives, or None for a new process."""
     met_at: float | None = None
-    """Connected with all ranks."""
+    """When the worker was connected to all ranks."""
     restored_at: float | None = None
-    """Its state is that of the resume step."""
+    """When the worker had restored the state of the resume step."""
     stepped_at: float | None = None
-    """Completed the first step."""
+    """When the worker completed its first step."""
     resume_step: int | None = None
-    """Steps that were done when it began to train; known once restored."""
+    """The step from which the worker resumed, known once the state is restored."""
     source: str = ""
     """Where the state came from: ``rank 2``, ``checkpoint of step 40`` or ``scratch``."""
     holds_state: bool = False
-    """Its script recovers in place, and has the state that a newcomer needs."""
+    """Whether the worker's script recovers in place and has the state that a newcomer needs."""
     has_survived: bool = False
-    """That script has stayed from the generation before."""
+    """Whether the script's process survived from the previous generation."""
 
 
 class StepTiming(Struct, frozen=True, gc=False, kw_only=True):
-    """Where a rank's time goes, in seconds per step: moving means over its last steps."""
+    """A breakdown of a rank's step time in seconds, as moving averages over its recent steps."""
 
     step_s: float
     data_s: float
-    """Getting samples."""
+    """Time spent loading samples."""
     compute_s: float
-    """Forward, backward, optimizer."""
+    """Time spent in the forward pass, backward pass and optimizer."""
     communication_s: float
-    """In collectives, excluding the wait for late ranks."""
+    """Time spent in collectives, excluding the wait for late ranks."""
     idle_s: float
-    """Waiting for slower ranks, checkpoints' copies and evaluation aside."""
+    """Time spent waiting for slower ranks, excluding checkpoint copies and evaluation."""
     slowest_s: float = 0.0
-    """The longest of its last steps; what a hang is measured by."""
+    """The duration of the slowest recent step, on which hang detection is based."""
     bytes_sent: int | None = None
-    """To other ranks in a step, copies for recovery included: the mean of this generation. None: not counted."""
+    """Mean bytes sent to other ranks per step in this generation, including copies for recovery. None if not counted.
+    """
     bytes_uncompressed: int | None = None
-    """What that would be without compression."""
+    """The value that ``bytes_sent`` would have without compression."""
     data_wait_s: float | None = None
     """The part of ``data_s`` in which it waited for chunks of registered datasets. None: it reads none."""
 
 
 class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
-    """A worker trained to its last step or stopped at a step boundary as asked."""
+    """The final report of a worker that reached its last step, or stopped on request at a step boundary."""
 
     step: int
     epoch: int
@@ -159,24 +160,24 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     checkpoint_step: int | None
     """The final checkpoint that it contributed to, None where checkpoints are off."""
     alone: bool = False
-    """Its script is known not to have met the other ranks."""
+    """Whether the worker's script is known never to have connected to the other ranks."""
     platforms: tuple[PlatformUse, ...] = ()
     not_finite_step: int | None = None
-    """As in ``Result``, like the platforms."""
+    """The first step whose loss was NaN or infinite."""
     skipped_steps: tuple[tuple[int, int], ...] = ()
 
 
 class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
-    """How a script ended before it had done its work. Its worker lives on, and can start it again."""
+    """The report of a script that exited prematurely. Its worker stays alive and can restart it."""
 
     exit_code: int
-    """As in ``subprocess``: negative for a signal."""
+    """The exit code, negative for a signal as in ``subprocess``."""
     at: float
     error: str = ""
     """Last line of its traceback; empty where it left none."""
     traceback: str = ""
     last_line: str = ""
-    """What it printed last, if it chose its exit code."""
+    """The script's last line of output, if it exited with a code of its own."""
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):
@@ -184,49 +185,51 @@ class Standby(Struct, frozen=True, gc=False, kw_only=True):
 
     pid: int
     ready: bool
-    """False while it still imports."""
+    """Whether the process has finished its imports."""
     memory_bytes: int = 0
-    """Its private memory."""
+    """The private memory of the process."""
 
 
 class Former(Struct, frozen=True, gc=False, kw_only=True):
-    """What a rank saved in the generation that it left by a planned change; its shards may become durable later."""
+    """The checkpoint shards of a rank from the generation that it left by a planned change. They may become durable
+    later.
+    """
 
     generation: int
     rank: int
-    """Its rank there."""
+    """The worker's rank in that generation."""
     shards: tuple[ShardFact, ...] = ()
     abandoned: tuple[tuple[int, str], ...] = ()
 
 
 class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
-    """Everything an agent knows of one worker process."""
+    """An agent's complete report on one worker process."""
 
     job_id: str
     run_id: str
     generation: int
-    """The one that it joined last; 0 for a spare."""
+    """The generation that the worker joined last, or 0 for a spare."""
     rank: int
     phase: WorkerPhase
     worker: int = 0
-    """Names the process on its node."""
+    """The id of the process within its node."""
     pid: int | None = None
     step: int = 0
     """Steps completed, those of earlier generations included."""
     epoch: int = 0
     total_steps: int | None = None
     rendezvous: dict[str, bytes] = {}
-    """Keys it published for its process group; carried until it trains."""
+    """The keys that the worker published for its process group. They are reported until it trains."""
     shards: tuple[ShardFact, ...] = ()
     abandoned: tuple[tuple[int, str], ...] = ()
     """Checkpoint steps that it could not write, with the reason."""
     copying: tuple[int, ...] = ()
-    """Checkpoint steps of which its shard is durable on its node, and not yet on as many others as it should be."""
+    """The checkpoint steps whose shard is durable on this node but not yet fully replicated."""
     former: Former | None = None
     failure: WorkerFailure | None = None
     outcome: WorkerOutcome | None = None
     exit_code: int | None = None
-    """As in ``subprocess``: negative for a signal."""
+    """The exit code, negative for a signal as in ``subprocess``."""
     last_lines: tuple[str, ...] = ()
     started_at: float = 0.0
     marks: Marks = Marks()
@@ -234,15 +237,15 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     parked_at: float | None = None
     parked_reason: str = ""
     bereft: bool = False
-    """It parked since no rank had the state that the generation was to resume from."""
+    """Whether the worker parked because no rank had the state from which the generation should resume."""
     has_state: bool = False
-    """Whether it reported, when it parked, that it holds a state of the run."""
+    """Whether the worker reported holding a state of the run when it parked."""
     step_at: float = 0.0
-    """When its last step was heard of (Unix seconds of its agent), or it began to train."""
+    """When the agent received the worker's last step, or when training started, in the agent's Unix seconds."""
     waiting_s: float = 0.0
-    """For how long it has been in its present collective, as it last reported."""
+    """How long the worker had been in its current collective at its last report."""
     evaluating: bool = False
-    """It evaluates or sends state between two steps, which may take far longer than a step."""
+    """Whether the worker is evaluating or sending state between steps, which may take far longer than a step."""
     silent_s: float = 0.0
     """How long its control thread has been silent."""
     stopped_s: float = 0.0
@@ -251,28 +254,28 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     program_pid: int | None = None
     """Process id of the script that the worker runs."""
     signs_of_life: int = 0
-    """Grows while that script uses CPU time or prints something, and while an adapter's state is being transferred."""
+    """A counter that grows while the script uses CPU time or prints output, or while an adapter's state is transferred.
+    """
     program_end: ProgramEnd | None = None
     """How that script failed in the present generation."""
     standby: Standby | None = None
     gpu: str = ""
     """UUID of the GPU that it was given, or else has claimed."""
     data_waiting_s: float = 0.0
-    """For how long it, or a process of its own, has been waiting for a registered dataset."""
+    """How long the worker or one of its child processes has been waiting for a registered dataset."""
     data_problem: str = ""
-    """Why the store of that is unavailable; empty if it is only slow."""
+    """Why that dataset's store is unavailable, or empty if it is only slow."""
     not_finite_step: int | None = None
     """The first step of its run whose loss was NaN or infinite."""
     anomalies: tuple[Anomaly, ...] = ()
-    """Those that it has found, in any generation, until its node knows that the log has them."""
+    """The anomalies that the worker found in any generation. They are reported until its node sees them in the log."""
     script: ScriptFact | None = None
-    """None for an adapter, until the script has started, and from an older node."""
+    """How the script would recover. None for an adapter, before the script starts, and from an older node."""
     state_risk: Risk | None = None
-    """Names the variables of an adapter that a failure would lose."""
+    """A warning that names the adapter's variables that a failure would lose."""
 
     def former_of(self, generation: int | None) -> Former | None:
-        """The record of what it saved in ``generation``, to keep after it leaves that by a planned
-        change."""
+        """Return the record of the shards that this worker saved in ``generation``, or None if there is none."""
         if self.generation != generation:
             known = self.former
             return known if known is not None and known.generation == generation else None
@@ -285,17 +288,16 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def first_not_finite(ranks: Iterable[WorkerFact | WorkerOutcome]) -> int | None:
-    """The first step whose loss was not finite, as far as one of them knows."""
-    return min((one.not_finite_step for one in ranks if one.not_finite_step), default=None)
+    """Return the earliest step for which any of ``ranks`` reports a non-finite loss, or None."""
+    return min((rank.not_finite_step for rank in ranks if rank.not_finite_step), default=None)
 
 
 ALL_NODES = "*"
-"""In place of names that would be too many."""
+"""The wildcard that replaces a list of node names that would be too long."""
 
 
 class Reach(Struct, frozen=True, gc=False, kw_only=True):
-    """Whether a node's ranks could connect with those of others, as probed in advance by the
-    agents.
+    """The results of the agents' advance probes of whether a node's ranks can connect to those of other nodes.
 
     The defaults describe a node that does not probe: it has no slots, no peers, or an older
     version.
@@ -306,11 +308,11 @@ class Reach(Struct, frozen=True, gc=False, kw_only=True):
     word: str = ""
     """The token that probes must present; it proves to both ends whom they have reached."""
     host: str = ""
-    """Where its ranks listen for others; empty: as its settings say."""
+    """The address on which the node's ranks listen, or empty for the configured one."""
     settled: bool = True
-    """False until it has probed its linked peers; it gets no ranks until then."""
+    """Whether the node has probed its linked peers. It gets no ranks until then."""
     apart: tuple[str, ...] = ()
-    """Nodes with whose ranks its own cannot be connected; ``ALL_NODES``: with nobody's."""
+    """The nodes whose ranks cannot connect to this node's ranks, or ``ALL_NODES``."""
 
 
 class DiskFact(Struct, frozen=True, gc=False, kw_only=True):
@@ -328,27 +330,27 @@ class DiskFact(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class CredentialFact(Struct, frozen=True, gc=False, kw_only=True):
-    """A certificate or key as a node uses it, whatever its files hold by now."""
+    """The status of a certificate or key that a node has loaded, which may differ from its current files."""
 
     use: str
     """``api``, ``links``, ``links_ca`` or ``cluster_key``."""
     expires_at: float | None = None
     shown: str = ""
-    """Of the links' CA and the cluster key: the id of the one that peers have to accept."""
+    """For the links' CA and the cluster key, the id that this node presents and that peers must accept."""
     accepted: tuple[str, ...] = ()
     """The ids that this node accepts of its peers."""
     refused: str = ""
-    """Why what the files hold is not used; empty if it is."""
+    """Why the current files were rejected, or empty if they are in use."""
 
 
 class TooFar(Struct, frozen=True, gc=False, kw_only=True):
-    """The voter that is farthest from a node, if the node's settings do not allow for that."""
+    """A warning that the round trip to a node's farthest voter exceeds what the node's timeouts allow."""
 
     voter: str
     round_trip_ms: int
     allowed_ms: int
     flags: str
-    """With which it would fit; empty if there are none."""
+    """The node flags that would accommodate this round trip, or empty if none would."""
 
     @property
     def problem(self) -> str:
@@ -361,23 +363,25 @@ class TooFar(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Condition(Struct, frozen=True, gc=False, kw_only=True):
-    """What a node has found out about itself, for metrics and ``distroml doctor``."""
+    """A node's self-diagnosis, for metrics and ``distroml doctor``."""
 
     disks: tuple[DiskFact, ...] = ()
     credentials: tuple[CredentialFact, ...] = ()
     clock_set_s: float = 0.0
-    """How far its host's clock is ahead of the one in ``NodeReport.at``, which is never set."""
+    """How far the host's clock is ahead of the clock behind ``NodeReport.at``, which is never adjusted."""
     unlinked: tuple[str, ...] = ()
     """Peers with which it has no link."""
     too_far: TooFar | None = None
     awaits: str = ""
-    """What must happen before its vote counts; empty if it does, and on a learner."""
+    """The condition that must be met before the node's vote counts. Empty if it already counts, and on a learner."""
     snapshot_error: str = ""
     copies_missing: int = 0
     files_lost: int = 0
-    """Both of checkpoints, code and the files of scripts; only the leader counts them."""
+    """Counts of missing replicas and lost files among checkpoints, code and scripts' files. Only the leader counts
+    them.
+    """
     search: DiskSearch | None = None
-    """None from an older node, which does not look for loose files."""
+    """The last search for loose files, or None from an older node, which does not search."""
 
 
 class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
@@ -392,9 +396,9 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     applied_index: int = 0
     draining: bool = False
     notice_s: float | None = None
-    """Seconds until its ranks must be gone, since its host goes; None without such a notice."""
+    """Seconds until the ranks must have left because the host is being terminated, or None without such a notice."""
     ready: bool = True
-    """False while the warm forkserver is not up."""
+    """Whether the node's warm forkserver is up."""
     unfit: str = ""
     """Why no worker can be started there, such as a package that is missing; empty if no problem is
     known."""
@@ -419,28 +423,27 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     level: int = levels.FIRST
     """The newest level that the program knows."""
     state_digest: tuple[int, str] = (0, "")
-    """Log index and digest of its replicated state after an entry of the log that all nodes choose
-    alike (``consensus.divergence``)."""
+    """A log index that all nodes choose identically, and this node's state digest there (``consensus.divergence``)."""
     reach: Reach = Reach()
     data_cache_bytes: int = 0
     """The budget of its cache of datasets; 0 from an older node."""
     broken: str = ""
     """Why it must be left out of new generations, such as a full disk. Ranks that train there continue."""
     condition: Condition | None = None
-    """None from an older node."""
+    """The node's self-diagnosis, or None from an older node."""
     inventory: Inventory = Inventory()
     gpus: GpuReadings | None = None
-    """None from a node without ``nvidia-smi``, and from an older one."""
+    """The latest GPU readings, or None from a node without ``nvidia-smi`` or an older node."""
 
     @property
     def fullest_disk(self) -> DiskFact | None:
-        """The one with the smallest share free, of those whose size is known."""
-        disks = (one for one in self.condition.disks if one.size_bytes) if self.condition else ()
-        return min(disks, key=lambda one: one.free_bytes / one.size_bytes, default=None)
+        """The disk with the smallest free fraction, among those whose size is known."""
+        disks = (disk for disk in self.condition.disks if disk.size_bytes) if self.condition else ()
+        return min(disks, key=lambda disk: disk.free_bytes / disk.size_bytes, default=None)
 
 
 def is_echo(error: str) -> bool:
-    """Whether a rank reports such an error when a peer has ended."""
+    """Return whether ``error`` is a connection error of the type that a peer's exit causes."""
     pattern = (
         r"connection (was )?(closed|reset|refused|aborted)|closed by peer|broken pipe|socket closed"
     )

@@ -1,6 +1,7 @@
-"""A directory as data: its files by their contents. Shipped code is a tree, and so is what a script has written.
+"""Content-addressed directory trees, used for uploaded code and for the files that scripts write.
 
-The contents of a file are a **blob**, named by their BLAKE3. An encoded tree is a blob too, and that name is the tree's. Pure.
+The contents of a file are a **blob**, named by their BLAKE3 hash. An encoded tree is a blob too, whose name identifies
+the tree.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ MAX_TREE_BYTES = 32 * 1024**2
 MAX_CODE_BYTES = 512 * 1024**2
 """Limit on the total size of shipped code."""
 MAX_PATH_BYTES = 3072
-"""Linux takes 4096, of which the directory that a tree is unpacked in needs some."""
+"""The maximum length of a path. Linux allows 4096 bytes, including the directory into which the tree is unpacked."""
 MAX_PART_BYTES = 255
 SET_ASIDE = ".set-aside"
-"""Among a job's files, the directory of those that restarts have taken back."""
+"""The directory, among a job's files, that holds the files displaced by restarts."""
 NAME_PATTERN = r"^[0-9a-f]{64}\Z"
 
 _NAME = re.compile(NAME_PATTERN)
@@ -36,10 +37,12 @@ _SHOWN_CHARACTERS = 200
 class Entry(
     Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, kw_only=True
 ):
-    """One file, link or directory. A directory that has files needs no entry, but for its time."""
+    """One file, symlink or directory of a tree. A nonempty directory needs an entry only to record its modification
+    time.
+    """
 
     path: str
-    """Relative, with ``/`` between its parts."""
+    """The relative path, separated by ``/``."""
     blob: str = ""
     """Name of a file's contents; empty for links and directories."""
     size_bytes: int = 0
@@ -47,7 +50,7 @@ class Entry(
     link: str = ""
     """Where a symbolic link points."""
     modified_ns: int = 0
-    """Kept for a script's files, since scripts pick the newest file by it; 0 in code."""
+    """The modification time, recorded because scripts use it to pick their newest file. It is 0 in uploaded code."""
 
     @property
     def is_directory(self) -> bool:
@@ -55,7 +58,7 @@ class Entry(
 
 
 class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """Entries in the order of their paths."""
+    """A content-addressed listing of a directory, with entries sorted by path."""
 
     format: int = FORMAT
     entries: tuple[Entry, ...] = ()
@@ -66,20 +69,20 @@ class Tree(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=Tr
 
     @property
     def blobs(self) -> dict[str, int]:
-        """Sizes of its blobs by their names; files with equal contents have one."""
+        """The size of each distinct blob, by name. Files with identical contents share a blob."""
         return {entry.blob: entry.size_bytes for entry in self.entries if entry.blob}
 
     def without(self, paths: Collection[str]) -> Tree:
         """Return the tree less the entries at these paths."""
-        kept = (entry for entry in self.entries if entry.path not in paths)
-        return Tree(entries=tuple(kept)) if paths else self
+        remaining = (entry for entry in self.entries if entry.path not in paths)
+        return Tree(entries=tuple(remaining)) if paths else self
 
 
 _decoder = msgspec.json.Decoder(Tree)
 
 
 def tree_of(entries: Iterable[Entry]) -> Tree:
-    """Equal entries give an equal tree, in whatever order they were found."""
+    """Build a tree from entries in any order. Equal sets of entries give equal trees."""
     return Tree(entries=tuple(sorted(entries, key=lambda entry: entry.path)))
 
 
@@ -88,7 +91,7 @@ def encode(tree: Tree) -> bytes:
 
 
 def decode(data: bytes) -> Tree:
-    """The tree in these bytes, checked as by ``check``."""
+    """Deserialize a tree and validate it with ``check``."""
     try:
         tree = _decoder.decode(data)
     except UNDECODABLE as error:
@@ -97,7 +100,7 @@ def decode(data: bytes) -> Tree:
 
 
 def name_of(data: bytes) -> str:
-    """The name of a blob with these contents."""
+    """Return the name of the blob with these contents, its BLAKE3 hash."""
     return blake3(data).hexdigest()
 
 
@@ -106,23 +109,23 @@ def is_name(text: str) -> bool:
 
 
 def is_within(path: str, directory: str) -> bool:
-    """Whether a path of a tree is this one, or below it."""
+    """Return whether ``path`` equals ``directory`` or lies below it."""
     return f"{path}/".startswith(f"{directory}/")
 
 
 def parents_of(path: str) -> Iterator[str]:
-    """The directories that a path is in, the innermost first."""
+    """Yield the parent directories of ``path``, innermost first."""
     while path := path.rpartition("/")[0]:
         yield path
 
 
 def blob_header(name: str, size_bytes: int) -> bytes:
-    """What comes before the contents of each blob in an upload."""
+    """Return the header that precedes a blob's contents in an upload."""
     return f"{name} {size_bytes}\n".encode()
 
 
 def check(tree: Tree) -> Tree:
-    """``tree``, if it can be unpacked in an empty directory without writing anything outside of it.
+    """Check that ``tree`` can be unpacked into an empty directory without writing outside it, and return it.
 
     Raises:
         InvalidTree: names the first entry that is wrong.
@@ -151,7 +154,7 @@ def check(tree: Tree) -> Tree:
 
 
 def check_code(tree: Tree) -> Tree:
-    """``tree``, if it is also within the limit for code, and the same on every node.
+    """Check that ``tree`` is within the size limit for code and has no symlink to the outside, and return it.
 
     Raises:
         InvalidTree: it is too large, or a link leads out of it.
@@ -169,13 +172,13 @@ def check_code(tree: Tree) -> Tree:
 
 
 def leads_outside(link: Entry) -> bool:
-    """Whether a link, by its text, points to something that is not in its tree's directory."""
+    """Return whether a symlink's target lies outside its tree, judging only by the target's text."""
     target = posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.link))
     return target.partition("/")[0] in ("", "..")
 
 
 def path_problem(path: str) -> str:
-    """Why no entry can have this path, as the rest of a sentence that begins with it; "" if one can."""
+    """Return why ``path`` is not a valid entry path, as a phrase to follow the path in a message, or "" if it is valid."""
     try:
         encoded = path.encode()
     except UnicodeEncodeError:

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct
 
 ANSWER_TIMEOUT_S: Final = 10.0
-"""How long a receiver has for one notification."""
+"""The timeout for a receiver's response to one notification."""
 LEASE_S: Final = ANSWER_TIMEOUT_S + 10.0
 """After this time an attempt without a result is taken to have died with its node."""
 RETRY_AFTER_S: Final = (1, 5, 30, 120, 600, 1800, 3600, 7200, 14_400, 28_800, 28_800)
@@ -23,7 +23,7 @@ OLD_SECRET_S: Final = 86_400.0
 
 
 class Occasion(StrEnum):
-    """What can happen to a job that is worth a notification."""
+    """A type of job event that can trigger a webhook notification."""
 
     COMPLETED = "job.completed"
     FAILED = "job.failed"
@@ -32,8 +32,11 @@ class Occasion(StrEnum):
     ANOMALY = "job.anomaly"
 
 
-USUAL_OCCASIONS: Final = tuple(one for one in Occasion if one is not Occasion.ANOMALY)
-"""What a receiver gets that has not chosen. It may be older than the others, and not expect them."""
+USUAL_OCCASIONS: Final = tuple(
+    occasion for occasion in Occasion if occasion is not Occasion.ANOMALY
+)
+"""The default events of a webhook. Event types added later are excluded, since existing receivers may not expect them.
+"""
 TEST_EVENT: Final = "webhook.test"
 
 
@@ -43,11 +46,11 @@ class Webhook(Struct, frozen=True, gc=False, kw_only=True):
     url: str
     events: tuple[Occasion, ...] = USUAL_OCCASIONS
     job_id: str | None = None
-    """None: all jobs of its project."""
+    """The job to report on, or None for all jobs of the project."""
 
 
 class JobNews(Struct, frozen=True, gc=False, kw_only=True):
-    """A job as it was when something happened to it. The job may be gone before this is delivered."""
+    """A summary of a job at the time of an event. The job may be removed before the notification is delivered."""
 
     job_id: str
     run_id: str
@@ -62,7 +65,7 @@ class JobNews(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class DeliveryStatus(StrEnum):
-    """How far a notification has come."""
+    """The delivery status of a notification."""
 
     PENDING = "PENDING"
     DELIVERED = "DELIVERED"
@@ -74,7 +77,7 @@ class Delivery(Struct, frozen=True, gc=False, kw_only=True):
 
     delivery_id: str
     webhook_id: str | None
-    """None: the job's specification names the receiver."""
+    """The registered webhook, or None if the job's specification names the receiver."""
     url: str
     event: str
     job: JobNews | None
@@ -84,7 +87,7 @@ class Delivery(Struct, frozen=True, gc=False, kw_only=True):
     status: DeliveryStatus = DeliveryStatus.PENDING
     attempts: int = 0
     result: str = ""
-    """What came of the last attempt."""
+    """The result of the last attempt."""
 
 
 class Outbox(Struct, frozen=True, gc=False, kw_only=True):
@@ -92,15 +95,17 @@ class Outbox(Struct, frozen=True, gc=False, kw_only=True):
 
     webhooks: dict[str, Webhook] = {}
     pending: dict[str, Delivery] = {}
-    """By id, the oldest first."""
+    """The undelivered notifications by id, oldest first."""
     ended: tuple[Delivery, ...] = ()
-    """The last ones that were delivered or given up."""
+    """The most recent notifications that were delivered or have failed for good."""
     secret: str = ""
     old_secret: str = ""
     rotated_at: float = 0.0
 
     def secrets_at(self, now: float) -> tuple[str, ...]:
-        """What signs a notification that is sent ``now``."""
+        """Return the secrets that sign a notification sent at ``now``: the current one, plus the old one after a
+        rotation.
+        """
         overlaps = self.old_secret and now < self.rotated_at + OLD_SECRET_S
         return (self.secret, self.old_secret) if overlaps else (self.secret,)
 
@@ -114,10 +119,10 @@ class Notifications(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def pending_count(self) -> int:
-        return sum(len(one.pending) for one in self.outboxes.values())
+        return sum(len(outbox.pending) for outbox in self.outboxes.values())
 
     def of(self, project: str) -> Outbox:
-        """The outbox of a project; an empty one if it never used any."""
+        """Return a project's outbox, which is empty if the project has never used webhooks."""
         return self.outboxes.get(project, _EMPTY)
 
 
@@ -125,10 +130,10 @@ _EMPTY: Final = Outbox()
 
 
 def webhook_id_at(index: int) -> str:
-    """The id of the webhook that a log entry adds. A repeated request gets the same index, and so the same id."""
+    """Return the id of the webhook that log entry ``index`` adds. A repeated request gets the same index and id."""
     return f"hook-{index}"
 
 
 def ping_id_at(index: int) -> str:
-    """The same for a test notification."""
+    """Return the id of the test notification that log entry ``index`` creates."""
     return f"test-{index}"

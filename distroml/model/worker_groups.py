@@ -1,4 +1,4 @@
-"""Groups of workers that others start (Slurm, Kubernetes, torchrun), as the replicated state has them.
+"""Replicated records of worker groups that an external launcher (Slurm, Kubernetes, torchrun) starts.
 
 A *session* is one registration of one process. A *generation* is a set of sessions that work together. Its barriers
 and agreements are numbered *rounds*, which all ranks go through in the same order. No rank can be more than one round
@@ -18,19 +18,19 @@ NAME_PATTERN: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\Z"
 NAME_RULE: Final = "1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 MAX_WORLD_SIZE: Final = 1024
 MAX_GROUPS: Final = 256
-"""In one project."""
+"""The maximum number of groups per project."""
 MAX_RANKS: Final = 8192
-"""In all groups of one project."""
+"""The maximum total number of ranks in a project's groups."""
 MAX_VALUE_BYTES: Final = 8 * 1024
 MAX_ROUND_BYTES: Final = 128 * 1024
-"""Of the values that are gathered in one round; each rank has an equal part."""
+"""The maximum total size of the values gathered in one round, divided equally among the ranks."""
 MAX_STEP: Final = 10**12 - 1
 HEARTBEAT_TIMEOUT_S: Final = 30.0
 KEEP_IDLE_S: Final = 24 * 3600.0
 KEEP_IDLE_WITH_CHECKPOINT_S: Final = 90 * 24 * 3600.0
 
 Rule = Literal["first", "gather", "min", "max"]
-"""How an agreement makes one value of those that the ranks propose."""
+"""The rule by which an agreement combines the ranks' proposed values."""
 
 
 class WorkerStatus(StrEnum):
@@ -52,7 +52,7 @@ class ExternalWorker(Struct, frozen=True, gc=False, kw_only=True):
     registered_by: str = ""
     status: WorkerStatus = WorkerStatus.ALIVE
     replaced: str = ""
-    """The session before it, whose registration may still be on its way a second time."""
+    """The previous session of this rank, whose registration may still arrive again as a retry."""
 
 
 class Round(Struct, frozen=True, gc=False, kw_only=True):
@@ -60,15 +60,15 @@ class Round(Struct, frozen=True, gc=False, kw_only=True):
 
     name: str
     rule: Rule | None
-    """None: a barrier."""
+    """The rule of an agreement, or None for a barrier."""
     values: dict[int, str] = {}
-    """JSON by rank, in the order of arrival; empty texts where the value does not count."""
+    """Each rank's JSON value, in order of arrival. Values that do not affect the result are empty strings."""
     result: str = "null"
-    """JSON, once all have arrived."""
+    """The result as JSON, once all ranks have arrived."""
 
 
 class RankFile(Struct, frozen=True, gc=False, kw_only=True):
-    """What one rank has made durable. Nodes never open it."""
+    """A checkpoint file that one rank has written durably. Nodes never open it."""
 
     path: str
     sha256: str
@@ -76,14 +76,14 @@ class RankFile(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class GroupCheckpoint(Struct, frozen=True, gc=False, kw_only=True):
-    """The files of one step, by rank."""
+    """A checkpoint of a worker group: the files of one step, by rank."""
 
     step: int
     files: dict[int, RankFile] = {}
 
 
 class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
-    """The workers that train one thing together, through all their restarts."""
+    """The externally launched workers of one training run, across all their restarts."""
 
     project: str
     name: str
@@ -97,36 +97,36 @@ class WorkerGroup(Struct, frozen=True, gc=False, kw_only=True):
     lost: tuple[int, ...] = ()
     """Ranks of this generation that are dead or have left."""
     progressed: bool = False
-    """This generation has completed a round or a checkpoint, so a newcomer could not catch up with it."""
+    """Whether this generation has completed a round or checkpoint, so that a newcomer could not catch up."""
     rounds: int = 0
-    """Completed in this generation; also the number of the next."""
+    """The number of rounds completed in this generation, which is also the next round's number."""
     open_round: Round | None = None
     last_round: Round | None = None
     saving: GroupCheckpoint | None = None
     checkpoint: GroupCheckpoint | None = None
-    """The newest that all ranks have reported."""
+    """The newest checkpoint that all ranks have reported."""
     previous_checkpoint: GroupCheckpoint | None = None
-    """The one before it, to go back to if a file of the newest is damaged."""
+    """The checkpoint to fall back to if a file of the newest one is damaged."""
     revision: int = 0
-    """Grows with each change that waiting workers have to hear of; a single arrival is none."""
+    """A counter of the changes that waiting workers must be notified of. A single arrival at a round does not count."""
     changed_at: float = 0.0
 
     @property
     def idle(self) -> bool:
-        """Whether no worker lives."""
-        return all(one.status is not WorkerStatus.ALIVE for one in self.workers.values())
+        """Whether no worker is alive."""
+        return all(worker.status is not WorkerStatus.ALIVE for worker in self.workers.values())
 
     def missing(self, arrived: Container[int]) -> list[int]:
-        """The ranks that are waited for: those that have not registered, or else those that have not arrived."""
+        """Return the ranks that the group waits for: the unregistered ones, or else those not in ``arrived``."""
         return list(self.vacant or (rank for rank in range(self.world_size) if rank not in arrived))
 
 
 WorkerGroups = dict[str, dict[str, WorkerGroup]]
-"""By project and name."""
+"""The worker groups by project and name."""
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
-    """Ascending ranks for people, such as ``rank 3`` or ``ranks 1, 4-7``."""
+    """Format ascending ranks for a message, as in ``rank 3`` or ``ranks 1, 4-7``."""
     runs = [
         [rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda at: at[1] - at[0])
     ]

@@ -1,1 +1,3 @@
-"""What runs in users' own processes and talks to a cluster: submitting jobs, datasets, and external workers. It needs no torch."""
+"""The Python API that runs in users' own processes: job submission, datasets and external workers. It does not need
+torch.
+"""

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 REMEMBERED_DATASETS = 16
 _opened: deque[tuple[str, labels.Classes]] = deque(maxlen=REMEMBERED_DATASETS)
-"""Those with classes that this process has opened last."""
+"""The names and classes of the labeled datasets that this process opened most recently."""
 
 
 def dataset(
@@ -50,18 +50,21 @@ def dataset(
     pin: bool = True,
     **parsing: Any,
 ) -> Dataset:
-    """Open a dataset. Within a job its node provides it; elsewhere this process reads the files itself.
+    """Open a registered dataset, a mix of datasets, or the files at a path or URL.
+
+    Within a job, the job's node serves registered datasets. Elsewhere, this process reads the files itself.
 
     Args:
-        reference: ``wiki@3``; ``wiki`` for the newest version, in a job the newest at its submission, which then cannot be removed; a mix such as
-            ``{"wiki@3": 0.7, "code@1": 0.3}``; or a path or URL, whose files are indexed now, without a cluster. By
-            default the ``dataset`` of the job.
-        transform: ``f(sample)`` or ``f(sample, seed, epoch, id)``.
-        seed: of the order of ``batches``, and for the transform.
-        url: nodes of the cluster to ask; default: the job's own node, else as for the command line.
-        project: default: the job's, else ``DISTROML_PROJECT``.
-        classes: by field, the names by which labels are numbered, such as ``train.classes``; False: as they are stored.
-        pin: for a path or URL in a job, whether a restart reads the files that the job found there before.
+        reference: a version such as ``wiki@3``, a name such as ``wiki``, a mix such as ``{"wiki@3": 0.7, "code@1":
+            0.3}``, or a path or URL. A name means the newest version; in a job, the newest at submission, which then
+            cannot be removed. A path or URL is indexed now and needs no cluster. Defaults to the job's ``dataset``.
+        transform: a function applied to each sample, either ``f(sample)`` or ``f(sample, seed, epoch, id)``.
+        seed: the seed for the sample order of ``batches`` and for the transform.
+        url: the cluster's nodes. Defaults to the job's own node, or else to the command line's setting.
+        project: the dataset's project. Defaults to the job's project, or else to ``DISTROML_PROJECT``.
+        classes: for each label field, the class names in the order that defines their numbers, such as
+            ``train.classes``. False leaves labels as they are stored.
+        pin: for a path or URL in a job, whether a restart reads the same files that the job found there before.
         parsing: for a path or URL, the fields of ``distroml.model.datasets.dataset.Parsing``, such as ``format="csv"``.
 
     Raises:
@@ -70,42 +73,47 @@ def dataset(
     """
     how = _parsing(parsing)
     weights = {} if reference is None else _weights(reference)
-    _check_options([_is_place(one) for one in weights], how, url, project)
+    _check_options([_is_place(source) for source in weights], how, url, project)
     if not pin and not any(map(_is_place, weights)):
         raise InvalidRequest(
             "pin=False is for a path or URL; a job always keeps its version of a registered dataset."
         )
     members = with_retries(_of_job) if reference is None else []
-    for one, weight in weights.items():
+    for source, weight in weights.items():
         member = (
-            _on_the_spot(one, how, pin=pin) if _is_place(one) else _named(str(one), url, project)
+            _on_the_spot(source, how, pin=pin)
+            if _is_place(source)
+            else _named(str(source), url, project)
         )
         members.append(replace(member, weight=weight))
-    found = Dataset(members, transform=transform, seed=seed, classes=classes)
-    if found.classes and classes is None:
-        _warn_of_classes(found)
-    return found
+    opened = Dataset(members, transform=transform, seed=seed, classes=classes)
+    if opened.classes and classes is None:
+        _warn_of_classes(opened)
+    return opened
 
 
-def _warn_of_classes(found: Dataset) -> None:
-    """Only the script knows which of its datasets meet in one model."""
-    if any(one.renumbering for one in found.members):
-        warnings.warn(labels.told(repr(found), found.classes), stacklevel=3)
+def _warn_of_classes(opened: Dataset) -> None:
+    """Warn if labels were renumbered, or are numbered differently than in a dataset opened earlier.
+
+    This is only a warning, because only the script knows which of its datasets feed the same model.
+    """
+    if any(member.renumbering for member in opened.members):
+        warnings.warn(labels.told(repr(opened), opened.classes), stacklevel=3)
     for other, classes in _opened:
-        for field in classes.keys() & found.classes.keys():
-            if labels.disagree(classes[field], found.classes[field]):
+        for field in classes.keys() & opened.classes.keys():
+            if labels.disagree(classes[field], opened.classes[field]):
                 warnings.warn(
-                    f"{other} and {found!r} give the same classes other numbers in {field!r}. If they are for one model, open "
+                    f"{other} and {opened!r} give the same classes other numbers in {field!r}. If they are for one model, open "
                     "the second with classes=first.classes.",
                     stacklevel=3,
                 )
-    _opened.append((repr(found), found.classes))
+    _opened.append((repr(opened), opened.classes))
 
 
 def fetched(
     client: Client, reference: str, project: str | None
 ) -> tuple[types.DatasetDetails, Index]:
-    """A version and its index, from a cluster."""
+    """Download the details and the index of a dataset version from a cluster."""
     version = client.dataset(reference, project=project or default_project())
     with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
         path = Path(directory, "index")
@@ -118,12 +126,12 @@ def _weights(reference: Any) -> dict[Place, float]:
     if isinstance(reference, Mapping) and isinstance(reference.get("mix"), Mapping):
         reference = reference["mix"] if len(reference) == 1 else reference  # as in a job's file
     pairs = list(reference.items()) if isinstance(reference, Mapping) else [(reference, 1.0)]
-    for one, weight in pairs:
-        if not isinstance(one, str | os.PathLike) or not isinstance(weight, Real):
+    for source, weight in pairs:
+        if not isinstance(source, str | os.PathLike) or not isinstance(weight, Real):
             raise InvalidRequest(
                 f"A dataset is a name, a path, a URL, or a dict of those with numbers as weights; not {reference!r}."
             )
-    return {one: float(weight) for one, weight in pairs}
+    return {source: float(weight) for source, weight in pairs}
 
 
 def _parsing(options: dict[str, Any]) -> Parsing:
@@ -149,7 +157,10 @@ def _check_options(
 
 
 def _is_place(reference: Place) -> bool:
-    """A directory ``wiki`` does not hide the dataset ``wiki``, but ``train.jsonl`` is the file if there is one."""
+    """Return whether ``reference`` is a path or URL rather than the name of a registered dataset.
+
+    A directory ``wiki`` does not shadow the dataset ``wiki``, but ``train.jsonl`` means the file if it exists.
+    """
     if not isinstance(reference, str) or "/" in reference or reference.startswith((".", "~")):
         return True
     return "." in reference and os.path.isfile(reference)
@@ -181,7 +192,7 @@ def _named(reference: str, url: str | None, project: str | None) -> Member:
 
 def _through_node(link: NodeLink, reference: str, project: str | None) -> Member:
     pinned = [
-        one for one in link.pinned() if reference in (one.dataset.reference, one.dataset.name)
+        pin for pin in link.pinned() if reference in (pin.dataset.reference, pin.dataset.name)
     ]
     if len(pinned) == 1:
         version, lanes = pinned[0].dataset, pinned[0].lanes
@@ -203,6 +214,7 @@ def _through_client(reference: str, url: str | None, project: str | None) -> Mem
 
 
 def _on_the_spot(place: Place, how: Parsing, *, pin: bool) -> Member:
+    """Index the files at a path or URL, and warn about any problems found."""
     link = NodeLink.of_environment() if pin else None
     # After an installation over a running node, its workers may have loaded an Address without this field.
     if link and getattr(link.address, "run_dir", None):
@@ -216,6 +228,6 @@ def _on_the_spot(place: Place, how: Parsing, *, pin: bool) -> Member:
             f"{counted(skipped, 'broken sample')} of {where} left out; the first: {first.file}, line {first.line}: {first.reason}",
             stacklevel=3,
         )
-    for told in index.summary.warnings:
-        warnings.warn(f"{where}: {told}", stacklevel=3)
+    for warning in index.summary.warnings:
+        warnings.warn(f"{where}: {warning}", stacklevel=3)
     return member

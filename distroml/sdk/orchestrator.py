@@ -1,4 +1,4 @@
-"""``TrainingOrchestrator``: one process's part in a group of workers that others start.
+"""``TrainingOrchestrator``: coordination for worker processes that an external launcher starts.
 
 All requests are made in the thread of a ``Client``. So heartbeats continue while training blocks the caller's event loop,
 and one orchestrator may be used from several loops in turn, as with ``asyncio.run`` for each call.
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 HEARTBEATS_PER_TIMEOUT = 6
 MAX_HEARTBEAT_INTERVAL_S = 10.0
-"""Keeps a connection open: at exit, Python can no longer look a host name up for a new one."""
+"""The longest heartbeat interval. It keeps a connection open, because Python cannot resolve host names during exit."""
 LEAVE_TIMEOUT_S = 5.0
 
 _DAMAGE = (CorruptCheckpoint, MissingFile)
@@ -64,19 +64,19 @@ _log = logging.getLogger(__name__)
 class TrainingOrchestrator:
     """Barriers, agreements, shards and checkpoints for processes that Slurm, Kubernetes or torchrun start.
 
-    All ranks make the same calls in the same order. It need not be closed: it leaves its group at exit.
+    All ranks must make the same calls in the same order. Closing is optional: the process leaves its group at exit.
 
     Args:
-        worker_id: what errors call this process; default: host name and rank.
-        coordinator_url: the nodes, as a list or separated by commas; default: ``DISTROML_URL``.
-        world_size, rank, group: by default from the launcher's variables.
-        project, token: by default as for the command line.
-        heartbeat_timeout_s: a process that is silent for this long is dead.
+        worker_id: the name of this process in error messages. Defaults to the host name and rank.
+        coordinator_url: the cluster's nodes, as a list or separated by commas. Defaults to ``DISTROML_URL``.
+        world_size, rank, group: default to the values in the launcher's environment variables.
+        project, token: default to the command line's settings.
+        heartbeat_timeout_s: the time without a heartbeat after which this process is considered dead.
 
     Raises (all that wait for other ranks):
-        WorkerLost: one died, left or was restarted; names it. Exit, or register again and resume.
+        WorkerLost: the named worker died, left or was restarted. Exit, or register again and resume.
         WorkerFenced: another process has taken this rank.
-        BarrierTimeout: names the missing ranks. Make the same call again to keep waiting.
+        BarrierTimeout: the named ranks did not arrive in time. Repeat the call to keep waiting.
     """
 
     def __init__(
@@ -100,11 +100,13 @@ class TrainingOrchestrator:
         self._pid = os.getpid()
         self._registration: types.RegistrationView | None = None
         self._next_session = new_key()
-        """Kept until a response arrives: a registration that failed may have taken effect."""
+        """The session id of the next registration. It is reused until a response arrives, since a failed request may
+        have taken effect.
+        """
         self._ip, self._port = "", 0
         self._round = 0
         self._committed_path = ""
-        """The file last saved or loaded. The next save spares it, for the group to go back to."""
+        """The file last saved or loaded. The next save does not delete it, so that the group can fall back to it."""
         self._in_round, self._saving = asyncio.Lock(), asyncio.Lock()
         self._beating: asyncio.Task[None] | None = None
         atexit.register(self._close)
@@ -116,20 +118,25 @@ class TrainingOrchestrator:
         await self.close()
 
     async def register_worker(self, ip: str = "", port: int = 0) -> types.RegistrationView:
-        """Take the rank and begin to send heartbeats; does not wait for other ranks, who find the address in ``workers``."""
+        """Register this process for its rank and start sending heartbeats, without waiting for the other ranks.
+
+        The other ranks can look up ``ip`` and ``port`` with ``workers``.
+        """
         self._ip, self._port = ip, port
         return await self._register()
 
     async def heartbeat(self) -> types.HeartbeatView:
-        """Send one more heartbeat now, to learn whether this process still counts and which ranks are ``lost``."""
+        """Send an extra heartbeat, to check that this process is still a member and learn which ranks are ``lost``."""
         return await self._run(lambda client: client.heartbeat(self._worker))
 
     async def workers(self) -> list[types.ExternalWorkerView]:
-        """The workers of the current generation with their addresses, by rank; all of them after a barrier."""
-        return [one for one in (await self._describe())["workers"] if one["member"]]
+        """Return the current generation's workers with their addresses, in rank order. After a barrier the list is
+        complete.
+        """
+        return [worker for worker in (await self._describe())["workers"] if worker["member"]]
 
     async def barrier(self, name: str = "barrier", *, timeout_s: float = WAIT_TIMEOUT_S) -> None:
-        """Wait until all ranks are here. A name may be used any number of times."""
+        """Wait until all ranks have reached this barrier. A name may be used any number of times."""
         await self._next_round(
             f"barrier '{name}'",
             lambda client: client.barrier(
@@ -140,10 +147,11 @@ class TrainingOrchestrator:
     async def agree(
         self, name: str, value: Any, *, rule: Rule = "first", timeout_s: float = WAIT_TIMEOUT_S
     ) -> Any:
-        """Propose a JSON value and wait for all ranks. All get the same result.
+        """Propose a JSON value, wait for all ranks, and return the agreed result, which is the same on every rank.
 
         Args:
-            rule: ``first``: the one that was proposed first; ``gather``: a list by rank; ``min``, ``max``: of numbers.
+            rule: ``first`` picks the earliest proposal, ``gather`` lists all proposals by rank, and ``min`` and ``max``
+                reduce numbers.
         """
         return await self._next_round(
             f"agreement '{name}'",
@@ -162,17 +170,19 @@ class TrainingOrchestrator:
         shuffle: bool = True,
         dataset: str = "",
     ) -> list[DataShard]:
-        """This rank's shards of an epoch, in order. Each sample goes to exactly one rank. No node is asked."""
-        given = {
+        """Return this rank's data shards for an epoch, in order, without contacting the cluster. Each sample goes to
+        exactly one rank.
+        """
+        arguments = {
             "samples": samples, "shard_size": shard_size, "epoch": epoch, "seed": seed,
             "shuffle": shuffle, "dataset": dataset,
         }  # fmt: skip
         try:
-            sharding = msgspec.convert(given, Sharding)
+            sharding = msgspec.convert(arguments, Sharding)
         except msgspec.ValidationError as error:
             text, _, where = str(error).rstrip("`").partition(" - at `$.")
             raise InvalidRequest(
-                f"{where}: {text}; {given[where]!r} was given.", field=where
+                f"{where}: {text}; {arguments[where]!r} was given.", field=where
             ) from None
         return sharding.at(sharding.positions(self.rank, self.world_size))
 
@@ -185,11 +195,12 @@ class TrainingOrchestrator:
         keep_last: int = KEEP_LAST,
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> None:
-        """Write this rank's bytes, and wait until all ranks have and the step is committed.
+        """Write this rank's checkpoint data, and wait until all ranks have done so and the step is committed.
 
         Args:
             place: a directory, or the URL of a store.
-            keep_last: steps whose files stay. Older ones are deleted only after the commit.
+            keep_last: the number of most recent steps whose files are retained. Older files are deleted only after the
+                commit.
         """
         worker, content = self._worker, frozen(data, step)
         directory = f"{worker['project']}/{self.group}"
@@ -216,15 +227,15 @@ class TrainingOrchestrator:
     async def load_checkpoint(
         self, place: str | Path, *, rank: int | None = None
     ) -> LoadedBytes | None:
-        """Step and verified bytes of the group's newest committed checkpoint; None if there is none yet.
+        """Return the step and verified data of the group's newest committed checkpoint, or None if there is none.
 
         Args:
-            rank: whose file to read; default: this rank's. Required after the world size has changed.
+            rank: the rank whose file to read, by default this one. Required after the world size has changed.
 
         Raises:
-            WorkerLost: the file is missing or damaged, and all ranks start over from the checkpoint before.
-                A single worker gets that one at once, with a warning.
-            StoreError: that one cannot be read either, or the store has failed.
+            WorkerLost: the file is missing or damaged, so all ranks must resume from the previous checkpoint. In a
+                group of one worker, that checkpoint is returned instead, with a warning.
+            StoreError: the previous checkpoint cannot be read either, or the store has failed.
         """
         whose = self.rank if rank is None else rank
         group = await self._describe(whose)
@@ -301,7 +312,7 @@ class TrainingOrchestrator:
     async def _go_back(
         self, place: str | Path, group: types.WorkerGroupView, damage: StoreError
     ) -> LoadedBytes:
-        """Have the group give up its newest checkpoint. The one before is read first, so a wrong ``place`` costs nothing."""
+        """Roll the group back to its previous checkpoint. That is read first, so a wrong ``place`` discards nothing."""
         newest, previous = group["checkpoint"], group["previous_checkpoint"]
         if newest is None or previous is None or previous["world_size"] != newest["world_size"]:
             raise damage
@@ -367,7 +378,7 @@ class TrainingOrchestrator:
                 run_on(client, self._leave)
 
     async def _leave(self, client: AsyncClient) -> None:
-        # Where this fails, the missing heartbeats say the same a little later.
+        # If this fails, the heartbeat timeout has the same effect a little later.
         with contextlib.suppress(DistroMLError, TimeoutError, RuntimeError):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await client.leave_worker_group(self._worker)

@@ -1,4 +1,4 @@
-"""A process's group, rank and world size, from what its launcher has put into the environment."""
+"""Detection of a process's group, rank and world size from its launcher's environment variables."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from distroml.errors import ConfigError
 from distroml.model.worker_groups import MAX_WORLD_SIZE, NAME_PATTERN, NAME_RULE
 
 DEFAULT_GROUP = "default"
-# torchrun's come first, since the others may have started it.
+# torchrun's variables take precedence, because Slurm or Kubernetes may have started torchrun.
 RANK_VARIABLES = ("RANK", "SLURM_PROCID", "JOB_COMPLETION_INDEX")
 WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
 
 
 class Placement(Struct, frozen=True):
-    """Where a process belongs."""
+    """The group, rank and world size of an externally launched process."""
 
     group: str
     rank: int
@@ -30,7 +30,8 @@ def placement(
     rank: int | None = None,
     world_size: int | None = None,
 ) -> Placement:
-    """What is given, and the rest from ``environ``. A process without a launcher is rank 0 of 1.
+    """Return the placement from the arguments, filling in missing ones from ``environ``. Without a launcher it is rank
+    0 of 1.
 
     Raises:
         ConfigError: something is missing or out of range.
@@ -40,7 +41,7 @@ def placement(
     if world_size is None:
         world_size = _number(environ, WORLD_SIZE_VARIABLES)
     if world_size is None:
-        # Kubernetes does not provide it, and its rank 0 must not set off alone.
+        # Kubernetes provides no world size, and its rank 0 must not start training alone.
         if rank or "JOB_COMPLETION_INDEX" in environ:
             raise ConfigError("Pass world_size, or set WORLD_SIZE.", field="world_size")
         world_size = 1
@@ -73,7 +74,7 @@ def _number(environ: Mapping[str, str], names: tuple[str, ...]) -> int | None:
 
 
 def _launch_name(environ: Mapping[str, str]) -> str:
-    """A name that all processes of a launch share, and keep when their launcher restarts them."""
+    """Return a group name that all processes of a launch share, and that survives restarts by their launcher."""
     run_id = environ.get("TORCHELASTIC_RUN_ID", "")
     host = environ.get("HOSTNAME", "")
     # An Indexed Job's hosts are called JOB-INDEX; a PyTorchJob's JOB-master-0 and JOB-worker-INDEX.

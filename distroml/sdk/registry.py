@@ -1,4 +1,4 @@
-"""``DatasetRegistry``: for programs that open their files themselves, and only ask which ones are theirs."""
+"""``DatasetRegistry``: assignment of a dataset's files to ranks, for programs that read the files themselves."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ if TYPE_CHECKING:
 
 
 class DatasetRegistry:
-    """Registers datasets, and deals their files out to ranks. It holds no connection between calls.
+    """A client that registers datasets and assigns their files to ranks. It holds no connection between calls.
 
     Args:
-        url: nodes, such as ``host:8101``, as a list or separated by commas; default: as for the command line.
-        coordinator_url: another name for ``url``.
-        project, token: by default as for the command line.
+        url: the cluster's nodes, such as ``host:8101``, as a list or separated by commas. Defaults to the command
+            line's setting.
+        coordinator_url: an alias of ``url``.
+        project, token: default to the command line's settings.
     """
 
     def __init__(
@@ -58,18 +59,18 @@ class DatasetRegistry:
         timeout_s: float | None = None,
         **parsing: Any,
     ) -> types.DatasetView:
-        """Register the files at a path or URL, and return the version once it is there.
+        """Register the files at a path or URL as a dataset, wait until they are indexed, and return the new version.
 
         Args:
-            format: default: found out from the files.
-            total_samples: how many samples there must be.
-            shard_size: files stay together in groups of at least so many samples.
-            shuffle: whether each epoch has an order of its own.
-            parsing: further fields of ``distroml.model.datasets.dataset.Parsing``.
+            format: the file format. By default it is detected from the files.
+            total_samples: the number of samples that the dataset must have.
+            shard_size: the minimum number of samples in a group of files that is assigned to one rank as a whole.
+            shuffle: whether each epoch has a different order.
+            parsing: other fields of ``distroml.model.datasets.dataset.Parsing``.
 
         Raises:
-            InvalidDataset: the files cannot be read, or have another number of samples.
-            TimeoutError: it took longer than ``timeout_s``; its job keeps running.
+            InvalidDataset: the files cannot be read, or do not have ``total_samples`` samples.
+            TimeoutError: indexing took longer than ``timeout_s``. Its job keeps running.
         """
         with Client(self._url, token=self._token) as client:
             task = client.add_dataset(
@@ -90,11 +91,12 @@ class DatasetRegistry:
     def get_shard(
         self, name: str, worker_rank: int, epoch: int = 0, world_size: int | None = None
     ) -> list[str]:
-        """The files of one rank, as whole paths or URLs. They are the same in each epoch; their order is the epoch's.
+        """Return the full paths or URLs of one rank's files. Only their order depends on the epoch.
 
         Args:
             name: ``wiki@3``, or ``wiki`` for the newest version.
-            world_size: default: ``WORLD_SIZE``; without that each host with slots is a rank, in the order of their names.
+            world_size: the number of ranks, by default ``WORLD_SIZE``. If that is unset, each host with slots is a
+                rank, in name order.
 
         Raises:
             InvalidRequest: there is no such rank.
@@ -110,19 +112,19 @@ class DatasetRegistry:
             else:
                 own = _of_rank(len(groups), worker_rank, world_size, "world_size")
         if version["shuffle"]:
-            own.sort(key=lambda one: blake3(f"{index.digest} {epoch} {one}".encode()).digest())
+            own.sort(key=lambda group: blake3(f"{index.digest} {epoch} {group}".encode()).digest())
         if "query" in index.summary.settings:
             warnings.warn(
                 f"{version['reference']} has columns, casts or a filter, and get_shard gives whole files without them. "
                 "Read it with distroml.dataset.",
                 stacklevel=2,
             )
-        names = [index.names[file] for one in own for file in groups[one]]
+        names = [index.names[file] for group in own for file in groups[group]]
         return _full_paths(version["url"], names, is_alone=len(index.names) == 1)
 
 
 def groups_of(samples: Sequence[int], shard_size: int | None) -> list[range]:
-    """Runs of files with at least ``shard_size`` samples each; what is left at the end joins the last."""
+    """Split the files into consecutive ranges of at least ``shard_size`` samples. The remainder joins the last range."""
     starts, filled = [0], 0
     for file, count in enumerate(samples):
         filled += count
@@ -150,7 +152,9 @@ def _of_rank(groups: int, rank: int, ranks: int, counted_by: str) -> list[int]:
 
 
 def _of_host(client: Client, version: types.DatasetDetails, groups: int, rank: int) -> list[int]:
-    """The cluster places single files; groups of them are dealt out anew."""
+    """Return the file groups of the host with index ``rank``. The cluster's own placement applies only to ungrouped
+    files.
+    """
     reference, project = version["reference"], version["project"]
     hosts = client.dataset_placement(reference, project=project)["hosts"]
     counted_by = "the number of hosts with slots; give world_size for another number of ranks"

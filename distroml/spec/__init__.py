@@ -1,8 +1,11 @@
-"""What a user may ask for: ``JobSpec``, its parts, defaults, ranges and validation.
+"""Job specifications: ``JobSpec`` and its sections, with parsing and validation.
 
-A spec enters through ``parse_spec`` (HTTP body, CLI file) and is then immutable: it is replicated
-with the job and handed to each worker unchanged. Everything that this version cannot do is refused
-here, at submit, with a ``NotBuilt`` error; nothing is silently ignored.
+A specification is parsed from an HTTP body or a file and is then immutable: it is replicated with the job and passed to
+each worker unchanged. Anything that this version does not support is rejected at submission with ``NotBuilt``; nothing
+is silently ignored.
+
+The subpackage ``fields`` declares the fields, ``checks`` validates their combinations, and this module parses
+documents.
 """
 
 from __future__ import annotations
@@ -87,14 +90,17 @@ __all__ = [
 
 
 def parse_spec(body: bytes, document: Any = None) -> JobSpec:
-    """Decode and validate a JSON job specification. A launcher before its script, such as torchrun, becomes fields.
+    """Parse and validate a JSON job specification.
+
+    If ``script`` starts with a launcher such as torchrun, the launcher's options are converted to fields.
 
     Args:
-        document: the body as plain values, if the caller has decoded it already; 4.0 may become 4 in it.
+        document: the decoded body, if the caller already has it. It may be modified, turning 4.0 into 4 in integer
+            fields.
 
     Raises:
-        InvalidSpec: wrong JSON type, unknown field or value out of range; names the field.
-        NotBuilt: a value that is known but not available in this version.
+        InvalidSpec: a field is unknown, has the wrong type or is out of range. The error names the field.
+        NotBuilt: a value is recognized but not available in this version.
     """
     if document is None:
         document = plain_document(body)
@@ -110,7 +116,7 @@ def parse_spec(body: bytes, document: Any = None) -> JobSpec:
 def _decoded(body: bytes, document: Any) -> JobSpec:
     try:
         spec = msgspec.json.decode(body, type=JobSpec)
-        # Only the document tells whether 'enabled', or a field that an argument stands for, is set.
+        # Only the document shows whether 'enabled', or the counterpart of a Trainer argument, was set explicitly.
         if spec.compression.method is not None or spec.huggingface is not None:
             return convert_spec(document)
         check(spec)
@@ -130,7 +136,9 @@ def _decoded(body: bytes, document: Any) -> JobSpec:
 
 
 def convert_spec(document: Any) -> JobSpec:
-    """Validate a job specification already decoded from YAML or TOML; errors as ``parse_spec``."""
+    """Validate a decoded JSON, YAML or TOML document and return its ``JobSpec``. Raises the same errors as
+    ``parse_spec``.
+    """
     try:
         spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
@@ -151,7 +159,7 @@ def _refuse_field(error: msgspec.ValidationError, document: Any) -> NoReturn:
 
 
 def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
-    """Only the document tells whether ``nodes: 1`` was chosen."""
+    """Set ``resources.one_node`` if the document explicitly requests ``nodes: 1``."""
     if not asks_for_one_node(document):
         return spec
     check_topology(spec.topology, one_node=True)

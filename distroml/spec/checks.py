@@ -1,4 +1,4 @@
-"""What the types of a job specification cannot express: choices, combinations, and what is not built."""
+"""Validation of a job specification beyond its field types: choices, combinations and unsupported features."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Option(Struct, frozen=True, gc=False):
 
 
 REGISTERED = "(registered)"
-"""Stands for every registered dataset in ``DATASET_OPTIONS``."""
+"""The key in ``DATASET_OPTIONS`` for the options of all registered datasets."""
 
 MODEL_OPTIONS: dict[str, dict[str, Option]] = {
     "mlp": {"hidden": Option(128, 1, 65_536), "layers": Option(2, 1, 64)},
@@ -115,10 +115,11 @@ _OPTION_TYPES: dict[str, type] = {
 
 
 def value_types(kind: type[Struct], *, has_program: bool) -> dict[str, type]:
-    """Types of the fields of a job specification that hold one plain value, by dotted path.
+    """Return the types of a specification's scalar fields, by dotted path.
 
     Args:
-        has_program: the job has an entrypoint; only that knows what its options are.
+        has_program: whether the job has an entrypoint. It then defines its own options, so the built-in ones are
+            omitted.
     """
     return _plain_types(kind) | ({} if has_program else _OPTION_TYPES)
 
@@ -129,7 +130,7 @@ def _plain_types(kind: type[Struct]) -> dict[str, type]:
 
 
 def check(spec: JobSpec) -> None:
-    """Check what types cannot express: choices, combinations and features that are not built."""
+    """Validate a specification's choices and combinations of fields, raising ``InvalidSpec`` or ``NotBuilt``."""
     if spec.image is not None or spec.mounts:
         from distroml.spec.frameworks.containers import check_container  # few jobs need it
 
@@ -183,7 +184,7 @@ def check(spec: JobSpec) -> None:
 
 
 def _check_framework(spec: JobSpec) -> None:
-    """These checks are imported only for the jobs that need them, since every command imports this module."""
+    """Run the checks of the job's framework. They are imported lazily, because every command imports this module."""
     if spec.framework == "huggingface" or spec.huggingface is not None:
         from distroml.spec.frameworks.fine_tunes.checks import check_fine_tune
 
@@ -253,21 +254,23 @@ def _check_batch(spec: JobSpec) -> None:
 
 
 def dataset_options_of(spec: JobSpec) -> dict[str, Option]:
-    """The options that the dataset of a built-in model has."""
+    """Return the dataset options that are valid for a job with a built-in model."""
     if is_built_in(spec.dataset):
         return DATASET_OPTIONS[str(spec.dataset)]
     options = DATASET_OPTIONS[REGISTERED].items()
-    return {name: one for name, one in options if spec.model in _ONLY_FOR.get(name, (spec.model,))}
+    return {
+        name: option for name, option in options if spec.model in _ONLY_FOR.get(name, (spec.model,))
+    }
 
 
 def option_value(spec: JobSpec, part: str, name: str) -> bool | int | float | str:
-    """The value of a built-in option of ``part`` ('model' or 'dataset'), default filled in."""
-    given, table = (
+    """Return the value or default of a built-in model's or dataset's option. ``part`` is 'model' or 'dataset'."""
+    options, table = (
         (spec.model_options, MODEL_OPTIONS[spec.model])
         if part == "model"
         else (spec.dataset_options, dataset_options_of(spec))
     )
-    return given.get(name, table[name].default)
+    return options.get(name, table[name].default)
 
 
 def _check_choices(spec: JobSpec) -> None:
@@ -300,7 +303,7 @@ def _check_backend(spec: JobSpec) -> None:
 
 
 def _check_gpus(spec: JobSpec) -> None:
-    """Refuse what is not built, what contradicts itself, and what would have no effect."""
+    """Reject GPU settings that are unsupported, contradictory or without effect."""
     resources = spec.resources
     if (gpus := resources.gpus_per_worker) > 1:
         raise NotBuilt(
@@ -324,7 +327,7 @@ def _check_gpus(spec: JobSpec) -> None:
                 f"{field} is for jobs with GPUs; add --gpus-per-worker 1, or leave it out.",
                 field=field,
             )
-    # An adapter has always claimed its GPU among those that the variable names.
+    # Adapters may combine the variable with gpus_per_worker: they have always claimed one of the GPUs that it lists.
     if spec.names_gpus and (resources.gpu_model or (gpus and spec.script is not None)):
         field = "resources.gpu_model" if resources.gpu_model else "resources.gpus_per_worker"
         raise InvalidSpec(
@@ -347,15 +350,17 @@ def _refuse_choice(
     )
 
 
-def _check_finite(field: str, given: dict[str, Any]) -> None:
-    for name, value in given.items():
+def _check_finite(field: str, options: dict[str, Any]) -> None:
+    for name, value in options.items():
         if isinstance(value, float) and not math.isfinite(value):
             path = f"{field}.{name}"
             raise InvalidSpec(f"{path} must be a finite number, not {value}.", field=path)
 
 
-def _check_options(field: str, owner: str, given: dict[str, Any], table: dict[str, Option]) -> None:
-    for name, value in given.items():
+def _check_options(
+    field: str, owner: str, options: dict[str, Any], table: dict[str, Option]
+) -> None:
+    for name, value in options.items():
         path = f"{field}.{name}"
         option = table.get(name)
         if option is None:

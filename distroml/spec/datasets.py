@@ -1,4 +1,4 @@
-"""What a job specification may say of registered datasets: one by its name, or a mix of several."""
+"""Validation and helpers for a specification's ``dataset``: a name, or a mix of registered datasets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from distroml.spec.fields.job import JobSpec
 
 MAX_WORD_CHARACTERS: Final = 63
-"""Nodes that know no registered datasets cannot read a specification with a longer ``dataset``."""
+"""The longest ``dataset`` string that nodes from before registered datasets can decode."""
 _FORMS: Final = "a registered dataset, such as wiki or wiki@3"
 _FUNCTION: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*\Z")
 
@@ -26,26 +26,26 @@ def is_built_in(dataset: str | Mix) -> bool:
 
 
 def dataset_text(dataset: str | Mix) -> str:
-    """In one line, and the same for equal mixes."""
+    """Format a dataset name or mix as one line, which is identical for equal mixes."""
     if isinstance(dataset, str):
         return dataset
     return " + ".join(f"{weight:g} {name}" for name, weight in sorted(dataset.mix.items()))
 
 
 def held_out_of(spec: JobSpec) -> str:
-    """Of a job that trains on registered datasets: the one that it evaluates on; "" if there is none."""
+    """Return the registered dataset on which a job evaluates, or "" if there is none."""
     return str(spec.dataset_options.get("evaluate_on", ""))
 
 
 def is_free_text(spec: JobSpec) -> bool:
-    """Whether ``dataset`` may be a word that only the job's own program understands."""
+    """Return whether ``spec.dataset`` may be an arbitrary string that only the job's entrypoint interprets."""
     dataset = spec.dataset
     is_word = isinstance(dataset, str) and len(dataset) <= MAX_WORD_CHARACTERS
     return is_word and spec.entrypoint is not None
 
 
 def check_dataset(spec: JobSpec) -> None:
-    """Check the form of ``dataset``; which datasets there are, only a cluster knows.
+    """Check the syntax of ``spec.dataset``. Only the cluster can check that the datasets exist.
 
     Raises:
         InvalidSpec: names the field.
@@ -62,7 +62,7 @@ def check_dataset(spec: JobSpec) -> None:
 
 
 def check_transform(value: object, field: str) -> None:
-    """Raises InvalidSpec for what cannot name a function."""
+    """Raise ``InvalidSpec`` unless ``value`` has the form ``package.module:function``."""
     if not isinstance(value, str) or not _FUNCTION.match(value):
         raise InvalidSpec(
             f"{field} must look like 'package.module:function', not {str(value)[:MAX_SHOWN]!r}.",

@@ -1,4 +1,4 @@
-"""What a specification may say of GPUs."""
+"""Matching of GPU model names, and constants for a job's GPU settings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Final
 
 VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 OTHER_KERNELS: Final = "set resources.deterministic_kernels to false"
-"""The way out that a worker names when torch refuses a kernel, and by which the coordinator knows that error."""
+"""The advice that a worker adds when torch rejects a nondeterministic kernel. The coordinator recognizes the error by
+it.
+"""
 NO_GPUS_ASKED: Final = (
     "This job asks for no GPU, so it may see none of the cluster's. Give each worker one with --gpus-per-worker 1, or "
     "say that it needs none with --gpus-per-worker 0."
@@ -16,10 +18,13 @@ NO_GPUS_ASKED: Final = (
 
 
 def is_model(wanted: str, model: str) -> bool:
-    """Whether ``model`` has all words of ``wanted``, in any case: an A100 is no A10."""
+    """Return whether the GPU name ``model`` contains every word of ``wanted``, ignoring case. "A10" does not match
+    "A100".
+    """
     return model_words(wanted) <= model_words(model)
 
 
 @functools.lru_cache(maxsize=256)
 def model_words(text: str) -> frozenset[str]:
+    """Split a GPU model name into lower-case words."""
     return frozenset(re.findall(r"[^\W_]+", text.lower()))

@@ -1,4 +1,4 @@
-"""``Health``: how a job looks for failures that do not crash, and what it does about them."""
+"""Validation and effective values of a job's ``health`` section, which configures the checks for silent failures."""
 
 from __future__ import annotations
 
@@ -21,32 +21,33 @@ ON_DIVERGENCE: Final = {
     "skip": (*_DETECTING, "max_skips"),
     "rollback": (*_DETECTING, "rollback_before_steps", "rollback_after_steps", "max_rollbacks"),
 }
-"""Each with the fields that it reads."""
+"""Map from each value of ``health.on_divergence`` to the fields that it reads."""
 
 
 def audit_interval(spec: JobSpec, *, has_own_step: bool = False) -> int:
-    """One step in so many is audited; 0: none is.
+    """Return the number of steps per audit, or 0 if the job is not audited.
 
     Args:
         has_own_step: the adapter has a ``train_step`` of the user's, which an audit would run twice. Only workers know that.
     """
-    if (asked := spec.health.audit_every_n_steps) is not None:
-        return asked
+    if (interval := spec.health.audit_every_n_steps) is not None:
+        return interval
     can_compare = spec.script is None and spec.resources.deterministic_kernels
     return AUDIT_EVERY_N_STEPS if can_compare and not has_own_step else 0
 
 
 def given_skips(spec: JobSpec) -> Ranges:
-    """``health.skip_steps``, merged and in order."""
+    """Return ``health.skip_steps`` as sorted, merged ranges."""
     from distroml.common.step_ranges import merged  # every command imports this module
 
     return merged(
-        one if isinstance(one, int) else (one[0], one[1]) for one in spec.health.skip_steps
+        entry if isinstance(entry, int) else (entry[0], entry[1])
+        for entry in spec.health.skip_steps
     )
 
 
 def check_health(spec: JobSpec) -> None:
-    """Refuse an option that could not act."""
+    """Raise ``InvalidSpec`` for health settings that are invalid or could have no effect."""
     _check_skips(spec)
     if spec.health.compare_every_n_steps and spec.resources.workers == 1:
         raise InvalidSpec(
@@ -76,10 +77,10 @@ def _check_slow_ranks(spec: JobSpec) -> None:
 
 
 def _check_skips(spec: JobSpec) -> None:
-    for one in spec.health.skip_steps:
-        if not isinstance(one, int) and one[0] > one[1]:
+    for entry in spec.health.skip_steps:
+        if not isinstance(entry, int) and entry[0] > entry[1]:
             raise InvalidSpec(
-                f"health.skip_steps has the range {list(one)}, which ends before it begins; write [first, last].",
+                f"health.skip_steps has the range {list(entry)}, which ends before it begins; write [first, last].",
                 field="health.skip_steps",
             )
 
@@ -89,7 +90,9 @@ def _check_divergence(spec: JobSpec) -> None:
     unread = {name for names in ON_DIVERGENCE.values() for name in names}
     for name in sorted(unread.difference(ON_DIVERGENCE.get(health.on_divergence or "", ()))):
         if getattr(health, name) != getattr(defaults, name):
-            readers = " or ".join(one for one, names in ON_DIVERGENCE.items() if name in names)
+            readers = " or ".join(
+                action for action, names in ON_DIVERGENCE.items() if name in names
+            )
             raise InvalidSpec(
                 f"health.{name} has no effect unless health.on_divergence is {readers}; set that, or leave it out.",
                 field=f"health.{name}",

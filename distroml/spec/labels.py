@@ -1,4 +1,4 @@
-"""What people note about a job in order to find it again. None of it changes how the job runs."""
+"""Tags, notes, groups and parameters, by which users find and compare jobs. They do not affect how a job runs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Labels(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class LabelChange(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
-    """What to change. Tags and fields that it does not name stay as they are."""
+    """Changes to a job's tags, notes and group. Omitted tags and fields stay unchanged."""
 
     tags: Annotated[
         dict[TagName, TagValue | None],
@@ -54,7 +54,7 @@ class LabelChange(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fi
     group: Group | None = None
 
     def applied_to(self, labels: Labels) -> Labels:
-        """The labels after the change."""
+        """Return ``labels`` with this change applied."""
         tags = {**labels.tags, **self.tags}
         return Labels(
             tags={name: value for name, value in tags.items() if value is not None},
@@ -64,16 +64,17 @@ class LabelChange(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fi
 
 
 def split_tag(text: str) -> tuple[str, str | None]:
-    """Name and value of ``name=value``; a name alone has the value None."""
+    """Split ``name=value`` into name and value. A bare name has the value None."""
     name, equals, value = text.partition("=")
     return name.strip(), value.strip() if equals else None
 
 
 def plain_tags(tags: object) -> dict[str, str | None]:
-    """Tags as people write them (one word, a list of ``name`` or ``name=value``, numbers as values), as text by name.
+    """Normalize tags to a dictionary of strings. They may be a mapping, or one or several ``name`` or ``name=value``
+    strings.
 
     Raises:
-        InvalidSpec: a name or value cannot be one.
+        InvalidSpec: a name or value has the wrong type or length.
     """
     if not isinstance(tags, Mapping):
         words = tags if isinstance(tags, list | tuple | set | frozenset) else [tags]
@@ -83,7 +84,7 @@ def plain_tags(tags: object) -> dict[str, str | None]:
 
 
 def with_plain_tags(document: Any) -> Any:
-    """A job specification with its tags as ``Tags``; the same object if it has none."""
+    """Return a specification document with its tags normalized to ``Tags``, or the same object if it has none."""
     if not isinstance(document, dict) or document.get("tags") is None:
         return document
     tags = plain_tags(document["tags"])

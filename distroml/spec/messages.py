@@ -1,5 +1,4 @@
-"""Error messages for a job specification that cannot be read: the field, the value, and what people
-probably did."""
+"""Error messages for job specifications that cannot be decoded, with the field, the value and the likely mistake."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ _SOME_OPTION = "[...]"
 
 
 def wrong_syntax(error: Exception, body: bytes) -> InvalidSpec:
-    """The error for invalid JSON, which msgspec locates only by byte offset."""
+    """Return the error for invalid JSON, with the line and likely cause instead of msgspec's byte offset."""
     text, reason = "", str(error)
     try:
         text = decode(body)
@@ -36,7 +35,7 @@ def wrong_syntax(error: Exception, body: bytes) -> InvalidSpec:
 
 
 def wrong_field(error: msgspec.ValidationError, document: Any, kind: type[Struct]) -> InvalidSpec:
-    """Turn msgspec's ``... - at `$.a.b` `` into our sentence, with the value, and a dotted field."""
+    """Convert a msgspec validation error into an ``InvalidSpec`` with the field's dotted path, its value and a hint."""
     text, _, where = str(error).partition(" - at `")
     where = where.removeprefix("key` in `").rstrip("`")
     field = where.removeprefix("$").lstrip(".") or None
@@ -76,14 +75,14 @@ def _hint(field: str | None, value: object, kind: type[Struct]) -> str:
 
 
 def _fields_of(parent: str | None, kind: type[Struct]) -> str:
-    """A sentence that lists them; nothing for the whole specification, which has too many."""
+    """Return a sentence that lists the fields of the section ``parent``, or "" for the top level, which has too many."""
     paths = (path.rpartition(".") for path in field_paths(kind))
     names = [name for above, _, name in paths if parent and above == parent]
     return f" The fields of {parent} are: {', '.join(names)}." if names else ""
 
 
 def plain_document(body: bytes) -> Any:
-    """The JSON document of which a field is wrong; None if the syntax is wrong too, further on."""
+    """Decode ``body`` as untyped JSON. Return None if it is not valid JSON."""
     try:
         return msgspec.json.decode(body)
     except UNDECODABLE:
@@ -91,8 +90,7 @@ def plain_document(body: bytes) -> Any:
 
 
 def _wrong_option(document: Any, parent: str) -> str:
-    """The dotted path of the option that msgspec does not name; that of its parent if none is
-    found."""
+    """Return the dotted path of the invalid option below ``parent``, which msgspec does not name, or else ``parent``."""
     options = _at(document, parent)
     fitting = (int, float) if parent == "dataset.mix" else (str, int, float, bool)
     for name, value in options.items() if isinstance(options, dict) else ():
@@ -102,7 +100,9 @@ def _wrong_option(document: Any, parent: str) -> str:
 
 
 def _given(document: Any, field: str | None) -> str | int | float | None:
-    """A short plain value at a dotted path; None where there is none, and where it may hold a credential."""
+    """Return the value at a dotted path for an error message, or None if it is not a short scalar or may hold a
+    credential.
+    """
     if field is None or field == "checkpointing.store" or field.startswith("tracking"):
         return None
     value = _at(document, field)

@@ -1,4 +1,4 @@
-"""Labels of nodes, and how jobs choose by them: selectors, which are written as in Kubernetes, and the topology. Pure."""
+"""Node labels, and the placement constraints that use them: Kubernetes-style selectors and topology."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from msgspec import Meta, Struct
 from distroml.errors import ConfigError, InvalidSpec
 
 NAME_LABEL: Final = "node"
-"""Every node has it, with its name as the value."""
+"""The label that every node has, with the node's name as its value."""
 MAX_LABELS: Final = 32
 MAX_SELECTOR_CHARACTERS: Final = 4096
 
 Table = dict[str, str | bool | int]
-"""Names with values. YAML and TOML make numbers and booleans of words that were meant as text."""
+"""Labels as a mapping. Values may be numbers or booleans, because YAML and TOML parse unquoted words that way."""
 Selector = Annotated[
     Annotated[str, Meta(max_length=MAX_SELECTOR_CHARACTERS)]
     | Annotated[Table, Meta(max_length=MAX_LABELS)],
@@ -31,7 +31,7 @@ _WORD: Final = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
 _NAME: Final = rf"(?:[a-z0-9][a-z0-9.-]{{0,252}}/)?{_WORD}"
 _RULE: Final = "names and values have up to 63 letters, digits, '.', '_' and '-'"
 _VALUE: Final = r"[A-Za-z0-9._:\[\]-]{0,255}"
-"""Wider than that of a label, since a node's name may be an address."""
+"""The pattern of a selector's value. It is wider than a label's, because a node's name may be an address."""
 _COMMA: Final = re.compile(r",(?![^()]*\))")
 _PRESENCE: Final = re.compile(rf"(!?)\s*({_NAME})")
 _EQUALITY: Final = re.compile(rf"({_NAME})\s*(!=|==?)\s*({_VALUE})")
@@ -40,7 +40,7 @@ _BOUND: Final = re.compile(rf"({_NAME})\s*([<>])\s*([0-9]{{1,18}})")
 
 
 class Topology(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Where the workers lie, by the labels zone, rack and switch of the nodes."""
+    """Placement of the workers by the node labels zone, rack and switch."""
 
     pack: Annotated[
         str | None,
@@ -60,7 +60,7 @@ class Topology(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 def check_topology(asked: Topology, *, one_node: bool) -> None:
-    """Raises ``InvalidSpec`` if it cannot be met, or asks for nothing."""
+    """Raise ``InvalidSpec`` if a topology is contradictory, or is required without ``pack`` or ``spread``."""
     if asked.required and asked.pack is None and asked.spread is None:
         field, problem = "required", "needs topology.pack or topology.spread, such as rack"
     elif asked.pack is not None and asked.spread in (asked.pack, "zone"):
@@ -84,10 +84,12 @@ class Term(Struct, frozen=True, gc=False):
     name: str
     test: Literal["in", "notin", "<", ">"]
     values: tuple[str, ...] | None
-    """None: any."""
+    """The values to compare with, or None to test only for the label's presence."""
 
     def holds(self, labels: Mapping[str, str]) -> bool:
-        """As in Kubernetes, ``!=`` and ``notin`` hold for a node without the label."""
+        """Return whether ``labels`` satisfy this condition. As in Kubernetes, a missing label satisfies ``!=`` and
+        ``notin``.
+        """
         value = labels.get(self.name)
         if self.test in ("in", "notin"):
             has = value is not None and (self.values is None or value in self.values)
@@ -99,14 +101,14 @@ class Term(Struct, frozen=True, gc=False):
 
 
 def selector_text(selector: str | Table) -> str:
-    """A selector as one line."""
+    """Return a selector in its one-line string form."""
     if isinstance(selector, str):
         return selector
     return ",".join(f"{name}={value}" for name, value in _as_text(selector).items())
 
 
 def check_selector(selector: str | Table) -> None:
-    """Raises ``InvalidSpec`` if it is malformed."""
+    """Raise ``InvalidSpec`` if a node selector is malformed."""
     if isinstance(selector, str):
         terms_of(selector)
         return
@@ -117,22 +119,22 @@ def check_selector(selector: str | Table) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def terms_of(selector: str) -> tuple[Term, ...]:
-    """The conditions of a selector, which must all hold.
+    """Parse a selector into its conditions, all of which must hold.
 
     Raises:
         InvalidSpec: one is malformed; quotes it.
     """
-    return tuple(_term(one.strip()) for one in _COMMA.split(selector)) if selector.strip() else ()
+    return tuple(_term(part.strip()) for part in _COMMA.split(selector)) if selector.strip() else ()
 
 
 def parse_labels(given: str | Table) -> dict[str, str]:
-    """A node's labels, from ``NAME=VALUE,NAME,...`` or a table.
+    """Parse a node's labels from ``NAME=VALUE,NAME,...`` or from a mapping.
 
     Raises:
         ConfigError: one is malformed or named twice, or there are too many.
     """
     if isinstance(given, str):
-        parts = (one.partition("=") for one in given.split(",") if one.strip())
+        parts = (part.partition("=") for part in given.split(",") if part.strip())
         pairs = [(name.strip(), value.strip()) for name, _, value in parts]
     else:
         pairs = list(_as_text(given).items())
@@ -154,20 +156,23 @@ def parse_labels(given: str | Table) -> dict[str, str]:
 
 
 def _as_text(table: Table) -> dict[str, str]:
-    return {name: one if isinstance(one, str) else str(one).lower() for name, one in table.items()}
+    return {
+        name: value if isinstance(value, str) else str(value).lower()
+        for name, value in table.items()
+    }
 
 
 def _term(text: str) -> Term:
-    if found := _PRESENCE.fullmatch(text):
-        return Term(text, found[2], "notin" if found[1] else "in", None)
-    if found := _EQUALITY.fullmatch(text):
-        return Term(text, found[1], "notin" if found[2] == "!=" else "in", (found[3],))
-    if found := _BOUND.fullmatch(text):
-        return Term(text, found[1], "<" if found[2] == "<" else ">", (found[3],))
-    if found := _SET.fullmatch(text):
-        values = tuple(one.strip() for one in found[3].split(","))
-        if all(one and re.fullmatch(_VALUE, one) for one in values):
-            return Term(text, found[1], "in" if found[2] == "in" else "notin", values)
+    if match := _PRESENCE.fullmatch(text):
+        return Term(text, match[2], "notin" if match[1] else "in", None)
+    if match := _EQUALITY.fullmatch(text):
+        return Term(text, match[1], "notin" if match[2] == "!=" else "in", (match[3],))
+    if match := _BOUND.fullmatch(text):
+        return Term(text, match[1], "<" if match[2] == "<" else ">", (match[3],))
+    if match := _SET.fullmatch(text):
+        values = tuple(value.strip() for value in match[3].split(","))
+        if all(value and re.fullmatch(_VALUE, value) for value in values):
+            return Term(text, match[1], "in" if match[2] == "in" else "notin", values)
     raise _malformed(text)
 
 

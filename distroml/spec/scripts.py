@@ -1,4 +1,4 @@
-"""What a job specification may say of a script: its command line, and which other fields mean something beside it."""
+"""Validation of script jobs: the command line, and which other fields apply to a script."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TOLD: Final = re.compile(
 )
 _VERSION_OR_PATH: Final = re.compile(r"3\.([89]|[1-9][0-9])(\.[0-9]{1,2})?|~?/[^\0]+")
 _ALWAYS_WRITTEN: Final = frozenset({"workers", "min_workers", "spares", "gpus_per_worker", "nodes"})
-"""What ``resources`` has wherever a version with ``nodes`` has encoded a whole specification."""
+"""The fields of ``resources`` that every version with ``nodes`` writes when it serializes a whole specification."""
 MAY_SPREAD: Final = (
     "This job asks for one node, but its workers may be spread over several, because no node could hold all of them or "
     "the cluster's level is below 8. To insist on one node, submit it with --set resources.one_node=true."
@@ -34,12 +34,14 @@ MAY_SPREAD: Final = (
 
 
 def is_filled_in(resources: Mapping[str, Any]) -> bool:
-    """Whether a program wrote a document's ``resources`` with all defaults, as the API does. Those then express no wish."""
+    """Return whether a program wrote out all fields of ``resources``, as the API does. Default values are then not
+    deliberate.
+    """
     return resources.keys() >= _ALWAYS_WRITTEN
 
 
 def asks_for_one_node(document: Mapping[str, Any]) -> bool:
-    """Whether a valid document says ``one_node: true``, or has a ``nodes: 1`` that somebody chose."""
+    """Return whether a valid document sets ``one_node: true`` or deliberately sets ``nodes: 1``."""
     resources = document.get("resources", {})
     if "one_node" in resources:
         return bool(resources["one_node"])
@@ -52,7 +54,7 @@ def is_set_by_cluster(variable: str) -> bool:
 
 
 def command_of(text: str, field: str = "script") -> list[str]:
-    """The words of a command line, as a shell would split them.
+    """Split a command line into arguments, as a shell would.
 
     Raises:
         InvalidSpec: a quote is not closed, or it needs a shell.
@@ -150,18 +152,20 @@ def _check_in_place(spec: JobSpec) -> None:
 
 @functools.cache
 def _only_for_scripts(kind: type[JobSpec]) -> tuple[str, ...]:
-    """Dotted paths, in the order in which they are reported: those in sections last."""
-    paths = (one.path for one in declarations(kind) if one.scope is Scope.SCRIPTS)
+    """Return the dotted paths of the fields that only scripts may set, top-level fields first."""
+    paths = (field.path for field in declarations(kind) if field.scope is Scope.SCRIPTS)
     return tuple(sorted(paths, key=lambda path: (path.count("."), path)))
 
 
 @functools.cache
 def _read_by_scripts(kind: type[JobSpec]) -> frozenset[str]:
-    return frozenset(one.path for one in declarations(kind) if one.scope is not Scope.ADAPTERS)
+    return frozenset(
+        field.path for field in declarations(kind) if field.scope is not Scope.ADAPTERS
+    )
 
 
 def _at(value: object, path: str) -> object:
-    """None in a section that is null."""
+    """Return the attribute at a dotted path, or None if a section on the path is None."""
     for name in path.split("."):
         value = getattr(value, name, None)
     return value
@@ -197,16 +201,16 @@ def _why_unused(path: str) -> str:
 
 
 def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:
-    """Dotted paths of the fields that differ from their defaults."""
+    """Yield the dotted paths of the fields that differ from their defaults."""
     for name in value.__struct_fields__:
-        given, usual = getattr(value, name), getattr(default, name)
+        actual, usual = getattr(value, name), getattr(default, name)
         path = f"{parent}{name}"
-        if isinstance(given, Struct) and isinstance(usual, Struct):
-            yield from _changed(given, usual, f"{path}.")
-        elif given != usual:
+        if isinstance(actual, Struct) and isinstance(usual, Struct):
+            yield from _changed(actual, usual, f"{path}.")
+        elif actual != usual:
             yield path
 
 
 def variables_of(given: dict[str, Any]) -> dict[str, str]:
-    """Environment variables as text: a file may have numbers for them."""
+    """Convert the values of environment variables to strings, since a specification file may have numbers."""
     return {name: str(value) for name, value in given.items()}

@@ -1,4 +1,4 @@
-"""The names of stores, as specs, checkpoints, datasets and the API have them: ``local`` or a URL. Pure.
+"""Parsing of the store names in specifications, checkpoints, datasets and the API: ``local`` or a URL.
 
 =====================================  ==============================================================================
 ``local``                              each node's ``--store-dir``
@@ -50,21 +50,21 @@ _SECRET = re.compile(
 )
 
 _Check = Callable[[str, str], str]
-"""Of an option's value and the name of the field."""
+"""A validator that takes an option's value and the field's name, and returns the value."""
 
 
 class StoreUrl(Struct, frozen=True):
-    """A store's name, understood."""
+    """A parsed store name."""
 
     scheme: str
     """``local``, ``file``, ``s3``, ``gs``, ``az`` or ``hf``."""
     place: str = ""
     """Directory, bucket, container or ``datasets/OWNER/NAME``; empty for ``local``."""
     prefix: str = ""
-    """What all keys begin with, without slashes around it."""
+    """The prefix of all keys, without leading or trailing slashes."""
     options: dict[str, str] = {}
     revision: str = ""
-    """Of a repository: a branch, a tag or a commit."""
+    """The branch, tag or commit of a Hugging Face repository."""
 
 
 class StoreSettings(Struct, frozen=True, kw_only=True):
@@ -77,7 +77,7 @@ class StoreSettings(Struct, frozen=True, kw_only=True):
 
 
 def parse_store(name: str, field: str) -> StoreUrl:
-    """The store of checkpoints that ``name`` means; touches nothing.
+    """Parse the name of a checkpoint store, without accessing the store.
 
     Raises:
         InvalidSpec: it is not a valid store name; explains what is wrong without repeating it, and
@@ -87,7 +87,7 @@ def parse_store(name: str, field: str) -> StoreUrl:
 
 
 def parse_project_store(name: str, field: str) -> StoreUrl:
-    """One of a project's ``stores``. It may be for datasets alone, and ``hf://`` may end before a repository."""
+    """Parse an entry of a project's ``stores``. It may be a dataset-only URL, and ``hf://`` may omit the repository."""
     return _parsed(name, field, _DATA_OPTIONS)
 
 
@@ -111,7 +111,7 @@ def _parsed(name: str, field: str, schemes: Mapping[str, Mapping[str, _Check]]) 
             field=field,
         )
     known = schemes[url.scheme]
-    found: dict[str, str] = {}
+    checked: dict[str, str] = {}
     for key, value in options:
         if key not in known:
             if _SECRET.search(key):
@@ -122,17 +122,17 @@ def _parsed(name: str, field: str, schemes: Mapping[str, Mapping[str, _Check]]) 
             raise InvalidSpec(
                 f"{field}: {url.scheme}:// has no such option in its query; {has}.", field=field
             )
-        if key in found:
+        if key in checked:
             raise InvalidSpec(f"{field}: {key} is given twice.", field=field)
-        found[key] = known[key](value, field)
+        checked[key] = known[key](value, field)
     if url.scheme == HUB:
         return _repository(url.netloc, url.path, field)
-    found = _access(url.scheme, found, field)
-    return _SCHEMES[url.scheme](url.netloc, unquote(url.path), found, field)
+    checked = _access(url.scheme, checked, field)
+    return _SCHEMES[url.scheme](url.netloc, unquote(url.path), checked, field)
 
 
 def parse_data_url(text: str, field: str) -> StoreUrl:
-    """The place of a dataset: an absolute path or a URL; touches nothing.
+    """Parse a dataset's location, an absolute path or a URL, without accessing it.
 
     Raises:
         InvalidSpec: it is neither; names ``field``.
@@ -141,7 +141,7 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
         text = f"file://{quote('/' + text.lstrip('/'), errors='replace')}"
     scheme, mark, _ = text.partition("://")
     if not mark or scheme.lower() not in _DATA_OPTIONS:
-        kinds = ", ".join(f"{one}://…" for one in _DATA_OPTIONS)
+        kinds = ", ".join(f"{name}://…" for name in _DATA_OPTIONS)
         advice = " Download the files to such a place first." if mark else ""
         if "://huggingface.co/datasets/" in text:
             advice = f" For a dataset of Hugging Face, write {_HUB_FORM}."
@@ -162,8 +162,8 @@ def parse_data_url(text: str, field: str) -> StoreUrl:
 
 
 def data_url(url: StoreUrl) -> str:
-    """The one way to write a place; ``parse_data_url`` gives it back."""
-    place, prefix = (quote(one, safe="/=@+,:") for one in (url.place, url.prefix))
+    """Format a dataset's location as its canonical URL. This is the inverse of ``parse_data_url``."""
+    place, prefix = (quote(part, safe="/=@+,:") for part in (url.place, url.prefix))
     revision = f"@{quote(url.revision, safe='')}" if url.revision else ""
     path = f"{place}{revision}/{prefix}".rstrip("/")
     query = urlencode(sorted(url.options.items()), safe=":/")
@@ -171,12 +171,12 @@ def data_url(url: StoreUrl) -> str:
 
 
 def is_on_disk(place: str) -> bool:
-    """Whether the place of a dataset is a path of the nodes rather than in a bucket."""
+    """Return whether a dataset's location is a path on the nodes rather than a remote URL."""
     return place.lower().startswith(("/", "file:"))
 
 
 def is_for_datasets_only(place: str) -> bool:
-    """Whether a URL has a scheme or an option that checkpoints do not have."""
+    """Return whether a URL has a scheme or option that is valid for datasets but not for checkpoints."""
     scheme, _, rest = place.partition("://")
     options = dict(parse_qsl(rest.partition("?")[2]))
     return scheme.lower() == HUB or ANONYMOUS in options or REQUESTER_PAYS in options
@@ -187,11 +187,12 @@ def is_read_only(url: StoreUrl) -> bool:
 
 
 def is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
-    """Options count too: another endpoint is another server, and would be sent the node's credentials.
+    """Return whether ``inner`` lies at or below ``outer``.
 
-    ``inner`` may do without the credentials or the payment that ``outer`` allows, but not the other way round.
+    The options must match too, because another endpoint is another server and would receive the node's credentials.
+    ``inner`` may forgo the credentials or payment that ``outer`` allows, but not the reverse.
     """
-    below, above = (f"{one.place}/{one.prefix}".rstrip("/") + "/" for one in (inner, outer))
+    below, above = (f"{url.place}/{url.prefix}".rstrip("/") + "/" for url in (inner, outer))
     wanted, allowed = dict(inner.options), dict(outer.options)
     if ANONYMOUS not in allowed:
         wanted.pop(ANONYMOUS, None)
@@ -202,17 +203,17 @@ def is_within(inner: StoreUrl, outer: StoreUrl) -> bool:
 
 
 def check_endpoint(value: str, field: str) -> str:
-    """``value``, if it is the URL of a server.
+    """Check that ``value`` is the HTTP or HTTPS URL of a server, and return it.
 
     Raises:
         InvalidSpec: it is not, or it holds a user or password.
     """
     try:
         url = urlsplit(value)
-        sound = url.scheme in ("http", "https") and url.hostname and url.port != 0
+        is_valid = url.scheme in ("http", "https") and url.hostname and url.port != 0
     except ValueError:
-        sound = False
-    if not sound:
+        is_valid = False
+    if not is_valid:
         raise InvalidSpec(
             f"{field}: endpoint must be the URL of a server, such as http://127.0.0.1:9000.",
             field=field,
@@ -264,16 +265,16 @@ def _bucket(scheme: str) -> Callable[[str, str, dict[str, str], str], StoreUrl]:
 
 
 def _repository(kind: str, path: str, field: str) -> StoreUrl:
-    found = _HUB_PATH.match(path.rstrip("/"))
-    if kind != "datasets" or found is None:
+    match = _HUB_PATH.match(path.rstrip("/"))
+    if kind != "datasets" or match is None:
         raise _no_repository(field)
-    place, revision = kind + found["repository"], unquote(found["revision"] or "")
-    prefix = unquote(found["path"] or "").strip("/")
+    place, revision = kind + match["repository"], unquote(match["revision"] or "")
+    prefix = unquote(match["path"] or "").strip("/")
     if (revision or prefix) and place.count("/") < 2:
         raise _no_repository(field)
     if revision == "refs":
         raise InvalidSpec(f"{field}: write the slashes of this revision as %2F.", field=field)
-    if not all(_is_prefix(one) for one in (revision, prefix) if one):
+    if not all(_is_prefix(part) for part in (revision, prefix) if part):
         raise InvalidSpec(
             f"{field}: a revision and a path must each be at most {MAX_PREFIX_CHARACTERS} characters "
             "without empty parts, '.', '..' and control characters.",
@@ -287,7 +288,9 @@ def _no_repository(field: str) -> InvalidSpec:
 
 
 def _access(scheme: str, options: dict[str, str], field: str) -> dict[str, str]:
-    """The options of a bucket, in which ``anonymous`` and ``requester_pays`` are present only if they are on."""
+    """Validate a bucket's ``anonymous`` and ``requester_pays`` options, and return the options without those set to
+    false.
+    """
     off = {key for key in (ANONYMOUS, REQUESTER_PAYS) if options.get(key) == "false"}
     options = {key: value for key, value in options.items() if key not in off}
     if ANONYMOUS in options and REQUESTER_PAYS in options:

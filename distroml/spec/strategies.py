@@ -1,4 +1,4 @@
-"""What a job specification says of how its ranks share the work: strategy, mesh and compression, and which go together."""
+"""Validation of a job's parallelism strategy, mesh and gradient compression, and of their combinations."""
 
 from __future__ import annotations
 
@@ -30,27 +30,29 @@ MESH_AXES: Final[dict[str, tuple[str, ...]]] = {
 }
 """The axes along which the mesh of a strategy may extend."""
 DECOUPLED: Final = ("local_sgd", "diloco", "parameter_server")
-"""The strategies whose workers compute steps before they hear of each other."""
+"""The strategies whose workers compute steps without synchronizing after each one."""
 FOR_SCRIPTS: Final = ("data_parallel", "zero")
 """The strategies that ``distroml.elastic`` has."""
 CASTS: Final = ("bf16", "fp16")
-"""The methods that every strategy can use. The others need ``data_parallel``."""
+"""The compression methods that every strategy supports. The others need ``data_parallel``."""
 
 
 def with_plain_compression(document: Any) -> Any:
-    """A job specification in which ``compression: bf16`` and ``compression: {method: bf16}`` are written out."""
-    given = document.get("compression") if isinstance(document, dict) else None
-    if given == "none":
+    """Return a specification document with the shorthands ``compression: bf16`` and ``compression: {method: bf16}``
+    expanded.
+    """
+    section = document.get("compression") if isinstance(document, dict) else None
+    if section == "none":
         return document | {"compression": {}}
-    if isinstance(given, str):
-        given = {"method": given}
-    if not isinstance(given, dict) or given.get("method") is None:
+    if isinstance(section, str):
+        section = {"method": section}
+    if not isinstance(section, dict) or section.get("method") is None:
         return document
-    return document | {"compression": {"enabled": True} | given}
+    return document | {"compression": {"enabled": True} | section}
 
 
 def mesh_shape(spec: JobSpec) -> MeshShape:
-    """The mesh that a job names, or else the one that its strategy implies.
+    """Return the mesh that a job specifies, or else the one that its strategy implies.
 
     Raises:
         InvalidSpec: the strategy implies none.
@@ -109,19 +111,21 @@ def check_strategy(spec: JobSpec) -> None:
 
 def _check_read(
     parent: str,
-    given: Struct,
+    section: Struct,
     chosen: str,
     table: Mapping[str, tuple[str, ...]],
     also: tuple[str, ...] = (),
 ) -> None:
-    """Refuse a field that is set although only other rows of ``table`` than the chosen one read it."""
-    usual = type(given)()
-    if given == usual:
+    """Reject any field of ``section`` that is set although, according to ``table``, only choices other than ``chosen``
+    read it.
+    """
+    usual = type(section)()
+    if section == usual:
         return
     for name, default in asdict(usual).items():
-        if getattr(given, name) == default or name in (*table[chosen], *also):
+        if getattr(section, name) == default or name in (*table[chosen], *also):
             continue
-        if readers := [one for one, fields in table.items() if name in fields]:
+        if readers := [choice for choice, fields in table.items() if name in fields]:
             raise InvalidSpec(
                 f"{parent}.{name} has no effect with '{chosen}'; leave it out, or use: {', '.join(readers)}.",
                 field=f"{parent}.{name}",
@@ -157,7 +161,9 @@ def _check_mesh(spec: JobSpec) -> None:
     sizes = {axis: size for axis, size in asdict(mesh_shape(spec)).items() if size > 1}
     for axis in sizes:
         if axis not in MESH_AXES[kind]:
-            fitting = next(one for one, axes in MESH_AXES.items() if sizes.keys() <= {*axes})
+            fitting = next(
+                strategy for strategy, axes in MESH_AXES.items() if sizes.keys() <= {*axes}
+            )
             raise InvalidSpec(
                 f"distributed.mesh.{axis} must be 1 with the strategy '{kind}'; for this mesh use '{fitting}'.",
                 field=f"distributed.mesh.{axis}",

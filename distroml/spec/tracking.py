@@ -1,4 +1,4 @@
-"""Experiment trackers: which of them follow a job, and how far each has come."""
+"""The settings of a job's experiment trackers, and the progress of exporting to them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from distroml.errors import InvalidSpec
 
 MAX_STREAMS: Final = 8192
-"""Streams of a job whose position is remembered; its history keeps no more."""
+"""The maximum number of metric streams per job whose position is recorded. A job's history retains no more."""
 
 _URL = Meta(max_length=512)
 _SECRET = Meta(max_length=255)
@@ -86,7 +86,7 @@ class Tracking(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_onl
 
 
 class TrackerStatus(StrEnum):
-    """How a tracker keeps up with its job."""
+    """The status of exporting a job to an experiment tracker."""
 
     PENDING = "PENDING"
     FOLLOWING = "FOLLOWING"
@@ -109,22 +109,22 @@ class RecordRange(Struct, frozen=True, gc=False, order=True, array_like=True):
 
 
 class Progress(Struct, frozen=True, gc=False, kw_only=True):
-    """How far a tracker has come, as every node knows it."""
+    """The replicated progress of exporting a job to one experiment tracker."""
 
     revision: int = 0
-    """Counts the changes. One that builds on an older revision is refused, which fences a former leader."""
+    """The number of changes so far. A change based on an older revision is rejected, which fences a former leader."""
     status: TrackerStatus = TrackerStatus.PENDING
     run: str = ""
     """The tracker's name for the run; empty until it is made."""
     link: str = ""
     sent: tuple[RecordRange, ...] = ()
-    """What the tracker has confirmed: one range for each stream."""
+    """The records that the tracker has confirmed, as one range per stream."""
     batch: tuple[RecordRange, ...] = ()
-    """What is sent next, and again until it is confirmed."""
+    """The records to send next. They are resent until the tracker confirms them."""
     offset: int = 0
     """Where the batch belongs in the tracker's file."""
     step: int | None = None
-    """The highest that is confirmed."""
+    """The highest step that the tracker has confirmed."""
     incomplete: bool = False
     """The cluster had lost some records before they could be sent."""
     error: str = ""
@@ -132,20 +132,20 @@ class Progress(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def targets_of(tracking: Tracking | None) -> dict[str, Target]:
-    """The trackers that are asked for, by name."""
-    return {name: one for name, one in asdict(tracking).items() if one} if tracking else {}
+    """Return the configured trackers by name."""
+    return {name: target for name, target in asdict(tracking).items() if target} if tracking else {}
 
 
 def joined(
     sent: tuple[RecordRange, ...], batch: tuple[RecordRange, ...]
 ) -> tuple[RecordRange, ...]:
-    """What is sent once ``batch`` is, too."""
-    ends = {(one.generation, one.rank): one.end for one in sent + batch}
+    """Return the ranges ``sent`` extended by ``batch``, with one range per stream."""
+    ends = {(records.generation, records.rank): records.end for records in sent + batch}
     return tuple(RecordRange(*stream, 0, ends[stream]) for stream in sorted(ends)[-MAX_STREAMS:])
 
 
 def check_tracking(tracking: Tracking | None) -> None:
-    """Raises InvalidSpec for what the types let through. A value is never repeated: it may hold a password."""
+    """Raise ``InvalidSpec`` for invalid tracker settings. Errors never include the value, which may hold a password."""
     for name, target in targets_of(tracking).items():
         for part, (pattern, rule) in _RULES.items():
             value, field = getattr(target, part, None), f"tracking.{name}.{part}"
@@ -174,10 +174,10 @@ def _check_url(text: str, parent: str) -> None:
     field = f"{parent}.url"
     try:
         url = urlsplit(text)
-        is_sound = url.scheme in ("http", "https") and url.hostname and url.port != 0
+        is_valid = url.scheme in ("http", "https") and url.hostname and url.port != 0
     except ValueError:
-        is_sound = False
-    if not is_sound or not text.isprintable() or " " in text:
+        is_valid = False
+    if not is_valid or not text.isprintable() or " " in text:
         raise InvalidSpec(f"{field} must be the http:// or https:// URL of a server.", field=field)
     if "@" in url.netloc or "?" in text or "#" in text:
         raise InvalidSpec(

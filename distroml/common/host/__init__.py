@@ -1,3 +1,5 @@
-"""What the machine, or the container, allows a node (CPUs, memory, open files, children to reap), and the kernel's
-means of confining a process: users, mount namespaces and control groups. Also advice to the kernel that makes
-new processes quick."""
+"""Interfaces to the host or container in which a node runs.
+
+They cover resource limits (CPUs, memory, open files), process trees, confinement (users, mount namespaces, control
+groups) and memory hints that speed up new processes.
+"""

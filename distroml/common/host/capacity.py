@@ -1,4 +1,4 @@
-"""How many CPUs and how much memory this process may use, which may be far less than the machine has."""
+"""Detection of the CPUs and memory available to this process, which may be far less than the machine has."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ class Quota(Struct, frozen=True):
 
     group: Path
     processors: float
-    """Seconds of CPU time in each second."""
+    """Seconds of CPU time allowed per second."""
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
-    """What may be used here."""
+    """The CPUs and memory available to this process."""
 
     processors: frozenset[int]
     """The CPUs on which this process may run."""
     quota: Quota | None
-    """The smallest one that applies; None where none does."""
+    """The smallest CPU quota that applies, or None if there is none."""
     memory_bytes: int
-    """0 where it is not known."""
+    """The memory limit, or 0 if it is unknown."""
     memory_group: Path | None
     """The control group with the smallest limit; None if the machine's memory is the limit."""
 
@@ -40,24 +40,26 @@ class Capacity(Struct, frozen=True, kw_only=True):
 
     @property
     def slots(self) -> int:
-        """Workers that can compute at the same time: each one needs a full CPU, as all wait for the slowest."""
+        """The number of workers that can run at once. Each needs a full CPU, because all wait for the slowest."""
         return max(1, min(int(self.cpus), MAX_SLOTS))
 
 
 def capacity(root: Path = Path("/")) -> Capacity:
-    """Read what the scheduler and the control groups allow now.
+    """Return the CPUs and memory that this process's affinity and control groups currently allow.
 
     Args:
         root: the file system root; overridden in tests.
     """
     limits = _memory_limits(groups_of("memory", root))
     machine_bytes = meminfo(root).get("MemTotal", 0)
-    memory_bytes, group = min(limits, default=(machine_bytes, None), key=lambda one: one[0])
+    memory_bytes, group = min(limits, default=(machine_bytes, None), key=lambda limit: limit[0])
     if machine_bytes and memory_bytes >= machine_bytes:
         memory_bytes, group = machine_bytes, None
     return Capacity(
         processors=_processors(),
-        quota=min(_quotas(groups_of("cpu", root)), default=None, key=lambda one: one.processors),
+        quota=min(
+            _quotas(groups_of("cpu", root)), default=None, key=lambda quota: quota.processors
+        ),
         memory_bytes=memory_bytes,
         memory_group=group,
     )
@@ -70,7 +72,7 @@ def _processors() -> frozenset[int]:
 
 
 def _quotas(groups: Groups) -> list[Quota]:
-    """The quotas of all groups that have one: ``max`` and negative numbers mean none."""
+    """Return the CPU quota of each group that has one. ``max`` and negative numbers mean no quota."""
     quotas = []
     for group, text in groups.read("cpu.max" if groups.version == 2 else "cpu.cfs_quota_us"):
         quota_us, _, period_us = text.partition(" ")
@@ -86,6 +88,6 @@ def _memory_limits(groups: Groups) -> list[tuple[int, Path]]:
 
 
 def meminfo(root: Path = Path("/")) -> dict[str, int]:
-    """The machine's memory in bytes, by the names of ``/proc/meminfo``."""
+    """Return the entries of ``/proc/meminfo``, in bytes."""
     lines = (line.split() for line in read_text(root / "proc/meminfo").splitlines())
     return {words[0].rstrip(":"): int(words[1]) * 1024 for words in lines if len(words) == 3}

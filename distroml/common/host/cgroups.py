@@ -17,7 +17,7 @@ _ENTIRE = PurePosixPath("/")
 
 
 class Mount(Struct, frozen=True):
-    """One hierarchy of control groups, or the part of it that is shown at ``at``."""
+    """A control group hierarchy, or a subtree of it, that is mounted at ``at``."""
 
     at: PurePosixPath
     shown: PurePosixPath
@@ -32,10 +32,12 @@ class Groups(Struct, frozen=True):
 
     version: int
     directories: tuple[Path, ...] = ()
-    """Its own group first, the topmost that can be seen last."""
+    """The groups' directories, from the process's own group up to the topmost visible one."""
 
     def read(self, name: str) -> Iterator[tuple[Path, str]]:
-        """A file's content in each group that has it: the topmost one mostly has none."""
+        """Yield the directory and contents of the file ``name`` for each group that has it. The root group usually does
+        not.
+        """
         for directory in self.directories:
             text = read_text(directory / name)
             if text:
@@ -43,8 +45,9 @@ class Groups(Struct, frozen=True):
 
 
 def groups_of(controller: str, root: Path = Path("/")) -> Groups:
-    """This process's groups for a controller such as ``memory``. A host may have some in version 1,
-    others in version 2.
+    """Return this process's control groups for a controller such as ``memory``.
+
+    A host may have some controllers in cgroup v1 and others in v2.
 
     Args:
         root: the file system root; overridden in tests.
@@ -53,18 +56,18 @@ def groups_of(controller: str, root: Path = Path("/")) -> Groups:
     for line in read_text(root / "proc/self/cgroup").splitlines():
         _, names, path = line.split(":", 2)
         if controller in names.split(","):
-            found = [mount for mount in mounts if controller in mount.controllers]
-            if found:
-                return Groups(1, _directories(root, found, path))
+            matching = [mount for mount in mounts if controller in mount.controllers]
+            if matching:
+                return Groups(1, _directories(root, matching, path))
     for line in read_text(root / "proc/self/cgroup").splitlines():
         if line.startswith("0::"):
-            found = [mount for mount in mounts if not mount.controllers]
-            return Groups(2, _directories(root, found, line[3:]))
+            matching = [mount for mount in mounts if not mount.controllers]
+            return Groups(2, _directories(root, matching, line[3:]))
     return Groups(0)
 
 
 def mounts_in(mountinfo: str) -> list[Mount]:
-    """All mounts of control groups in the text of ``/proc/self/mountinfo`` (proc_pid_mountinfo(5))."""
+    """Parse the control group mounts from the contents of ``/proc/self/mountinfo`` (proc_pid_mountinfo(5))."""
     mounts = []
     for line in mountinfo.splitlines():
         general, _, special = line.partition(" - ")
@@ -82,7 +85,7 @@ def _character(match: re.Match[str]) -> str:
 
 
 def _directories(root: Path, mounts: list[Mount], path: str) -> tuple[Path, ...]:
-    """The directories of a group and of all above it."""
+    """Return the directories of the group ``path`` and of its visible ancestors."""
     own = PurePosixPath(path)
     for mount in sorted(mounts, key=lambda mount: len(mount.shown.parts), reverse=True):
         if own.is_relative_to(mount.shown) and ".." not in own.parts:

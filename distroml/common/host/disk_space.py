@@ -1,4 +1,4 @@
-"""How much of a file system a cache may take. It may share that with the log, which must never find it full."""
+"""Disk space limits for caches, which may share a file system with the Raft log and must never fill it."""
 
 from __future__ import annotations
 
@@ -7,14 +7,18 @@ import shutil
 from pathlib import Path
 
 LEAST_BUDGET_BYTES = 2 * 1024**3
-"""Twice what a job aims to have in play."""
+"""The minimum default cache limit: twice the working set that a job aims for."""
 BUDGET_PARTS = 5
 RESERVE_BYTES = 2 * 1024**3
 RESERVE_PARTS = 20
 
 
 def usual_budget_bytes(directory: Path) -> int:
-    """The same after each restart, whatever the cache holds. The directory need not exist yet."""
+    """Return the default cache limit, a fixed share of the disk but at least ``LEAST_BUDGET_BYTES``.
+
+    The limit does not depend on what the cache holds, so a restart does not change it. The directory need not exist
+    yet.
+    """
     for path in (directory, *directory.parents):
         with contextlib.suppress(OSError):
             return max(LEAST_BUDGET_BYTES, shutil.disk_usage(path).total // BUDGET_PARTS)
@@ -22,6 +26,6 @@ def usual_budget_bytes(directory: Path) -> int:
 
 
 def spare_bytes(directory: Path) -> int:
-    """What is free beyond a reserve for others; negative if that is touched. Raises ``OSError``."""
+    """Return the free disk space minus a reserve for other writers, which may be negative. Can raise ``OSError``."""
     usage = shutil.disk_usage(directory)
     return usage.free - min(RESERVE_BYTES, usage.total // RESERVE_PARTS)

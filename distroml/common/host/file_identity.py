@@ -1,4 +1,4 @@
-"""Distinguishes a file from its copies."""
+"""File identifiers that distinguish a file from its copies."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Final
 
 _FS_IOC_GETVERSION: Final = 0x80087601
-"""``linux/fs.h``: reads an inode's generation number, which differs for each new file."""
+"""The ioctl (``linux/fs.h``) that reads an inode's generation number, which differs for each new file."""
 _AT_EMPTY_PATH: Final = 0x1000
 _STATX_BTIME: Final = 0x800
 _STATX: Final = struct.Struct("=I76xqI164x")
-"""``struct statx``: which fields were filled in, and the time of birth."""
+"""The parts of ``struct statx`` that are read: the mask of valid fields, and the birth time."""
 
 _statx = getattr(ctypes.CDLL(None), "statx", None)
 
 
 def inode_of(descriptor: int) -> str:
-    """The number and generation of an open file's inode. They survive renaming and remounting, but not copying."""
+    """Return an open file's inode number and generation, which survive renaming and remounting but not copying."""
     generation = bytearray(8)
     if sys.platform == "linux":
         with contextlib.suppress(OSError):  # NFS and others know no such number
@@ -31,8 +31,10 @@ def inode_of(descriptor: int) -> str:
 
 
 def fingerprint(path: Path) -> str:
-    """``inode_of`` with the time of birth, where the file system keeps one: a copy often gets the number of a deleted
-    original, and overlay file systems show no generation.
+    """Return an identifier of a file, built from its inode and, if available, its birth time.
+
+    The inode alone is not enough: a copy often reuses the number of a deleted original, and overlay file systems report
+    no generation.
 
     Raises:
         OSError: the file cannot be opened.
@@ -42,8 +44,8 @@ def fingerprint(path: Path) -> str:
 
 
 def _birth_time(descriptor: int) -> str:
-    found = ctypes.create_string_buffer(_STATX.size)
-    if _statx is None or _statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, found):
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    if _statx is None or _statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return ""
-    filled, seconds, nanoseconds = _STATX.unpack(found.raw)
+    filled, seconds, nanoseconds = _STATX.unpack(buffer.raw)
     return f"{seconds}.{nanoseconds}" if filled & _STATX_BTIME else ""

@@ -1,4 +1,4 @@
-"""Limits the memory and CPU time of other processes, by control groups of either version below this process's own."""
+"""Memory and CPU limits for other processes, through control groups (v1 or v2) below this process's group."""
 
 from __future__ import annotations
 
@@ -17,22 +17,24 @@ from distroml.common.host.cgroups import Groups, groups_of, read_text
 PERIOD_US, LEAST_QUOTA_US = 100_000, 1000
 OOM_SCORE_ADJ = 500
 LEAF = "distroml-node"
-"""In version 2 a group whose children have limits can have no processes, so they move to this child."""
+"""The child group to which the node's processes move: in cgroup v2, a group with limited children cannot hold
+processes.
+"""
 MOVE_ROUNDS = 20
-"""Those that have not been moved yet may start others."""
+"""The number of passes that move processes to ``LEAF``. Processes that have not moved yet may start new ones."""
 NEARLY_FULL = 0.95
 _CONTROLLERS = ("memory", "cpu")
 
 
 class Limits(Struct, frozen=True, kw_only=True):
-    """None: no limit."""
+    """Memory and CPU limits of a control group. None means unlimited."""
 
     memory_bytes: int | None = None
     cpus: float | None = None
 
 
 class ChildGroups:
-    """The groups whose names are a prefix and a number. All that is known of them is read from the kernel.
+    """Manager of the child control groups named ``<prefix><number>``. Their state is always read from the kernel.
 
     Args:
         root: the file system root; overridden in tests.
@@ -40,11 +42,11 @@ class ChildGroups:
 
     def __init__(self, prefix: str, root: Path = Path("/")) -> None:
         self._prefix, self._root = prefix, root
-        found = {name: _above_leaf(groups_of(name, root)) for name in _CONTROLLERS}
-        self._own = {name: groups for name, groups in found.items() if groups.directories}
+        by_controller = {name: _above_leaf(groups_of(name, root)) for name in _CONTROLLERS}
+        self._own = {name: groups for name, groups in by_controller.items() if groups.directories}
 
     def numbers(self) -> set[int]:
-        """Those that exist."""
+        """Return the numbers of the existing groups."""
         names = (
             path.name.removeprefix(self._prefix)
             for own in self._own.values()
@@ -53,11 +55,11 @@ class ChildGroups:
         return {int(name) for name in names if name.isdecimal()}
 
     def directories(self, number: int) -> list[Path]:
-        """Those of a group: version 1 has one for each controller."""
+        """Return a group's directories. In cgroup v1 there is one per controller."""
         return sorted(filter(Path.is_dir, {self._path(name, number) for name in self._own}))
 
     def make(self, number: int, limits: Limits) -> None:
-        """Make a group.
+        """Create a group with the given limits.
 
         Raises:
             OSError: a limit cannot be set. What was made is left for ``remove``.
@@ -69,7 +71,7 @@ class ChildGroups:
             _limit_cpus(*self._make("cpu", number), min(limits.cpus, capacity(self._root).cpus))
 
     def oom_kills(self, number: int) -> tuple[int, int]:
-        """How many of its processes were killed since it had reached its memory limit, and that limit in bytes."""
+        """Return the number of OOM kills caused by the group's memory limit, and that limit in bytes."""
         if "memory" not in self._own:
             return 0, 0
         group = self._path("memory", number)
@@ -84,7 +86,7 @@ class ChildGroups:
         return events.get("oom_kill", 0) if reached else 0, limit_bytes
 
     def remove(self, number: int) -> bool:
-        """Kill what is left in a group, and remove it; False if that must be tried again."""
+        """Kill a group's remaining processes and remove the group. Return False if the caller must retry."""
         for group in self.directories(number):
             for pid in _members(group):
                 with contextlib.suppress(OSError):
@@ -109,7 +111,7 @@ class ChildGroups:
 
 
 def attach(pid: int, groups: Iterable[Path]) -> None:
-    """Move a process into groups, unless it is there or gone."""
+    """Move a process into the given control groups, unless it is already a member or has exited."""
     for group in groups:
         if pid not in _members(group):
             with contextlib.suppress(ProcessLookupError):
@@ -119,7 +121,9 @@ def attach(pid: int, groups: Iterable[Path]) -> None:
 def leave(groups: Iterable[Path]) -> None:
     """Move this process from some of the ``ChildGroups`` back to the node's own groups."""
     parents = (group.parent for group in groups)
-    attach(os.getpid(), (one / LEAF if (one / LEAF).is_dir() else one for one in parents))
+    attach(
+        os.getpid(), (parent / LEAF if (parent / LEAF).is_dir() else parent for parent in parents)
+    )
 
 
 def raise_oom_score() -> None:
@@ -132,13 +136,13 @@ def raise_oom_score() -> None:
 def _limit_memory(group: Path, version: int, limit_bytes: int) -> None:
     if version == 2:
         memory, swap, swap_bytes = "memory.max", "memory.swap.max", 0
-    else:  # its second limit is for the sum of both
+    else:  # the second limit of v1 covers memory plus swap
         memory, swap = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes"
         swap_bytes = limit_bytes
     (group / memory).write_text(str(limit_bytes))
     if (group / swap).exists():
         (group / swap).write_text(str(swap_bytes))
-    if version == 1:  # it may have inherited that processes hang instead of being killed
+    if version == 1:  # the group may have inherited a disabled OOM killer
         (group / "memory.oom_control").write_text("0")
 
 
@@ -152,7 +156,7 @@ def _limit_cpus(group: Path, version: int, cpus: float) -> None:
 
 
 def _enable(controller: str, own: Groups) -> None:
-    """Let the children of a group of version 2 have a controller."""
+    """Enable a controller for the children of this process's cgroup v2 group."""
     group = own.directories[0]
     if controller in read_text(group / "cgroup.subtree_control").split():
         return
@@ -168,7 +172,7 @@ def _enable(controller: str, own: Groups) -> None:
 
 
 def _is_delegated(own: Groups) -> bool:
-    """Whether the group is this process's to arrange: a container's top group, or one that systemd or a person marked."""
+    """Return whether this process may manage its group: a container's top group, or one marked as delegated."""
     group = own.directories[0]
     is_container = len(own.directories) == 1 and (group / "cgroup.type").exists()
     if is_container or (group / LEAF).is_dir():
@@ -184,7 +188,7 @@ def _above_leaf(own: Groups) -> Groups:
 
 
 def _members(group: Path) -> list[int]:
-    """Without those of other PID namespaces, which are listed as 0."""
+    """Return the pids in a group, omitting processes of other PID namespaces, which are listed as 0."""
     return [pid for pid in map(int, read_text(group / "cgroup.procs").split()) if pid]
 
 

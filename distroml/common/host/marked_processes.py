@@ -1,4 +1,4 @@
-"""Finds and kills processes by a variable that they inherited, wherever in the tree of processes they have ended up."""
+"""Killing of processes by an inherited environment variable, even after they were reparented."""
 
 from __future__ import annotations
 
@@ -9,13 +9,16 @@ import sys
 from pathlib import Path
 
 MARK = "DISTROML_PROGRAM"
-"""Every process of a script has it: a directory that belongs to one start of that script."""
+"""The variable that marks every process of a script. Its value is a directory unique to one start of the script."""
 LAUNCHER = "DISTROML_LAUNCHER"
-"""Every process below ``distroml-run`` has it: that launcher's private directory."""
+"""The variable that marks every process below ``distroml-run``. Its value is that launcher's private directory."""
 
 
 def kill_marked(directory: Path, variable: str = MARK) -> list[int]:
-    """Kill all processes whose mark is this directory or lies in it; returns them. They may take a moment to be gone."""
+    """Kill all processes whose ``variable`` names ``directory`` or a path in it, and return their pids.
+
+    This does not wait for the processes to exit.
+    """
     if sys.platform != "linux":  # no script has run here
         return []
     mark = os.fsencode(f"{variable}={directory}/")
@@ -23,7 +26,7 @@ def kill_marked(directory: Path, variable: str = MARK) -> list[int]:
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             variables = Path(f"/proc/{name}/environ").read_bytes().split(b"\0")
-            if any((one + b"/").startswith(mark) for one in variables):
+            if any((entry + b"/").startswith(mark) for entry in variables):
                 os.kill(int(name), signal.SIGKILL)
                 killed.append(int(name))
     return killed

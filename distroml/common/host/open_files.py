@@ -17,8 +17,9 @@ import sys
 from typing import Any
 
 INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-"""The limit that this process started with. Workers get it back: the user's code may be one of
-those old programs."""
+"""The soft limit that this process started with. It is restored for workers, whose code may not handle high
+descriptors.
+"""
 WARN_AGAIN_S = 60.0
 RESERVE = 4
 MACOS_OPEN_MAX = 10_240
@@ -28,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 def limit() -> int:
-    """How many files this process may have open now."""
+    """Return the current soft limit on open files."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return sys.maxsize if most == resource.RLIM_INFINITY else most
 
@@ -49,7 +50,7 @@ def raise_limit_to(files: int) -> None:
 
 
 def set_limit(files: int) -> None:
-    """Change the limit of this process as far as that is allowed; what it starts inherits it."""
+    """Set the soft limit, which child processes inherit. Do nothing if the system rejects the value."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError, OSError):  # macOS allows less than it reports
         resource.setrlimit(resource.RLIMIT_NOFILE, (files, most))
@@ -70,7 +71,7 @@ class AcceptErrorHandler:
         self._warned_s: float | None = None
 
     def handle(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """The callback for ``loop.set_exception_handler``."""
+        """Handle an event loop exception. Pass this method to ``loop.set_exception_handler``."""
         error, listener = context.get("exception"), context.get("socket")
         if listener is None or not isinstance(error, OSError) or error.errno not in _EXHAUSTED:
             loop.default_exception_handler(context)
@@ -94,18 +95,21 @@ class AcceptErrorHandler:
             )
 
     def _turn_away(self, listener: int) -> bool:
-        """Hang up on one connection; returns whether there was one, and the reserve is there again."""
+        """Accept and close one connection using a reserved descriptor.
+
+        Return False if accepting failed, in which case that descriptor is left free.
+        """
         if not self._reserve:
             self._refill()
             return True
         os.close(self._reserve.pop())
-        door = socket.socket(fileno=listener)
+        server = socket.socket(fileno=listener)
         try:
-            door.accept()[0].close()
+            server.accept()[0].close()
         except OSError:  # or another thread took the file
             return False
         finally:
-            door.detach()
+            server.detach()
         self._turned_away += 1
         self._refill()
         return True

@@ -17,7 +17,7 @@ process reaps its own children at once."""
 
 
 def is_first_process() -> bool:
-    """Whether orphans are reparented to this process."""
+    """Return whether this process is PID 1, to which orphans are reparented."""
     return os.getpid() == 1
 
 
@@ -30,7 +30,7 @@ async def reap_orphans() -> None:
 
 
 def sweep(seen: set[int]) -> set[int]:
-    """Reap the children that had ended at the last sweep already; returns those that have ended since."""
+    """Reap the zombies that the previous sweep found (``seen``), and return the new ones."""
     ended = ended_children()
     for pid in ended & seen:
         with contextlib.suppress(ChildProcessError):
@@ -39,7 +39,7 @@ def sweep(seen: set[int]) -> set[int]:
 
 
 def ended_children() -> set[int]:
-    """This process's zombie children."""
+    """Return the pids of this process's zombie children."""
     try:
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return set()

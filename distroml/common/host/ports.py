@@ -1,4 +1,4 @@
-"""Ports for processes that are yet to start on this machine."""
+"""Selection of free ports for processes that are about to start on this machine."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from typing import Final
 
 _PORTS: Final = range(20_000, 32_000)
-"""Below the kernel's ephemeral range, from which any connection could take one meanwhile."""
+"""Candidate ports. They lie below the ephemeral range, where an outgoing connection could take a chosen port."""
 
 
 def unused_ports() -> Iterator[int]:
-    """The loopback ports that nobody listens on now, in random order."""
+    """Yield the loopback ports that are currently free, in random order."""
     for port in random.SystemRandom().sample(_PORTS, len(_PORTS)):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class ProcessStat(NamedTuple):
-    """From ``/proc/PID/stat`` (proc_pid_stat(5))."""
+    """Selected fields of ``/proc/PID/stat`` (proc_pid_stat(5))."""
 
     name: bytes
     state: str
@@ -21,18 +21,18 @@ class ProcessStat(NamedTuple):
 
 
 def descendants_of(root: int, but_for: Collection[int] = ()) -> list[int]:
-    """Parents before their children, without those in ``but_for`` and what is below them."""
+    """Return the pids below ``root``, parents first, skipping the subtrees of the pids in ``but_for``."""
     children_of = _children_finder()
-    found, left = [], [root]
-    while left:
-        children = [pid for pid in children_of(left.pop()) if pid not in but_for]
-        found += children
-        left += children
-    return found
+    descendants, pending = [], [root]
+    while pending:
+        children = [pid for pid in children_of(pending.pop()) if pid not in but_for]
+        descendants += children
+        pending += children
+    return descendants
 
 
 def stat_of(pid: int) -> ProcessStat | None:
-    """None if the process is gone."""
+    """Read a process's ``stat`` file. Return None if the process no longer exists."""
     # The name may itself hold spaces and parentheses.
     head, _, tail = read_proc(Path(f"/proc/{pid}/stat")).rpartition(b") ")
     if not (fields := tail.split()):
@@ -47,19 +47,19 @@ def stat_of(pid: int) -> ProcessStat | None:
 
 
 def state_of(pid: int) -> str:
-    """The letter of its state; empty if the process is gone."""
+    """Return a process's state letter, or "" if the process no longer exists."""
     return stat.state if (stat := stat_of(pid)) else ""
 
 
 def all_stats() -> Iterator[tuple[int, ProcessStat]]:
-    """Every process of the machine, with its id."""
+    """Yield the pid and ``ProcessStat`` of every visible process."""
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         if stat := stat_of(pid):
             yield pid, stat
 
 
 def threads_of(pid: int) -> list[Path]:
-    """Their directories; none if the process is gone."""
+    """Return the ``/proc`` directories of a process's threads, or an empty list if the process no longer exists."""
     try:
         return list(Path(f"/proc/{pid}/task").iterdir())
     except OSError:
@@ -67,7 +67,7 @@ def threads_of(pid: int) -> list[Path]:
 
 
 def read_proc(path: Path) -> bytes:
-    """Empty if the process is gone."""
+    """Read a file in ``/proc``. Return empty bytes on failure, as when the process has exited."""
     try:
         return path.read_bytes()
     except OSError:
@@ -75,7 +75,7 @@ def read_proc(path: Path) -> bytes:
 
 
 def _children_finder() -> Callable[[int], Iterable[int]]:
-    """Most kernels list a process's children. With others, all processes of the machine must be read."""
+    """Return a function that lists a process's children. If the kernel does not list them, scan all processes once."""
     if os.path.exists("/proc/thread-self/children"):
         return _listed_children
     children: dict[int, list[int]] = {}
@@ -85,4 +85,6 @@ def _children_finder() -> Callable[[int], Iterable[int]]:
 
 
 def _listed_children(pid: int) -> list[int]:
-    return [int(child) for one in threads_of(pid) for child in read_proc(one / "children").split()]
+    return [
+        int(child) for thread in threads_of(pid) for child in read_proc(thread / "children").split()
+    ]

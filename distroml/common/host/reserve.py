@@ -16,25 +16,28 @@ from distroml.common.host.isolation import system_calls
 
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 BASE_BYTES: Final = 8 * 2**20
-"""For what is appended while the disk is full: many thousand entries."""
+"""Space reserved for appends while the disk is full, enough for many thousands of log entries."""
 COPIES: Final = 2
-"""The owner's files are replaced by writing new ones beside them, which may be larger."""
+"""Additional space as a multiple of the owner's files, which are replaced by writing new and possibly larger ones
+first.
+"""
 MAX_PARTS: Final = 4
-"""Of a small file system the reserve takes one such part at most."""
+"""The reserve takes at most ``1 / MAX_PARTS`` of the file system."""
 STEP_BYTES: Final = 128 * 1024
-"""Released beyond what a write needs: for the file system's own records, and for a job that writes in that instant."""
+"""Extra space released with each write, for file system metadata and for jobs that write at the same moment."""
 SPARE_FILES: Final = 64
 LEFT_INODES: Final = 8
-"""Left free for the sockets that a node makes when it starts."""
+"""The number of inodes left free for the sockets that a node creates at startup."""
 _FALLOC_FL_KEEP_SIZE: Final = 1
 
 _T = TypeVar("_T")
 
 
 class Reserve:
-    """One allocated file for bytes and some empty ones for inodes, in ``reserve`` of the owner's directory.
+    """Preallocated disk space and inodes that the owner of a directory can use when the disk is full.
 
-    Their contents mean nothing, so any state that a crash or two threads leave is valid. All calls block.
+    The subdirectory ``reserve`` holds one large file for blocks and several empty files for inodes. Their contents are
+    irrelevant, so any state left by a crash or by concurrent threads is valid. All methods block.
     """
 
     def __init__(self, owner: Path) -> None:
@@ -45,7 +48,7 @@ class Reserve:
         """Whether the disk is full and half of the reserve is gone, as of the last ``refill``."""
 
     def refill(self) -> None:
-        """Allocate what is missing, as far as it is free. Does nothing until the owner's directory exists."""
+        """Replenish the reserve as far as free space allows. Do nothing if the owner's directory does not exist yet."""
         with contextlib.suppress(OSError):  # the next call tries again
             self._directory.mkdir(mode=0o700, exist_ok=True)
             self._refill_bytes()
@@ -55,7 +58,7 @@ class Reserve:
                 (self._directory / name).touch(0o600)
 
     def spend(self, action: Callable[[], _T]) -> _T:
-        """Do something that needs a few blocks, from the reserve if there are no others."""
+        """Call ``action``, releasing reserved space and retrying for as long as it fails on a full disk."""
         while True:
             try:
                 return action()
@@ -64,11 +67,11 @@ class Reserve:
                     raise
 
     def release(self, error: OSError, needed_bytes: int = 0, to: int | None = None) -> bool:
-        """Free space if ``error`` reports a full disk; returns whether trying again may help.
+        """Release reserved space if ``error`` reports a full disk, and return whether a retry may succeed.
 
         Args:
-            to: a file that is about to grow by ``needed_bytes``. It gets the space at once: a job that tries again and
-                again would have taken it before the file is written.
+            to: descriptor of a file that is about to grow by ``needed_bytes``. The space is allocated to it
+                immediately, because a job that keeps retrying its own writes would otherwise take it first.
         """
         if error.errno not in FULL:
             return False
@@ -85,7 +88,7 @@ class Reserve:
         return held_bytes > 0
 
     def create(self, path: Path, opening: Callable[[], _T]) -> _T:
-        """Open a file that need not exist; a spare one takes its name if no other can be made."""
+        """Call ``opening`` to open or create ``path``. If the disk is full, rename a spare file to ``path`` and retry."""
         try:
             return opening()
         except OSError as error:
@@ -96,14 +99,14 @@ class Reserve:
         return self.spend(opening)
 
     def leave_inodes(self) -> None:
-        """See that ``LEFT_INODES`` are free, as far as spare files are left."""
+        """Delete spare files until ``LEFT_INODES`` inodes are free or no spare file is left."""
         with contextlib.suppress(OSError):
             for spare in self._spares()[: max(0, -self._inodes_to_spare())]:
                 spare.unlink()
 
     def _refill_bytes(self) -> None:
         with os.scandir(self._owner) as entries:
-            owned_bytes = sum(one.stat().st_size for one in entries if one.is_file())
+            owned_bytes = sum(entry.stat().st_size for entry in entries if entry.is_file())
         space = os.statvfs(self._directory)
         most_bytes = space.f_blocks * space.f_frsize // MAX_PARTS
         wanted_bytes = min(BASE_BYTES + COPIES * owned_bytes, most_bytes)
@@ -125,7 +128,7 @@ class Reserve:
 
 
 def _grow(file: io.FileIO, size_bytes: int) -> None:
-    """Extend a file that is open for appending, with blocks of its own."""
+    """Extend a file that is open for appending to ``size_bytes``, allocating real blocks."""
     if sys.platform == "linux":
         os.posix_fallocate(file.fileno(), 0, size_bytes)
     else:
@@ -134,6 +137,6 @@ def _grow(file: io.FileIO, size_bytes: int) -> None:
 
 
 def _allocate_ahead(descriptor: int, offset: int, length: int) -> None:
-    """Give a file blocks beyond its end, without changing its size."""
+    """Allocate blocks beyond a file's end without changing its size."""
     with contextlib.suppress(OSError):  # not every file system can; the write itself will fail
         system_calls.call("fallocate", descriptor, _FALLOC_FL_KEEP_SIZE, offset, length)

@@ -1,4 +1,4 @@
-"""How much of a node's CPU time and memory is in use, by any process, and how long a thread has waited for a CPU."""
+"""Measurement of a node's total CPU and memory usage, and of a thread's time in the run queue."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from distroml.common.host.capacity import Capacity, meminfo
 from distroml.common.host.cgroups import groups_of, read_text
 
 MEASURE_S = 1.0
-"""CPU time is counted in hundredths of seconds, so shorter intervals are imprecise."""
+"""The minimum interval between measurements. CPU time has a resolution of 10 ms, so shorter ones are imprecise."""
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _WORKING = (0, 1, 2, 5, 6)
 """Columns of ``/proc/stat`` in which a CPU is busy: user, nice, system, irq, softirq (proc_stat(5))."""
 
 
 class Use(Struct, frozen=True):
-    """What is in use."""
+    """One measurement of a node's CPU and memory usage."""
 
     cpu_percent: float = 0.0
     """Share of the node's allowed CPU time that was used since the last measurement."""
@@ -30,7 +30,7 @@ class Use(Struct, frozen=True):
 
 
 class Usage:
-    """Measures at most once in ``MEASURE_S``; in between, the last measurement is returned.
+    """A meter for a node's CPU and memory usage, which caches each measurement for ``MEASURE_S``.
 
     Args:
         root: the file system root; overridden in tests.
@@ -53,7 +53,7 @@ class Usage:
         self._use = Use(0.0, memory_in_use(capacity, root))
 
     def now(self) -> Use:
-        """The newest measurement."""
+        """Return the current usage, measuring again if the cached value is stale."""
         now_s = self._monotonic()
         elapsed_s = now_s - self._measured_s
         if elapsed_s >= MEASURE_S:
@@ -66,7 +66,7 @@ class Usage:
 
 
 class RunQueue:
-    """For how long the thread that created it was ready to run while others had the CPUs."""
+    """A meter for the time that the creating thread was runnable but waiting for a CPU."""
 
     def __init__(self) -> None:
         self._file: int | None = None
@@ -74,7 +74,7 @@ class RunQueue:
             self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
 
     def waited_s(self) -> float:
-        """In all; 0 if the kernel does not count it."""
+        """Return the thread's total wait time, or 0 if the kernel does not track it."""
         return 0.0 if self._file is None else int(os.pread(self._file, 128, 0).split()[1]) / 1e9
 
     def close(self) -> None:
@@ -84,14 +84,16 @@ class RunQueue:
 
 
 def processors_id() -> int:
-    """Equal in processes that run on the same CPUs of the same machine, also in different containers."""
+    """Return a hash of this machine and CPU affinity, which is equal for processes on the same CPUs, even across
+    containers.
+    """
     machine = read_text(Path("/proc/sys/kernel/random/boot_id")) or os.uname().nodename
     allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
     return zlib.crc32(f"{machine} {allowed}".encode())
 
 
 def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
-    """A function that returns the CPU seconds used so far out of this node's allowance.
+    """Return a function that reads the CPU seconds used so far out of this node's allowance.
 
     Under a quota that is the usage of the group with the quota; otherwise that of everything on the
     same CPUs.
@@ -109,7 +111,7 @@ def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
 
 
 def busy_cpu_s(stat: str, processors: frozenset[int]) -> float:
-    """Busy seconds of the given CPUs since boot, from the text of ``/proc/stat``."""
+    """Return the busy seconds of the given CPUs since boot, from the contents of ``/proc/stat``."""
     ticks = 0
     for line in stat.splitlines():
         name, *columns = line.split()
@@ -119,7 +121,7 @@ def busy_cpu_s(stat: str, processors: frozenset[int]) -> float:
 
 
 def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
-    """Bytes that cannot be reclaimed at once, which excludes the inactive file cache."""
+    """Return the bytes of memory that cannot be reclaimed immediately, which excludes the inactive file cache."""
     group = capacity.memory_group
     if group is None:
         memory = meminfo(root)
@@ -135,7 +137,7 @@ def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
 
 
 def _field(stat: str, name: str) -> int:
-    """A value from a file of name-number lines; 0 if it is missing."""
+    """Return the value of ``name`` in a file of name-number lines, or 0 if it is missing."""
     for line in stat.splitlines():
         known, _, value = line.partition(" ")
         if known == name:

@@ -1,4 +1,4 @@
-"""What is probably wrong with a line that a parser stopped at: parsers say what they expected, not what people did."""
+"""Hints at the likely cause of a JSON, YAML or TOML syntax error, since parsers report only what they expected."""
 
 from __future__ import annotations
 
@@ -38,13 +38,16 @@ _COMMON_MISTAKES = tuple(
 
 
 def cause(text: str, form: str, reason: str) -> str:
-    """The cause as a sentence to follow ``reason``, which names the line; empty if none is
-    recognized."""
+    """Return a sentence with the likely cause of a syntax error, or "" if none is recognized.
+
+    ``reason`` is the parser's message, which names the line. The sentence starts with a space, so it can be appended to
+    that.
+    """
     lines = ["", *(line[:_LONGEST] for line in text.split("\n"))]
     if lines[1].startswith(_FENCE):
         return f" Line 1 begins a block of Markdown; leave out the lines with {_FENCE}."
-    found = _LINE.findall(reason)
-    wrong = min(int(found[-1]) if found else len(lines), len(lines) - 1)
+    line_numbers = _LINE.findall(reason)
+    wrong = min(int(line_numbers[-1]) if line_numbers else len(lines), len(lines) - 1)
     for number in (wrong, wrong - 1):  # a mistake between two lines is reported on the second
         if strange := lookalike(lines[number]):
             return f"{strange[:-1]} (line {number})."

@@ -1,15 +1,15 @@
-"""Bytes of a file or request as text, whichever editor or system saved them."""
+"""Decoding of files and request bodies in the encodings and line endings that editors commonly produce."""
 
 from __future__ import annotations
 
 import json
 
 _END_MARKS = "\0\x1a"
-"""What fixed-size buffers and old editors (Ctrl-Z) leave after the last line."""
+"""Characters that fixed-size buffers (NUL) and old editors (Ctrl-Z) leave after the last line."""
 
 
 class Unreadable(ValueError):
-    """A text, or a value in it, cannot be understood.
+    """A document, or a value in it, cannot be parsed.
 
     Args:
         reason: what is wrong and what to do, as the end of a sentence.
@@ -43,7 +43,7 @@ def decode(raw: bytes) -> str:
 
 
 def recoded(raw: bytes) -> bytes:
-    """The text in UTF-8 with plain line ends; undecodable data is returned unchanged."""
+    """Re-encode ``raw`` as UTF-8 with LF line endings. Undecodable data is returned unchanged."""
     try:
         return decode(raw).encode()
     except Unreadable:
@@ -51,7 +51,7 @@ def recoded(raw: bytes) -> bytes:
 
 
 def saved_as(raw: bytes) -> str:
-    """What a library that reads the file by itself may stumble over, as a sentence; empty if there is nothing."""
+    """Return a hint about an encoding or line ending that other libraries may reject, or "" for plain UTF-8."""
     encoding = json.detect_encoding(raw)
     if encoding == "utf-8-sig":
         how = "with a byte-order mark"
@@ -65,6 +65,6 @@ def saved_as(raw: bytes) -> str:
 
 
 def _without_end_marks(text: str) -> str:
-    kept = text.rstrip(_END_MARKS + " \t\n")
-    end = text[len(kept) :]
-    return kept + "\n" if any(mark in end for mark in _END_MARKS) else text
+    content = text.rstrip(_END_MARKS + " \t\n")
+    end = text[len(content) :]
+    return content + "\n" if any(mark in end for mark in _END_MARKS) else text

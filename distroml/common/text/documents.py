@@ -1,5 +1,4 @@
-"""Parses JSON, YAML or TOML into fields. All three behave alike, including for duplicate fields and
-empty documents."""
+"""Parsing of JSON, YAML and TOML documents, with uniform handling of duplicate fields and empty documents."""
 
 from __future__ import annotations
 
@@ -15,14 +14,14 @@ from distroml.common.text.values import Types
 def parse(
     text: str, form: str, types: Types | None = None, *, may_be_empty: bool = False
 ) -> dict[str, Any]:
-    """The fields of a text.
+    """Parse a document into a dictionary of fields.
 
     Args:
         form: ``json``, ``yaml`` or ``toml``.
         types: the types of ambiguous unquoted YAML values.
 
     Raises:
-        Unreadable: the syntax is wrong, it has no fields, or one twice; says where.
+        Unreadable: the document has a syntax error or a duplicate field, is empty, or is not a mapping.
     """
     try:
         document = _PARSERS[form](text, types or {}) if text.strip() else None

@@ -12,12 +12,12 @@ MAX_SEARCHED = 64 * 1024
 """Longest text in which the line of a duplicate field is located; in longer ones the field is only
 named."""
 MAX_SHOWN = 200
-"""Characters of a field's path that an error repeats."""
+"""The maximum length of a field's path in an error message."""
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]', re.DOTALL)
 
 
 def parse(text: str) -> Any:
-    """The value of a JSON text.
+    """Parse a JSON string, rejecting duplicate fields.
 
     Raises:
         Unreadable: a field is given twice.
@@ -27,12 +27,12 @@ def parse(text: str) -> Any:
         return json.loads(text, object_pairs_hook=_unique, parse_constant=_refuse)
     except _RepeatedError as error:
         # The syntax is valid up to the duplicate, so a simple scan finds it.
-        found = _first_repeated(text) if len(text) <= MAX_SEARCHED else (str(error), None)
-        raise repeated(*found) from None
+        location = _first_repeated(text) if len(text) <= MAX_SEARCHED else (str(error), None)
+        raise repeated(*location) from None
 
 
 def repeated(field: str, line: int | None) -> Unreadable:
-    """The error for a field that a text gives twice, in whatever format."""
+    """Return the error for a duplicate field, in any document format."""
     field = field[:MAX_SHOWN]
     return Unreadable(f"the field '{field}' is given twice; keep one", line=line, field=field)
 
@@ -57,12 +57,12 @@ def _refuse(constant: str) -> Any:
 
 
 def _first_repeated(text: str) -> tuple[str, int]:
-    """Dotted path and line of the first duplicate field."""
+    """Return the dotted path and line number of the first duplicate field."""
     seen: list[set[str]] = []
     path: list[str] = []
     opened, is_name = "", False
-    for found in _TOKEN.finditer(text):
-        token = found[0]
+    for match in _TOKEN.finditer(text):
+        token = match[0]
         if token in "{[":
             seen.append(set())
             path.append("")
@@ -78,6 +78,6 @@ def _first_repeated(text: str) -> tuple[str, int]:
             name, is_name = str(json.loads(token)), False
             path[-1] = name
             if name in seen[-1]:
-                return ".".join(filter(None, path)), text.count("\n", 0, found.start()) + 1
+                return ".".join(filter(None, path)), text.count("\n", 0, match.start()) + 1
             seen[-1].add(name)
     raise AssertionError("the parser found a field twice, and there is none")

@@ -1,6 +1,6 @@
-"""Characters that come with text from web pages and word processors, and pass for others.
+"""Detection of Unicode characters that resemble ASCII, as pasted from web pages and word processors.
 
-They are right in prose, so nothing is replaced: an error about a value or line names them.
+They are valid in prose, so they are never replaced. Error messages about a value or line point them out.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ASCII."""
 
 
 def lookalike(text: str) -> str:
-    """`` It has a typographic quote (“, U+201C) where …``: the first such character; empty if there is none."""
+    """Return a sentence for an error message that names the first lookalike character in ``text``, or ""."""
     for character in text:
         if character in _MEANT:
             name, plain = _MEANT[character]

@@ -10,18 +10,18 @@ _DIRECTIONS = r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"
 """Bidirectional controls, which reorder the surrounding text."""
 _HIDDEN = r"\u206a-\u206f\ufff9-\ufffb\U000e0000-\U000e007f"
 STEERS: Final = re.compile(f"[{_CONTROLS}{_DIRECTIONS}{_HIDDEN}]")
-"""One character that a terminal obeys; line ends are among them."""
+"""Pattern for a single character that controls a terminal, including line endings."""
 SEQUENCE: Final = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, cursor, erasing
     r"|(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f]).*?(?:\x07|\x1b\\|\x9c)"  # titles, links, clipboard, device strings
     r"|\x1b[ -/]+[0-~]|\x1b[0-OQ-WYZ\\`-~]"  # character sets, resets and the like
 )
-"""Several characters that a terminal obeys."""
+"""Pattern for a terminal escape sequence."""
 _LINE_BREAKS = re.compile(r"[ \t]*[\r\n\u2028\u2029]+[ \t]*")
 
 
 def printable(text: object) -> str:
-    """``text`` on one line, with a replacement for each character that would control a terminal."""
+    """Return ``text`` as one line, with terminal control characters replaced by U+FFFD."""
     line = str(text)
     if line.isascii() and line.isprintable():
         return line

@@ -1,10 +1,10 @@
-"""Numbers of bytes and of files for people."""
+"""Human-readable formatting of byte sizes and file counts."""
 
 from __future__ import annotations
 
 
 def size(count: object) -> str:
-    """Bytes in the largest binary unit that keeps it at least 1."""
+    """Format a byte count with a binary unit, as in ``3.4 MiB``. Return ``-`` if ``count`` is not a number."""
     if not isinstance(count, int | float):
         return "-"
     value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
@@ -14,5 +14,5 @@ def size(count: object) -> str:
 
 
 def files_and_size(count: int, size_bytes: int) -> str:
-    """Such as ``1,200 files, 3.4 MiB``."""
+    """Format a file count and total size, as in ``1,200 files, 3.4 MiB``."""
     return f"{count:,} {'file' if count == 1 else 'files'}, {size(size_bytes)}"

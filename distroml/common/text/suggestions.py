@@ -1,7 +1,4 @@
-"""Names and types of fields, and which one a name that does not exist was perhaps meant to be.
-
-A field is a setting of a node or one of a job specification.
-"""
+"""Introspection of Struct fields, and suggestions for misspelled node settings and specification fields."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 MAX_SHOWN = 100
-"""Characters of such a name that an error repeats."""
+"""The maximum length of an unknown name in an error message."""
 _LIKENESS = 0.75
 """Minimum similarity, out of 1. Words that only share an ending, such as precision and compression,
 score less."""
@@ -30,18 +27,18 @@ _ALSO_CALLED = {
     "zero3": "fsdp",
     "fullyshard": "fsdp",
 }
-"""What other programs call a field or a choice, in one word."""
+"""Map from other tools' names for a field or choice to ours, both normalized by ``_plain``."""
 _UNKNOWN = re.compile(r"unknown field `(.*?)`", re.DOTALL)
 
 
 def unknown_field(text: str) -> str | None:
-    """The unknown field that a msgspec error names; None for any other error."""
-    found = _UNKNOWN.search(text)
-    return found[1][:MAX_SHOWN] if found else None
+    """Extract the name from a msgspec "unknown field" message. Return None for any other message."""
+    match = _UNKNOWN.search(text)
+    return match[1][:MAX_SHOWN] if match else None
 
 
 def meant(name: str, known: Iterable[str]) -> str:
-    """`` (perhaps max_restarts was meant)``; nothing where nothing comes close.
+    """Return a suggestion such as " (perhaps max_restarts was meant)", or "" if no known name is similar.
 
     Args:
         known: names or dotted paths. The outermost wins a tie, then the first; among inexact matches,
@@ -65,12 +62,12 @@ def meant(name: str, known: Iterable[str]) -> str:
 
 
 def _plain(name: str) -> str:
-    """Other programs write max_restarts as max-restarts or maxRestarts."""
+    """Normalize a name, so that max_restarts, max-restarts and maxRestarts compare equal."""
     return name.replace("_", "").replace("-", "").lower()
 
 
 def field_paths(kind: type[Struct], parent: str = "") -> Iterator[str]:
-    """Dotted paths of all fields of a Struct and of the Structs in it."""
+    """Yield the dotted path of every field of a Struct, including those of nested Structs."""
     for field in _fields(kind):
         path = f"{parent}{field.encode_name}"
         yield path
@@ -79,7 +76,7 @@ def field_paths(kind: type[Struct], parent: str = "") -> Iterator[str]:
 
 
 def field_types(kind: type[Struct], parent: str = "") -> Iterator[tuple[str, type]]:
-    """Dotted path and type of each field that holds one plain value, or null."""
+    """Yield the dotted path and type of every scalar field, including optional ones."""
     for field in _fields(kind):
         path = f"{parent}{field.encode_name}"
         for part in _structs_in(field.type):
@@ -93,7 +90,7 @@ def field_types(kind: type[Struct], parent: str = "") -> Iterator[tuple[str, typ
 
 @functools.cache
 def _fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    """Kept, since msgspec evaluates all annotations each time."""
+    """Return a Struct's fields. The result is cached because msgspec evaluates all annotations on each call."""
     return msgspec.structs.fields(kind)
 
 

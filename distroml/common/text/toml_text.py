@@ -1,4 +1,4 @@
-"""TOML; a field given twice is refused as in other formats, by name."""
+"""TOML parsing that reports duplicate fields by name, as for JSON and YAML."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _INNER = re.compile(r"inline table key '(.*)'")
 
 
 def parse(text: str) -> dict[str, Any]:
-    """The fields of a TOML text.
+    """Parse a TOML string into a dictionary of fields.
 
     Raises:
         Unreadable: a field is given twice.
@@ -28,14 +28,14 @@ def parse(text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         if not _TWICE.match(str(error)):
             raise
-        found, inner = _LINE.search(str(error)), _INNER.search(str(error))
+        match, inner = _LINE.search(str(error)), _INNER.search(str(error))
         lines = text.rstrip().split("\n")
-        field, line = _last_field(lines[: int(found[1]) if found else None])
+        field, line = _last_field(lines[: int(match[1]) if match else None])
         raise repeated(f"{field}.{inner[1]}" if inner else field, line) from None
 
 
 def _last_field(lines: list[str]) -> tuple[str, int]:
-    """Dotted path and line of the field that is written last."""
+    """Return the dotted path and line number of the last field or table in ``lines``."""
     table, name, at = "", "", len(lines)
     for number, line in enumerate(lines, 1):
         # A line of a multi-line string may look like a field; then the error names that one.
@@ -49,7 +49,7 @@ def _last_field(lines: list[str]) -> tuple[str, int]:
 
 
 def _path_of(statement: str) -> str:
-    """The dotted path of a field or table; empty if the line is neither."""
+    """Return the dotted path of the field or table that a statement defines, or "" if it defines neither."""
     try:
         part = tomllib.loads(statement)
     except tomllib.TOMLDecodeError:

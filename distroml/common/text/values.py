@@ -31,8 +31,8 @@ def read_as(text: str, kind: type) -> bool | int | float | str:
         return _SWITCHES.get(text.lower(), text)
     if kind not in (int, float):
         return text
-    if kind is int and (found := _LEADING_ZERO.match(text)):
-        sign, digits = found.groups()
+    if kind is int and (match := _LEADING_ZERO.match(text)):
+        sign, digits = match.groups()
         octal = "" if set(digits) & set("89") else f", or {sign}0o{digits} if it is octal"
         raise Unreadable(f"{text!r} begins with a zero; write {sign}{digits}{octal}")
     try:
@@ -60,7 +60,7 @@ def make_whole(document: Any, types: Types) -> bool:
 
 
 def unwrapped(text: str) -> str:
-    """A value without what env files leave around it: spaces, a carriage return, a pair of quotes."""
+    """Strip the whitespace and the pair of quotes that env files leave around a value."""
     text = text.strip()
     if len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES:
         return text[1:-1].strip()
@@ -68,7 +68,7 @@ def unwrapped(text: str) -> str:
 
 
 def expanded(path: str, environ: Mapping[str, str]) -> str:
-    """A path with ``$NAME`` and ``${NAME}`` filled in, as a shell does it.
+    """Expand ``$NAME`` and ``${NAME}`` in a path, as a shell does.
 
     Raises:
         Unreadable: there is no such variable.

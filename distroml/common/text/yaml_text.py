@@ -28,7 +28,7 @@ _TAG = "tag:yaml.org,2002:"
 
 
 def parse(text: str, types: Types) -> Any:
-    """The value of a YAML text; None where there is none.
+    """Parse a YAML string. Return None for an empty document.
 
     Args:
         types: the types of ambiguous unquoted values.
@@ -73,9 +73,9 @@ def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
     seen.add(id(node))  # an alias is the same node again
     if isinstance(node, yaml.SequenceNode):
         if types.get(path) is str:  # the words of a command
-            node.value = [_meant(one, path, str) for one in node.value]
-        for one in node.value:
-            _settle(one, path, types, seen)
+            node.value = [_meant(element, path, str) for element in node.value]
+        for element in node.value:
+            _settle(element, path, types, seen)
         return
     names = set()
     for place, (key, value) in enumerate(node.value):
@@ -93,6 +93,7 @@ def _settle(node: yaml.Node, path: str, types: Types, seen: set[int]) -> None:
 
 
 def _meant(node: yaml.Node, field: str, kind: type) -> yaml.Node:
+    """Return ``node`` converted to its field's type if it is an ambiguous unquoted scalar, otherwise unchanged."""
     if not isinstance(node, yaml.ScalarNode) or node.style or node.tag == _TAG + "null":
         return node
     if not node.tag.startswith(_TAG):

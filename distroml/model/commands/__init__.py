@@ -1,8 +1,8 @@
-"""Everything that may enter the log: a closed, tagged union, and the envelope around it.
+"""The commands that can enter the Raft log, as a closed tagged union, and the entry that wraps them.
 
-A command is a decision already made: times, ids and random numbers were chosen where it was proposed, so
-that ``consensus.machine.apply`` is the same pure function on every node. Each noun has a module. Commands
-never change meaning, and ``levels`` says since when nodes know them (see CONTRIBUTING, "Adding a command").
+A command records a decision that was already made. Its proposer chooses all times, ids and random numbers, so
+``consensus.machine.apply`` is the same pure function on every node. Commands never change their meaning, and ``levels``
+records the level that introduced each (see CONTRIBUTING, "Adding a command").
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class Entry(Struct, frozen=True, gc=False, array_like=True):
     """
 
     proposer: str
-    """Name of a node; empty for the entry that a cluster begins with."""
+    """The proposing node's name, or empty for a cluster's first entry."""
     incarnation: int
     sequence: int
     settled: int
@@ -156,16 +156,16 @@ class Entry(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Outcome(Struct, frozen=True, gc=False):
-    """What ``apply`` returns to the proposer; ``error`` is a slug of ``distroml.errors`` or empty."""
+    """The result of applying a command. ``error`` is a slug from ``distroml.errors``, or empty on success."""
 
     index: int
     error: str = ""
     detail: str = ""
     job_id: str | None = None
     replayed: bool = False
-    """True where an earlier request with the same Idempotency-Key had this effect."""
+    """Whether this is the outcome of an earlier request with the same Idempotency-Key."""
     job_ids: tuple[str, ...] = ()
-    """The jobs that a command about many of them has changed."""
+    """The jobs that a bulk command changed."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -173,22 +173,25 @@ _decoder = msgspec.msgpack.Decoder(Entry)
 
 
 def first_entry(level: int, at: float) -> bytes | None:
-    """The first entry of a new cluster whose voters all support ``level``, so that no upgrade is
-    needed."""
+    """Return the entry that starts a new cluster at ``level``, which all its voters support, so that it needs no
+    upgrade.
+
+    Return None for the first level, which needs no such entry.
+    """
     if level <= levels.FIRST:
         return None
     return encode_entry(Entry("", 0, 0, 0, at, RaiseLevel(level=min(level, levels.NEWEST))))
 
 
 def encode_entry(entry: Entry, level: int = levels.NEWEST) -> bytes:
-    """MessagePack bytes of an entry, as nodes of a cluster at ``level`` read them."""
+    """Serialize an entry as MessagePack that the nodes of a cluster at ``level`` can read."""
     if type(command := entry.command) is SubmitJob:
         entry = replace(entry, command=replace(command, spec=levels.without_defaults(command.spec)))
     return _encoder.encode(levels.as_of(level, entry))
 
 
 def decode_entry(data: bytes) -> Entry:
-    """Read an entry back.
+    """Deserialize a log entry.
 
     Raises:
         errors.UNDECODABLE: the bytes are not an entry of a version this one knows.

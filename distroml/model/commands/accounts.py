@@ -7,13 +7,13 @@ from distroml.model.commands.base import Command, Requested, Write
 
 
 class InstallAdminToken(Requested, frozen=True, gc=False, kw_only=True):
-    """A token in a node's file becomes an admin of all projects. This turns accounts on."""
+    """Install the token from a node's file as an admin token for all projects, and enable accounts."""
 
     token_id: str
     sha256: str
     node: str
     only_first: bool = False
-    """Refuse it if accounts are on already: of nodes that each made a token, one wins."""
+    """Whether to reject the command if accounts are already enabled, so that only one of several nodes' tokens wins."""
 
 
 class CreateToken(Write, frozen=True, gc=False, kw_only=True):
@@ -27,27 +27,27 @@ class CreateToken(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RevokeToken(Requested, frozen=True, gc=False, kw_only=True):
-    """End a token and its sessions."""
+    """Revoke a token and close its sessions."""
 
     token_id: str
     force: bool = False
-    """Even if it is the last admin token of the cluster."""
+    """Whether to revoke even the cluster's last admin token."""
 
 
 class RecordTokenUse(Command, frozen=True, gc=False, kw_only=True):
-    """When tokens were used at a node, by id."""
+    """Record when tokens were last used at a node, by token id."""
 
     used_at: dict[str, float]
 
 
 class OpenSession(Requested, frozen=True, gc=False, kw_only=True):
-    """A browser signs in: its cookie, whose hash is ``caller.session``, stands for the caller."""
+    """Open a browser session for ``caller``. ``caller.session`` is the hash of the session's cookie."""
 
     caller: Caller
 
 
 class CloseSession(Requested, frozen=True, gc=False, kw_only=True):
-    """A browser signs out."""
+    """Close a browser session."""
 
     session: str
 

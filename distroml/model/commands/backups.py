@@ -1,4 +1,4 @@
-"""Backups are made outside of the log; it notes them, and the confirmation of a restore."""
+"""Commands that record backups, which are taken outside the log, and that confirm a restore."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ from distroml.model.commands.base import Requested
 
 
 class BeginBackup(Requested, frozen=True, gc=False, kw_only=True):
-    """The whole state is about to be handed to a client.
+    """Record that a client is about to download a backup.
 
-    With files, no garbage is collected for a while. The node that reads them repeats this for as long as it needs.
+    With ``with_files``, garbage collection is suspended for a while. The node that reads the files repeats this command
+    for as long as it needs them.
     """
 
     with_files: bool = False
 
 
 class RecordBackup(Requested, frozen=True, gc=False, kw_only=True):
-    """A client has written a backup, and verified it."""
+    """Record that a client has written and verified a backup."""
 
     backup: LastBackup
 
 
 class ConfirmRestore(Requested, frozen=True, gc=False, kw_only=True):
-    """An admin declares that the original cluster is gone, so the restored one takes over what that had outside."""
+    """Confirm that the original cluster is gone, so that the restored cluster takes over its external resources."""
 
 
 BackupCommand = BeginBackup | RecordBackup | ConfirmRestore

@@ -1,4 +1,4 @@
-"""What commands have in common."""
+"""Base classes of the commands."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from distroml.model.accounts import Actor
 
 
 class Command(Struct, frozen=True, gc=False, tag=True, kw_only=True):
-    """Base of the union; the tag is the class name."""
+    """Base class of all commands. The class name is the tag in the serialized union."""
 
 
 class Requested(Command, frozen=True, gc=False, kw_only=True):
-    """A command that a client may have asked for."""
+    """Base class of the commands that a client can request."""
 
     by: Actor | None = None
-    """Who asked, for the audit trail; None: a node decided it."""
+    """The requester, for the audit trail, or None if a node made the decision."""
 
 
 class Write(Requested, frozen=True, gc=False, kw_only=True):
-    """A client's write: carries the ``Idempotency-Key`` and a digest of the request it came with."""
+    """Base class of client commands that carry an ``Idempotency-Key`` and a digest of their request."""
 
     key: str | None = None
     request_sha256: str = ""

@@ -1,4 +1,4 @@
-"""Commands about what a run has saved."""
+"""Commands about a run's checkpoints and stored working directory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from distroml.spec import JobSpec
 
 
 class BeginCheckpoint(Command, frozen=True, gc=False, kw_only=True):
-    """A shard of ``step`` is durable: the job shows CHECKPOINTING until commit or abandonment."""
+    """Record that a shard of ``step`` is durable. The job is CHECKPOINTING until the checkpoint is committed or
+    abandoned.
+    """
 
     job_id: str
     generation: int
@@ -21,7 +23,7 @@ class BeginCheckpoint(Command, frozen=True, gc=False, kw_only=True):
 
 
 class CommitCheckpoint(Command, frozen=True, gc=False, kw_only=True):
-    """All shards and the manifest are durable. This entry is the commit."""
+    """Commit a checkpoint whose shards and manifest are all durable."""
 
     job_id: str
     generation: int
@@ -29,7 +31,7 @@ class CommitCheckpoint(Command, frozen=True, gc=False, kw_only=True):
 
 
 class AbandonCheckpoint(Command, frozen=True, gc=False, kw_only=True):
-    """The checkpoint of ``step`` will not be completed; training continues."""
+    """Abandon the incomplete checkpoint of ``step``. Training continues."""
 
     job_id: str
     generation: int
@@ -38,7 +40,7 @@ class AbandonCheckpoint(Command, frozen=True, gc=False, kw_only=True):
 
 
 class MarkCheckpointCorrupt(Command, frozen=True, gc=False, kw_only=True):
-    """A reader found bytes that do not match; it is never restored again."""
+    """Mark a checkpoint as corrupt after a hash mismatch, so that it is never restored again."""
 
     job_id: str
     step: int
@@ -47,7 +49,7 @@ class MarkCheckpointCorrupt(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RequestCheckpoint(Write, frozen=True, gc=False, kw_only=True):
-    """The ranks of a running job are to save a checkpoint at the next step boundary that suits them all."""
+    """Request that a running job save a checkpoint at the next step boundary that its ranks agree on."""
 
     job_id: str
 
@@ -62,14 +64,14 @@ class RetireCheckpoints(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveCheckpoint(Write, frozen=True, gc=False, kw_only=True):
-    """A client removes one checkpoint with its files."""
+    """Remove one checkpoint and its files at a client's request."""
 
     job_id: str
     step: int
 
 
 class ImportCheckpoints(Write, frozen=True, gc=False, kw_only=True):
-    """Checkpoints of a job that this cluster does not know were found in a store: some of them, oldest first."""
+    """Import a batch of checkpoints, oldest first, that were found in a store for a job unknown to this cluster."""
 
     job_id: str
     run_id: str
@@ -78,7 +80,7 @@ class ImportCheckpoints(Write, frozen=True, gc=False, kw_only=True):
 
 
 class CommitFolder(Command, frozen=True, gc=False, kw_only=True):
-    """A node's part of the working directory is durable, and so is ``base``; see ``KeptFolder``."""
+    """Commit one node's part of a working directory, once the part and ``base`` are durable; see ``KeptFolder``."""
 
     job_id: str
     generation: int
@@ -90,7 +92,7 @@ class CommitFolder(Command, frozen=True, gc=False, kw_only=True):
 
 
 class NoteUnstored(Command, frozen=True, gc=False, kw_only=True):
-    """Something that a generation has written is not stored; see ``Unstored``."""
+    """Record that some output of a generation is not stored; see ``Unstored``."""
 
     job_id: str
     generation: int
@@ -99,7 +101,7 @@ class NoteUnstored(Command, frozen=True, gc=False, kw_only=True):
     node: str = ""
     since: int = 0
     sequence: int = 0
-    """With ``since`` it names a commit, so that a note which that commit has overtaken changes nothing."""
+    """Together with ``since``, identifies the pending commit. A note that arrives after that commit is ignored."""
 
 
 CheckpointCommand = (

@@ -10,7 +10,9 @@ from distroml.model.nodes.locations import Location
 
 
 class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
-    """An agent came up. A higher incarnation supersedes the earlier one and ends its duplicates table."""
+    """Register a node whose agent has started. A higher incarnation replaces the earlier one and its deduplication
+    table.
+    """
 
     name: str
     incarnation: int
@@ -32,11 +34,11 @@ class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
     """A client's drain or undrain request; None: unchanged. It does not revive a node that
     is gone."""
     deadline: float | None = None
-    """Of a drain: see ``Node.drain_deadline``. An earlier one stays."""
+    """The deadline of a drain; see ``Node.drain_deadline``. An existing earlier deadline takes precedence."""
 
 
 class LocateNode(Command, frozen=True, gc=False, kw_only=True):
-    """A node's labels say that it stands elsewhere than the log does. Proposed by the coordinator."""
+    """Update a node's recorded location to match its labels. Proposed by the coordinator."""
 
     name: str
     incarnation: int
@@ -45,22 +47,22 @@ class LocateNode(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveNode(Requested, frozen=True, gc=False, kw_only=True):
-    """Forget a node that is gone. The state does not know who votes, so its proposer checks that it is no voter."""
+    """Remove a node that is gone. The state does not list the voters, so the proposer must check that it is not one."""
 
     name: str
 
 
 class RaiseLevel(Requested, frozen=True, gc=False, kw_only=True):
-    """All nodes know what ``levels`` lists up to ``level``: it may be used from here on.
+    """Raise the cluster's level once all nodes support ``level``, which enables that level's features.
 
-    The one command that comes before its own level. Nodes that do not know the level stop at it.
+    This is the only command that precedes its own level. Nodes that do not know the level stop applying the log here.
     """
 
     level: int
 
 
 class TransferLeadership(Requested, frozen=True, gc=False, kw_only=True):
-    """Leadership was handed to a node. Raft does that outside the log; this is only for the audit trail."""
+    """Record a leadership transfer in the audit trail. Raft performs the transfer itself outside the log."""
 
     name: str
 
@@ -72,7 +74,7 @@ class IdentifyCluster(Command, frozen=True, gc=False, kw_only=True):
 
 
 class EraseRun(Requested, frozen=True, gc=False, kw_only=True):
-    """A removed run is about to be deleted from the database; this is only for the audit trail."""
+    """Record in the audit trail that a removed run is about to be deleted from the database."""
 
     job_id: str
     project: str

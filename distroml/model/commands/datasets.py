@@ -1,4 +1,4 @@
-"""Datasets are registered by tasks, and removed."""
+"""Commands that register, pin and remove datasets."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from distroml.model.datasets.task_jobs import Order
 
 
 class StartDatasetTask(SubmitJob, frozen=True, gc=False, kw_only=True):
-    """Queue the job that carries an order out, and make its task."""
+    """Create a dataset task and queue the job that executes its order."""
 
     order: Order
 
 
 class Indexed(Struct, frozen=True, gc=False, kw_only=True):
-    """Files with an index that is durable; the fields are those of ``DatasetVersion``."""
+    """The result of indexing a dataset, once the index is durable. The fields are those of ``DatasetVersion``."""
 
     url: str
     format: str
@@ -28,39 +28,39 @@ class Indexed(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class FinishDatasetTask(Command, frozen=True, gc=False, kw_only=True):
-    """A task's job has completed: commit its version. A repetition changes nothing."""
+    """Finish a task whose job has completed, and commit its dataset version. Idempotent."""
 
     job_id: str
     indexed: Indexed | None = None
-    """None: the task verified its source."""
+    """The new version, or None if the task only verified its source."""
     notes: tuple[str, ...] = ()
 
 
 class FailDatasetTask(Command, frozen=True, gc=False, kw_only=True):
-    """A task's job has completed, and what it left gives no version."""
+    """Fail a task whose job completed without producing a valid dataset version."""
 
     job_id: str
     reason: str
 
 
 class RemoveDataset(Write, frozen=True, gc=False, kw_only=True):
-    """Remove a version. Its files stay where they are."""
+    """Unregister a dataset version without deleting its files."""
 
     project: str
     name: str
-    """With its version; without, if there is only one or ``all_versions`` is set."""
+    """The dataset as ``name@version``. The version is optional if there is only one or ``all_versions`` is set."""
     all_versions: bool = False
 
 
 class OpenDataset(Command, frozen=True, gc=False, kw_only=True):
-    """A process of a job asks for a dataset: pin the version that this means now. A repetition changes nothing."""
+    """Pin the version that ``reference`` resolves to for the job that opens it. Idempotent."""
 
     job_id: str
     reference: str
 
 
 class PinPath(Command, frozen=True, gc=False, kw_only=True):
-    """Record what a process of a job has found in a dataset that it opened by path. A repetition changes nothing."""
+    """Pin the contents of a dataset that a job opened by path. Idempotent."""
 
     job_id: str
     path_key: str

@@ -1,4 +1,4 @@
-"""What the coordinator decides about the generations of a run."""
+"""Commands with which the coordinator starts and ends the generations of a run."""
 
 from __future__ import annotations
 
@@ -15,53 +15,53 @@ from distroml.model.jobs.incidents import Attempt
 
 
 class FormGeneration(Command, frozen=True, gc=False, kw_only=True):
-    """Give a run its next fixed set of ranks: its first, the one after a failure, or a planned change."""
+    """Start a run's next generation: its first, one after a failure, or a planned change."""
 
     job_id: str
     generation: Generation
     out_of_turn: bool = False
-    """A QUEUED job fills a gap; see ``Job.out_of_turn``."""
+    """Whether a QUEUED job starts by backfill; see ``Job.out_of_turn``."""
 
 
 class MarkRunning(Command, frozen=True, gc=False, kw_only=True):
-    """All ranks of a generation are training. The marks are of the last rank, None where no rank has one."""
+    """Record that all ranks of a generation are training. Each timestamp is the latest among the ranks, or None."""
 
     job_id: str
     generation: int
     total_steps: int
-    """0: nobody knows, as with data that has no length."""
+    """The run's total number of steps, or 0 if it is unknown, as for a dataset without a length."""
     left_at: float | None = None
     met_at: float | None = None
     restored_at: float | None = None
     resume_step: int | None = None
-    """Steps done when they began to train."""
+    """The number of completed steps when the ranks started training."""
     source: str = ""
 
 
 class MarkStepped(Command, frozen=True, gc=False, kw_only=True):
-    """All ranks of a generation that recovers from an incident have completed a step."""
+    """Record that all ranks of a generation have completed their first step after a recovery."""
 
     job_id: str
     generation: int
     stepped_at: float
-    """When the last rank completed it."""
+    """When the last rank completed that step."""
     resume_step: int | None = None
-    """Steps that were done when they began, if that became known only now."""
+    """The step from which the ranks resumed, if that was not known earlier."""
 
 
 class PlaceSpares(Command, frozen=True, gc=False, kw_only=True):
-    """The spares of a generation are now these; its ranks stay as they are."""
+    """Replace the spares of a generation without changing its ranks."""
 
     job_id: str
     generation: int
     spares: tuple[Member, ...]
     reason: str
     gpus: tuple[str, ...] = ()
-    """Those of the spares, as in ``Generation``."""
+    """The GPUs of the spares, in the format of ``Generation.gpus``."""
 
 
 class Failure(Command, frozen=True, gc=False, kw_only=True):
-    """The part of a command that becomes an incident; ``cause`` None: nothing failed."""
+    """Base class of the commands that can create an incident. ``cause`` is None if nothing failed."""
 
     cause: Cause | None = None
     collateral: tuple[int, ...] = ()
@@ -71,7 +71,7 @@ class Failure(Command, frozen=True, gc=False, kw_only=True):
 
 
 class FailGeneration(Failure, frozen=True, gc=False, kw_only=True):
-    """A generation is over because of ``cause``; the run recovers after ``backoff_s``."""
+    """End a generation because of ``cause``. The run recovers after ``backoff_s``."""
 
     job_id: str
     generation: int
@@ -81,13 +81,14 @@ class FailGeneration(Failure, frozen=True, gc=False, kw_only=True):
     ruled_out: tuple[str, ...] = ()
     """Replaces ``Job.ruled_out``."""
     attempt: Attempt | None = None
-    """As in ``Incident``."""
+    """The failed attempt at in-place recovery, if any; see ``Incident.attempt``."""
 
 
 class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):
-    """The ranks of a generation have to leave their nodes and nobody else could take over their state.
+    """Make a generation's ranks save a checkpoint at a step boundary and exit.
 
-    They save a checkpoint at a step boundary and end; the next generation begins with it.
+    This is used when the ranks must leave their nodes and no other process can take over their state. The next
+    generation resumes from that checkpoint.
     """
 
     job_id: str
@@ -96,14 +97,14 @@ class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):
 
 
 class LimitRun(Command, frozen=True, gc=False, kw_only=True):
-    """The time limit of a run has passed: its ranks save their state at the next step boundary and end."""
+    """Make a run that has exceeded its time limit save its state at the next step boundary and exit."""
 
     job_id: str
     reason: str
 
 
 class FinishRun(Failure, frozen=True, gc=False, kw_only=True):
-    """The run ended as ``status``: COMPLETED, FAILED (with the last failure) or CANCELLED."""
+    """Finish a run with ``status``: COMPLETED, FAILED (with the last failure) or CANCELLED."""
 
     job_id: str
     generation: int

@@ -1,4 +1,4 @@
-"""What nodes and the coordinator find out about the health of GPUs."""
+"""Commands with which nodes and the coordinator report the health of GPUs."""
 
 from __future__ import annotations
 
@@ -8,31 +8,32 @@ from distroml.model.commands.base import Command
 
 
 class Finding(StrEnum):
-    """What is known of a GPU now."""
+    """The latest observation of a GPU's health."""
 
     SUSPECT = "suspect"
     CLEARED = "cleared"
-    """It has passed its probe, or none could run."""
+    """The GPU passed its probe, or no probe could run."""
     FAULTY = "faulty"
     LOST = "lost"
-    """The driver cannot reach it."""
+    """The driver cannot reach the GPU."""
 
 
 class ReportGpu(Command, frozen=True, gc=False, kw_only=True):
-    """A finding, from which the log derives the GPU's state."""
+    """Report a finding about a GPU, from which the state machine derives the GPU's state."""
 
     node: str
     uuid: str
     finding: Finding
     reason: str
     suspect_since: float | None = None
-    """Of a probe: the GPU's ``changed_at`` when it began. The result is refused if that has changed."""
+    """For a probe result, the GPU's ``changed_at`` when the probe started. The result is rejected if that has changed.
+    """
     job_id: str | None = None
-    """Of a suspicion: the job whose worker has failed; None if it comes from the driver."""
+    """For a suspect GPU, the job whose worker failed on it, or None if the driver reported the problem."""
 
 
 class SettleGpuError(Command, frozen=True, gc=False, kw_only=True):
-    """The GPUs of an incident were probed. Unless one was at fault, the incident now counts as any other error."""
+    """Record the result of probing an incident's GPUs. Unless one was at fault, the incident becomes an ordinary error."""
 
     job_id: str
     incident: int

@@ -7,7 +7,7 @@ from distroml.model.nodes.gpus import GpuDevice, GpuState
 
 
 class RegisterGpus(Command, frozen=True, gc=False, kw_only=True):
-    """All GPUs that a node's agent has found. Those that were known keep their state."""
+    """Register all GPUs that a node's agent has found. GPUs that are already known keep their state."""
 
     node: str
     incarnation: int

@@ -1,4 +1,4 @@
-"""What the coordinator records of the checks that ranks make."""
+"""Commands with which the coordinator records the results of the ranks' health checks."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from distroml.model.jobs.health import Anomaly
 
 
 class RecordAnomaly(Command, frozen=True, gc=False, kw_only=True):
-    """An anomaly becomes an incident, once, and its remedy takes effect.
+    """Record an anomaly as an incident, at most once, and apply its remedy.
 
-    It is not fenced by its generation: a damaged state stays damaged in the generations that took it over.
+    The command is not fenced by generation, because a damaged state stays damaged in the generations that inherit it.
     """
 
     job_id: str
@@ -18,15 +18,15 @@ class RecordAnomaly(Command, frozen=True, gc=False, kw_only=True):
     highest_step: int = 0
     """Steps that the present ranks have completed."""
     culprits: tuple[Culprit, ...] = ()
-    """The processes of its suspects, if they are to be replaced."""
+    """The suspects' processes, if they must be replaced."""
     can_spare_gpus: bool = False
-    """Whether the job could go on at once without the GPUs of the suspects."""
+    """Whether the job could continue immediately without the suspects' GPUs."""
     why_they_stay: str = ""
-    """Why suspects that are to move cannot do so now."""
+    """The reason why suspects that should move to other hosts cannot do so now."""
 
 
 class ReadmitHost(Command, frozen=True, gc=False, kw_only=True):
-    """Ends those exclusions of a node that have expired."""
+    """Lift a node's expired exclusions."""
 
     name: str
     now: float

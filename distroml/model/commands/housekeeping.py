@@ -1,4 +1,4 @@
-"""Keeping the list of jobs in order: labels are changed, ended jobs are removed many at a time, and their files after them."""
+"""Commands that relabel jobs, purge finished jobs in bulk, and delete the files of removed jobs."""
 
 from __future__ import annotations
 
@@ -11,44 +11,46 @@ from distroml.model.jobs.selection import Selection
 from distroml.spec.labels import LabelChange
 
 PURGE_BATCH: Final = 200
-"""Jobs that one entry removes. Each node lets go of their histories within one turn of its event loop."""
+"""The maximum number of jobs that one entry removes. Each node releases their histories in one event loop iteration."""
 
 
 class LabelJob(Write, frozen=True, gc=False, kw_only=True):
-    """Change tags, notes or group. It holds the change and not its result, so that concurrent changes all count."""
+    """Change a job's tags, notes or group. The command holds a delta, so concurrent changes do not overwrite each
+    other.
+    """
 
     job_id: str
     change: LabelChange
 
 
 class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
-    """Delete the first ``PURGE_BATCH`` ended jobs that are selected when it is applied. Its outcome names them."""
+    """Delete the first ``PURGE_BATCH`` finished jobs that match when the command is applied. The outcome lists them."""
 
     selection: Selection
     ended_before: float | None = None
 
     def removes(self, job: Job, needed: Container[str]) -> bool:
-        """Whether the job is one of those that are meant, and not among the ids that other jobs need."""
+        """Return whether this purge removes ``job``. ``needed`` holds the ids of jobs that others depend on."""
         ended_at = job.finished_at or job.changed_at
         is_old = self.ended_before is None or ended_at <= self.ended_before
         return is_old and job.terminal and job.job_id not in needed and self.selection.matches(job)
 
 
 class DeleteLeftovers(Write, frozen=True, gc=False, kw_only=True):
-    """Have the files of deleted jobs of one project deleted."""
+    """Request the deletion of the files that removed jobs of one project have left."""
 
     project: str
     job_ids: tuple[str, ...]
-    """At most ``PURGE_BATCH``."""
+    """The ids of at most ``PURGE_BATCH`` removed jobs."""
 
 
 class ConfirmDeletions(Command, frozen=True, gc=False, kw_only=True):
-    """A node has deleted what it was asked to of these leftovers."""
+    """Record that a node has deleted the requested files of removed jobs."""
 
     node: str
-    """Or ``leftovers.LEADER``."""
+    """The node's name, or ``leftovers.LEADER`` for the shared stores."""
     deleted: dict[str, int]
-    """By job, the index of the ``Deletion``."""
+    """Map from job id to the log index of the completed ``Deletion``."""
 
 
 HousekeepingCommand = LabelJob | PurgeJobs | DeleteLeftovers | ConfirmDeletions

@@ -7,7 +7,7 @@ from distroml.model.jobs.job import ImagePin
 
 
 class PinImage(Command, frozen=True, gc=False, kw_only=True):
-    """Record which image a node has found under the name that a job gives. The first one counts."""
+    """Pin the image to which a node resolved a job's image name. The first pin wins."""
 
     job_id: str
     found: ImagePin

@@ -6,9 +6,10 @@ from distroml.model.commands.base import Requested
 
 
 class ExecInJob(Requested, frozen=True, gc=False, kw_only=True):
-    """Somebody is about to run a command beside a rank. It changes nothing, and is in the log for the audit trail.
+    """Record in the audit trail that a user is about to run a command next to a rank.
 
-    It has no idempotency key, since a replayed request leaves no record. Nor has it the command, which may hold a secret.
+    There is no idempotency key, because a replayed request would leave no record. The command line is omitted because
+    it may contain a secret.
     """
 
     job_id: str

@@ -1,4 +1,4 @@
-"""What clients ask of jobs."""
+"""Commands with which clients submit, stop and remove jobs."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ class SubmitJob(Write, frozen=True, gc=False, kw_only=True):
     traceparent: str = ""
     """The span of the request, if it is traced."""
     datasets: tuple[Pin, ...] = ()
-    """What ``spec.dataset`` meant at the proposer, which chooses the lanes: the log must not depend on how that is done."""
+    """The versions and lanes that the proposer chose for ``spec.dataset``, so that replicas need not repeat that
+    choice.
+    """
 
 
 class CancelJob(Write, frozen=True, gc=False, kw_only=True):
-    """End an active job now."""
+    """Cancel an active job immediately."""
 
     job_id: str
     reason: str
@@ -39,7 +41,7 @@ class StopJob(Write, frozen=True, gc=False, kw_only=True):
 
 
 class StopRecovering(Write, frozen=True, gc=False, kw_only=True):
-    """``StopJob`` for a job that recovers from a failure: it does so first, and then saves what its ranks have."""
+    """Stop a job that is recovering from a failure. It finishes the recovery first, then saves a final checkpoint."""
 
     job_id: str
     reason: str

@@ -1,4 +1,4 @@
-"""Nodes record their loose files, and people have them copied or give them up."""
+"""Commands that record, replicate and discard loose files, which no checkpoint or commit covers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from distroml.model.nodes.loose_files import Directory
 
 
 class RecordLooseFiles(Command, frozen=True, gc=False, kw_only=True):
-    """A node's disks differ from its records. Both fields name records by their ids."""
+    """Update the records of a node's loose files to match its disks. ``found`` and ``gone`` use record ids."""
 
     node: str
     found: dict[str, Directory] = {}
@@ -15,7 +15,7 @@ class RecordLooseFiles(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RecordLooseCopy(Command, frozen=True, gc=False, kw_only=True):
-    """A node has made a replicated copy of the record ``name``, or says why it could not."""
+    """Record that a node has replicated the loose files of the record ``name``, or why it could not."""
 
     name: str
     tree: str = ""
@@ -23,14 +23,14 @@ class RecordLooseCopy(Command, frozen=True, gc=False, kw_only=True):
 
 
 class CopyLooseFiles(Requested, frozen=True, gc=False, kw_only=True):
-    """Ask the node of the record ``name`` for a replicated copy."""
+    """Request that the loose files of the record ``name`` be replicated by the node that has them."""
 
     name: str
     project: str
 
 
 class DiscardLooseFiles(Requested, frozen=True, gc=False, kw_only=True):
-    """Give up the files of the record ``name``, and have all their copies deleted."""
+    """Discard the loose files of the record ``name`` and delete all their copies."""
 
     name: str
     project: str

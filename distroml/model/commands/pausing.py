@@ -1,4 +1,4 @@
-"""A run gives up its slots and resumes later: on request, or by a decision of the coordinator."""
+"""Commands that pause, preempt and resume runs."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ class PreemptRun(Command, frozen=True, gc=False, kw_only=True):
 
 
 class ReleaseSlots(Command, frozen=True, gc=False, kw_only=True):
-    """A run that was paused or preempted has saved what it could: its generation is over."""
+    """End the generation of a paused or preempted run that has saved what it could, and free its slots."""
 
     job_id: str
     generation: int
     step: int
     ran_s: float
     kept: str
-    """What it will resume from, in words."""
+    """A human-readable description of what the run will resume from."""
 
 
 class ClaimSlots(Command, frozen=True, gc=False, kw_only=True):
-    """Others have had to wait for a QUEUED job beside free slots: it keeps its turn until it starts."""
+    """Fix a QUEUED job's turn until it starts, because other jobs have already waited for it while slots were free."""
 
     job_id: str
 

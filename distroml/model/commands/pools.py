@@ -1,4 +1,4 @@
-"""What administrators ask of pools, and what the leader decides about their hosts."""
+"""Commands with which administrators configure pools and the leader manages their hosts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from distroml.model.nodes.pools import HostStatus, PoolPatch, Sample
 
 
 class SetPool(Write, frozen=True, gc=False, kw_only=True):
-    """Create a pool or change its settings. It then tries again at once, and forgets its ``Sample``."""
+    """Create a pool or change its settings. This also ends the pool's backoff and clears its ``Sample``."""
 
     name: str
     patch: PoolPatch
@@ -23,29 +23,29 @@ class RemovePool(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RequestHosts(Command, frozen=True, gc=False, kw_only=True):
-    """Enter hosts that providers are to create."""
+    """Add the hosts that providers should create."""
 
     hosts: dict[str, tuple[str, ...]]
-    """By pool."""
+    """The names of the new hosts, by pool."""
     as_of: int
-    """The index of the state that this was decided on. It is refused if a pool has changed since."""
+    """The log index on which the decision was based. The command is rejected if a pool has changed since."""
 
 
 class MoveHosts(Command, frozen=True, gc=False, kw_only=True):
-    """Change the status or reason of hosts, and drain or undrain their nodes with it.
+    """Change the status or reason of hosts, and drain or undrain their nodes accordingly.
 
-    Hosts are left out whose status is no longer ``was``, and those that have got ranks if they were to go.
+    A host is skipped if its status is no longer ``was``, or if it was to be removed but has received ranks meanwhile.
     """
 
     pool: str
     hosts: tuple[str, ...]
     was: HostStatus | None
-    """None: they are among the pool's former hosts."""
+    """The expected current status, or None for former hosts of the pool."""
     status: HostStatus | None
-    """None: they are forgotten, with their nodes."""
+    """The new status, or None to remove the hosts and their nodes from the state."""
     reason: str
     failed: bool = False
-    """They did not come, so the pool backs off."""
+    """Whether the hosts failed to come up, in which case the pool backs off."""
     provider_ids: dict[str, str] = {}
     only_copy: str = ""
     """See ``PoolHost.only_copy``."""
@@ -56,11 +56,11 @@ class AdoptHosts(Command, frozen=True, gc=False, kw_only=True):
 
     pool: str
     provider_ids: dict[str, str]
-    """All hosts that exist and have a name of the pool's making."""
+    """The provider's ids of all existing hosts whose names the pool generated, by name."""
 
 
 class NotePool(Command, frozen=True, gc=False, kw_only=True):
-    """Change what the leader has found out about a pool; see ``Pool``."""
+    """Update the leader's observations about a pool; see ``Pool``. UNSET fields stay unchanged."""
 
     pool: str
     backing_off: bool | UnsetType = UNSET

@@ -1,4 +1,4 @@
-"""A job gets another priority."""
+"""The command that changes a job's priority."""
 
 from __future__ import annotations
 

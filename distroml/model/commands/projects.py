@@ -1,4 +1,4 @@
-"""What administrators ask of projects."""
+"""Commands with which administrators create, change and remove projects."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from distroml.model.projects import Project, ProjectPatch
 
 
 class CreateProject(Write, frozen=True, gc=False, kw_only=True):
-    """Make a project under a name that is free."""
+    """Create a project. Its name must be unused."""
 
     project: Project
 
 
 class ChangeProject(Write, frozen=True, gc=False, kw_only=True):
-    """Change some settings of a project, so that two changes at once do not undo each other."""
+    """Patch a project's settings. Concurrent patches of different settings do not overwrite each other."""
 
     project: str
     patch: ProjectPatch

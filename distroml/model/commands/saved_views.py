@@ -1,4 +1,4 @@
-"""The views of its runs that a project keeps by name."""
+"""Commands about saved views: named queries over a project's runs."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from distroml.model.commands.base import Write
 
 
 class SaveView(Write, frozen=True, gc=False, kw_only=True):
-    """Keep a view, or replace the one of that name."""
+    """Save a view, replacing any view of the same name."""
 
     project: str
     name: str
     query: str
     owner: str
-    """Who asks; empty where the cluster has no accounts."""
+    """The requester, or empty if the cluster has no accounts."""
     is_admin: bool = False
-    """They may replace the views of others."""
+    """Whether the requester may replace other users' views."""
 
 
 class RemoveView(Write, frozen=True, gc=False, kw_only=True):

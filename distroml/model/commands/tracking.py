@@ -1,4 +1,4 @@
-"""What the leader records while it feeds experiment trackers."""
+"""The command with which the leader records its progress in exporting to experiment trackers."""
 
 from __future__ import annotations
 
@@ -12,4 +12,6 @@ class RecordTracking(Command, frozen=True, gc=False, kw_only=True):
     job_id: str
     tracker: str
     progress: Progress
-    """Without ``sent``, which may be too large for an entry. A batch that it no longer has counts as sent."""
+    """The new progress, without ``sent``, which may be too large for an entry. A batch that it no longer lists counts
+    as sent.
+    """

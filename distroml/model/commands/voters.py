@@ -6,13 +6,13 @@ from distroml.model.commands.base import Requested
 
 
 class AddVoter(Requested, frozen=True, gc=False, kw_only=True):
-    """A learner was promoted; this is only for the audit trail."""
+    """Record in the audit trail that a learner was promoted to voter."""
 
     name: str
 
 
 class RemoveVoter(Requested, frozen=True, gc=False, kw_only=True):
-    """A node does not vote any more. If it is gone, the cluster removes it."""
+    """Record that a node is no longer a voter. If the node is gone, the cluster also removes it."""
 
     name: str
 

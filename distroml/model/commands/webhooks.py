@@ -7,28 +7,28 @@ from distroml.model.webhooks import DeliveryStatus, Webhook
 
 
 class AllowWebhooks(Write, frozen=True, gc=False, kw_only=True):
-    """Change where notifications may go."""
+    """Change the allowlist of webhook destinations."""
 
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
 
 
 class AddWebhook(Write, frozen=True, gc=False, kw_only=True):
-    """Notify a receiver about a project's jobs, or about one of them."""
+    """Add a webhook for all jobs of a project, or for one job."""
 
     project: str
     webhook: Webhook
 
 
 class RemoveWebhook(Write, frozen=True, gc=False, kw_only=True):
-    """Stop notifying a receiver, and drop what is pending."""
+    """Remove a webhook and drop its pending notifications."""
 
     project: str
     webhook_id: str
 
 
 class PingWebhook(Write, frozen=True, gc=False, kw_only=True):
-    """Send a receiver a notification that is about no job."""
+    """Send a test notification to a webhook."""
 
     project: str
     webhook_id: str
@@ -40,11 +40,11 @@ class SetWebhookSecret(Write, frozen=True, gc=False, kw_only=True):
     project: str
     secret: str
     rotate: bool = False
-    """Replace the one that it has."""
+    """Whether to replace an existing secret."""
 
 
 class BeginDelivery(Command, frozen=True, gc=False, kw_only=True):
-    """A node takes an attempt on itself. Only one gets each, whoever else believes that it leads."""
+    """Claim a delivery attempt. Only one node gets each attempt, even if several believe that they are the leader."""
 
     project: str
     delivery_id: str
@@ -52,7 +52,7 @@ class BeginDelivery(Command, frozen=True, gc=False, kw_only=True):
 
 
 class EndDelivery(Command, frozen=True, gc=False, kw_only=True):
-    """What came of an attempt; PENDING asks for another."""
+    """Record the result of a delivery attempt. The status PENDING schedules a retry."""
 
     project: str
     delivery_id: str
@@ -60,7 +60,7 @@ class EndDelivery(Command, frozen=True, gc=False, kw_only=True):
     status: DeliveryStatus
     result: str
     retry_after_s: float = 0.0
-    """How long the receiver asked to be left alone."""
+    """The delay that the receiver requested before the next attempt."""
 
 
 WebhookCommand = (

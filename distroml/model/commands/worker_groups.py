@@ -1,7 +1,7 @@
-"""Commands about groups of workers that others start.
+"""Commands about groups of workers that an external launcher starts.
 
-What workers send may be repeated as it is, so it needs no idempotency key. It stays out of the audit trail, which one
-training loop would fill.
+The workers' commands are idempotent, so they need no idempotency key. They are not recorded in the audit trail, which
+one training loop would fill.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from distroml.model.worker_groups import ExternalWorker, RankFile, Rule
 
 
 class RegisterWorker(Command, frozen=True, gc=False, kw_only=True):
-    """A process takes a rank. The first one makes the group."""
+    """Register a process for a rank. The first registration creates the group."""
 
     project: str
     group: str
@@ -19,13 +19,15 @@ class RegisterWorker(Command, frozen=True, gc=False, kw_only=True):
     world_size: int
     worker: ExternalWorker
     previous_session: str | None = None
-    """Of the same process, if it registers again."""
+    """The process's earlier session, if it is registering again."""
     damaged_step: int | None = None
-    """A checkpoint that it cannot read. If that is still the newest, the group goes back to the one before."""
+    """The step of a checkpoint that the process cannot read. If it is still the newest, the group falls back to the
+    previous one.
+    """
 
 
 class FromWorker(Command, frozen=True, gc=False, kw_only=True):
-    """What a registered process sends."""
+    """Base class of the commands that a registered worker sends."""
 
     project: str
     group: str
@@ -34,33 +36,33 @@ class FromWorker(Command, frozen=True, gc=False, kw_only=True):
 
 
 class ArriveAtRound(FromWorker, frozen=True, gc=False, kw_only=True):
-    """A rank has reached a barrier, or proposes a value."""
+    """Record that a rank has reached a barrier or proposes a value."""
 
     round: int
     name: str
     rule: Rule | None = None
     value: str = ""
-    """JSON."""
+    """The proposed value, encoded as JSON."""
 
 
 class ReportRankFile(FromWorker, frozen=True, gc=False, kw_only=True):
-    """A rank's part of a checkpoint is durable. The last report commits the checkpoint."""
+    """Record that a rank's part of a checkpoint is durable. The last rank's report commits the checkpoint."""
 
     step: int
     file: RankFile
 
 
 class LeaveGroup(FromWorker, frozen=True, gc=False, kw_only=True):
-    """A process ends."""
+    """Record that a worker is leaving its group."""
 
 
 class ExpireWorkers(Command, frozen=True, gc=False, kw_only=True):
-    """The leader has had no heartbeat of these sessions for too long."""
+    """Expire the worker sessions whose heartbeats have timed out at the leader."""
 
     project: str
     group: str
     sessions: dict[int, str]
-    """By rank."""
+    """The expired sessions, by rank."""
 
 
 class RemoveWorkerGroup(Write, frozen=True, gc=False, kw_only=True):
@@ -69,7 +71,7 @@ class RemoveWorkerGroup(Write, frozen=True, gc=False, kw_only=True):
     project: str
     group: str
     if_changed_at: float | None = None
-    """Only if nothing has happened in it since."""
+    """If set, the group is deleted only if it has not changed since this time."""
 
 
 WorkerGroupCommand = (

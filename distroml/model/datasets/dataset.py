@@ -1,4 +1,4 @@
-"""Registered datasets as all parts know them: how files are read, a version, and what a job pins. Pure.
+"""Records of registered datasets: parsing options, versions, and the versions that a job pins.
 
 The log holds a few hundred bytes of each version. Its index, which lists files and chunks, is a blob.
 """
@@ -40,7 +40,7 @@ SampleBy = Literal["line", "paragraph", "document"]
 MAX_PATTERNS = 32
 MAX_COLUMNS = 256
 MAX_LISTED: Final = 8
-"""Versions that a message names."""
+"""The maximum number of versions that an error message lists."""
 
 _LIKENESS: Final = 0.7
 
@@ -53,7 +53,7 @@ MAX_OPENS: Final = 4
 
 
 class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """Which files are a dataset's, and how they are read. What is null is found out from the files."""
+    """Options that select a dataset's files and control how they are parsed. Null options are detected from the files."""
 
     format: FormatName | None = None
     include: Annotated[
@@ -165,13 +165,13 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
 
 
 class Extent(Struct, frozen=True, gc=False, kw_only=True):
-    """How large a dataset is."""
+    """The size of a dataset in files, chunks, samples and bytes."""
 
     files: int
     chunks: int
     samples: int
     size_bytes: int
-    """Of its chunks, as they are stored."""
+    """The total stored size of the chunks."""
     largest_chunk_bytes: int
 
 
@@ -185,19 +185,21 @@ class DatasetVersion(Struct, frozen=True, gc=False, kw_only=True):
     """The directory or prefix to which the names of its files are relative."""
     format: str
     digest: str
-    """Of its index, and so of its contents. It does not depend on ``url``."""
+    """The digest of the index, and thus of the contents. It does not depend on ``url``."""
     index: str
     """The tree that holds its index."""
     extent: Extent
     skipped: int = 0
-    """Broken samples that were left out."""
+    """The number of malformed samples that were skipped."""
     shuffle: bool = True
     shard_size: int | None = None
-    """Fewest samples in a group of files that ``DatasetRegistry.get_shard`` deals out together."""
+    """The minimum number of samples in a group of files that ``DatasetRegistry.get_shard`` assigns together."""
     created_at: float = 0.0
     created_by: str = ""
     log_index: int = 0
-    """Of its commit. To a job, a name without a version means the newest one from before its submission."""
+    """The log index of this version's commit. A job resolves a bare name to the newest version from before its
+    submission.
+    """
 
     @property
     def reference(self) -> str:
@@ -205,7 +207,7 @@ class DatasetVersion(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Lanes(Struct, frozen=True, gc=False, kw_only=True):
-    """The parameters of an order of samples (``order.lanes``). Others give another result."""
+    """The parameters of a sample order (``order.lanes``). Changing them changes the training result."""
 
     order: str = "lanes/1"
     """The algorithm; a name never changes its meaning."""
@@ -215,7 +217,7 @@ class Lanes(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Pin(Struct, frozen=True, gc=False, kw_only=True):
-    """A ``PinnedDataset`` as a submission carries it; the state has the rest."""
+    """The compact form of a ``PinnedDataset`` in a submission. The replicated state has the version's details."""
 
     name: str
     version: int
@@ -228,12 +230,12 @@ class Pin(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
-    """One of the datasets that a job trains on, as it was meant when the job was submitted."""
+    """A dataset version that a job trains on, fixed when the job was submitted."""
 
     dataset: DatasetVersion
     lanes: Lanes
     weight: float = 1.0
-    """Its share of the samples, relative to the others of a mix."""
+    """The dataset's share of the samples, relative to the other datasets of a mix."""
 
     @property
     def pin(self) -> Pin:
@@ -242,7 +244,9 @@ class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PathPin(Struct, frozen=True, gc=False, kw_only=True):
-    """What a job found at a path or URL with one set of options, so that a restart reads the same samples."""
+    """The contents that a job found at a path or URL with one set of options, pinned so that a restart reads the same
+    samples.
+    """
 
     digest: str
     """The digest of the dataset's index."""
@@ -251,13 +255,16 @@ class PathPin(Struct, frozen=True, gc=False, kw_only=True):
     generation: int
     """The generation that found these contents; 0 if the pin is inherited from another job."""
     opens: int = 1
-    """How often one process has opened the path. Opening it once more is a look for new files."""
+    """How many times one process has opened the path. An open beyond that count looks for new files."""
     varies: bool = False
-    """The job has seen several contents without a restart between them, so it is unknown which of them a save belongs to."""
+    """Whether the job saw different contents without a restart, so that it is unknown which of them a save belongs to.
+    """
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it only serves to warn of a change. Whoever submits a job again may have added files for it."""
+        """Whether the pin came from another job. It then only warns of changes, since files may have been added on
+        purpose.
+        """
         return self.generation == 0
 
 
@@ -278,20 +285,20 @@ class Catalog(Struct, frozen=True, gc=False, kw_only=True):
     """The datasets of one project."""
 
     versions: dict[str, tuple[DatasetVersion, ...]] = {}
-    """By name, the oldest first. A name that is here has at least one."""
+    """The versions of each dataset, oldest first. Every listed name has at least one."""
     numbers: dict[str, int] = {}
-    """By name: the highest version that it ever had, so that no number means two things."""
+    """The highest version number that each name ever had, so that numbers are never reused."""
 
     def all_versions(self) -> Iterator[DatasetVersion]:
         return chain.from_iterable(self.versions.values())
 
 
 Catalogs = Mapping[str, Catalog]
-"""By project."""
+"""The catalog of each project, by project name."""
 
 
 def name_problem(name: str) -> str:
-    """Why no dataset can have this name, as a sentence; "" if one can."""
+    """Return a sentence that explains why ``name`` is not a valid dataset name, or "" if it is valid."""
     if name in BUILT_IN:
         return f"'{name}' is the name of a built-in dataset; choose another."
     if "@" in name:
@@ -304,14 +311,14 @@ def name_problem(name: str) -> str:
 
 
 def versions_of(shelves: Catalogs, project: str, name: str) -> tuple[DatasetVersion, ...]:
-    shelf = shelves.get(project)
-    return shelf.versions.get(name, ()) if shelf else ()
+    catalog = shelves.get(project)
+    return catalog.versions.get(name, ()) if catalog else ()
 
 
 def resolve(
     shelves: Catalogs, project: str, reference: str, before_index: int | None = None
 ) -> DatasetVersion:
-    """The version that ``reference`` means in a project.
+    """Resolve a reference such as ``wiki`` or ``wiki@3`` to a dataset version of a project.
 
     Args:
         before_index: a name without a version means the newest one from before this place in the log.
@@ -323,10 +330,10 @@ def resolve(
     versions = versions_of(shelves, project, wanted.name) if wanted else ()
     if wanted is None or not versions:
         raise NotFound(_unknown(shelves.get(project, Catalog()), project, reference))
-    for one in reversed(versions):
-        is_in_time = before_index is None or one.log_index < before_index
-        if one.version == wanted.version or (wanted.version is None and is_in_time):
-            return one
+    for candidate in reversed(versions):
+        is_in_time = before_index is None or candidate.log_index < before_index
+        if candidate.version == wanted.version or (wanted.version is None and is_in_time):
+            return candidate
     if wanted.version is None:
         raise NotFound(
             f"Dataset '{wanted.name}' has no version from before the job was submitted; name one, such as "
@@ -340,9 +347,9 @@ def resolve(
 
 
 def listed(versions: Sequence[DatasetVersion]) -> str:
-    """The newest of them, for a message."""
+    """Format the newest ``MAX_LISTED`` versions for an error message."""
     more = len(versions) - MAX_LISTED
-    newest = ", ".join(one.reference for one in versions[-MAX_LISTED:])
+    newest = ", ".join(version.reference for version in versions[-MAX_LISTED:])
     return f"{newest} and {more} older" if more > 0 else newest
 
 

@@ -1,4 +1,4 @@
-"""Which registered datasets a specification refers to. Pure."""
+"""Extraction of the registered datasets that a job specification refers to."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from distroml.spec.names import BUILT_IN, parse_reference
 
 
 def registered_in(spec: JobSpec, shelves: Catalogs) -> dict[str, float]:
-    """The references to registered datasets in ``dataset``, with their weights. They may name what is not there."""
+    """Return the registered datasets that ``spec.dataset`` refers to, with their weights. They need not exist."""
     if isinstance(spec.dataset, Mix):
         return spec.dataset.mix
     wanted = None if spec.dataset in BUILT_IN else parse_reference(spec.dataset)

@@ -1,4 +1,4 @@
-"""A task: the order to index, verify or prepare a dataset, and what came of it. It has a job, and outlives that."""
+"""Dataset tasks: an order to index, verify or prepare a dataset, with its outcome. A task outlives its job."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.model.datasets.task_jobs import Order
 
 
 class TaskStatus(StrEnum):
-    """A task runs until the leader has committed what its job found."""
+    """The status of a dataset task. A task is running until the leader has committed its job's results."""
 
     RUNNING = "running"
     DONE = "done"
@@ -19,7 +19,10 @@ class TaskStatus(StrEnum):
 
 
 class DatasetTask(Struct, frozen=True, gc=False, kw_only=True):
-    """Only a node makes one, so its order is what the job may do with the node's credentials."""
+    """A task that indexes, verifies or prepares a dataset.
+
+    Only a node can create one, so its order defines what the job may do with the node's credentials.
+    """
 
     job_id: str
     order: Order
@@ -28,9 +31,9 @@ class DatasetTask(Struct, frozen=True, gc=False, kw_only=True):
     status: TaskStatus = TaskStatus.RUNNING
     reason: str = ""
     notes: tuple[str, ...] = ()
-    """What its job reports besides, such as files that were skipped."""
+    """Additional messages from the job, such as about skipped files."""
     dataset: DatasetVersion | None = None
-    """What it has registered or verified."""
+    """The version that the task registered or verified."""
     finished_at: float | None = None
 
     @property

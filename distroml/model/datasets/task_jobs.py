@@ -1,8 +1,8 @@
-"""The jobs that index, verify and prepare datasets: their inputs and outputs. Pure.
+"""Inputs and outputs of the jobs that index, verify and prepare datasets.
 
-Such a job is a script job that a node makes of an **order**. Its work is cut into **lots**, which do not depend on the
-number of ranks. A rank leaves a file in the working directory for each lot that it has finished, so a restart continues with
-the others. When the job has completed, the leader makes the outcome of those files (``registry.results``).
+Such a job is a script job that a node builds from an **order**. Its work is divided into **lots**, which do not depend
+on the number of ranks. A rank writes a file to the working directory for each finished lot, so a restart processes only
+the remaining ones. When the job has completed, the leader combines those files into the result (``registry.results``).
 """
 
 from __future__ import annotations
@@ -28,37 +28,44 @@ Kind = Literal["index", "verify", "prepare"]
 TooLong = Literal["refuse", "drop", "truncate", "split"]
 
 PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
-"""It has the former name of ``runtime.datasets.tasks``, which nodes of every version can run."""
-"""``-P``: no file of the user's code takes the place of a library."""
+"""The command of a dataset job. It uses the former name of ``runtime.datasets.tasks``, which nodes of every version can
+run.
+
+``-P`` prevents files of the user's code from shadowing libraries.
+"""
 ORDER_VARIABLE: Final = "DISTROML_DATASET_ORDER"
 REFUSED_EXIT: Final = 78
-"""With it a script signals that it would only fail again."""
+"""The exit code with which a script signals that a restart would only fail again."""
 RESULTS: Final = "distroml-results"
-"""The directory, in the job's working directory, of all that it leaves."""
+"""The subdirectory of the job's working directory that holds all its results."""
 PLAN_SUFFIX: Final = ".plan"
 LOT_SUFFIX: Final = ".lot"
 TOTAL_BYTES: Final = "total_bytes"
 TOTAL_FILES: Final = "total_files"
-"""Metrics of such a job."""
+"""Names of the metrics that a dataset job reports."""
 READ: Final = "read"
 DROPPED: Final = "dropped"
 LEFT_OVER: Final = "left_over"
-"""In a tally: samples of the source, those of which nothing was made, and tokens that filled no sample."""
+"""Keys of ``Lot.tally``: source samples read, source samples that produced no output, and tokens that filled no sample.
+"""
 DOCUMENTS: Final = "documents"
 TOKENS: Final = "tokens"
 LEARNED: Final = "learned"
 PADDING: Final = "padding"
-"""In a tally of documents that keep their borders: those that were packed, and three counts of tokens."""
+"""Keys of ``Lot.tally`` when document boundaries are preserved: packed documents, and their total, learned and padding
+tokens.
+"""
 EMPTY: Final = "empty"
 TOO_LONG: Final = "too_long"
 CUT_OFF: Final = "cut_off"
 CUT_EMPTY: Final = "cut_empty"
 REWRITTEN: Final = "rewritten"
-"""There too: documents with nothing to learn, and longer than the context; tokens that truncating took, and documents
-that it left nothing to learn; chats that became several documents."""
+"""More keys of ``Lot.tally``, in order: documents with nothing to learn, documents longer than the context, tokens
+removed by truncation, documents with nothing to learn after truncation, and chats that became several documents.
+"""
 MAX_DEFAULT_WORKERS = 64
 MAX_RESTARTS = 10
-"""In a row, without a lot being finished."""
+"""The maximum number of consecutive restarts without a finished lot."""
 DEFAULT_CONTEXT = 1024
 KEY_CHARACTERS = 12
 
@@ -66,7 +73,7 @@ _Text = Annotated[str, Meta(min_length=1, max_length=255)]
 
 
 class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """How the samples of one dataset become those of another."""
+    """Options for transforming, tokenizing and packing one dataset into another."""
 
     code: (
         Annotated[
@@ -143,24 +150,25 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
 
     @property
     def keeps_borders(self) -> bool:
+        """Whether packing preserves the boundaries between documents."""
         return self.isolate or self.chat is not None
 
 
 class Order(Struct, frozen=True, gc=False, kw_only=True):
-    """What one job is to do."""
+    """The instructions for one job that indexes, verifies or prepares a dataset."""
 
     kind: Kind
     project: str
     name: str
-    """Of the dataset that gets a version, or is verified."""
+    """The name of the dataset that gets a new version or is verified."""
     url: str
-    """The one place that the job opens as a store: it reads there, or with ``prepare`` writes."""
+    """The only location that the job opens as a store: its input or, for ``prepare``, its output."""
     parsing: Parsing = Parsing()
     source: DatasetVersion | None = None
-    """What is verified or prepared."""
+    """The version to verify or prepare."""
     preparation: Preparation | None = None
     total_samples: int | None = None
-    """How many samples there must be."""
+    """The number of samples that the dataset must have, if specified."""
     shard_size: int | None = None
     shuffle: bool = True
     previous: DatasetVersion | None = None
@@ -168,33 +176,36 @@ class Order(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Lot(Struct, frozen=True, kw_only=True):
-    """What is left of a finished lot."""
+    """The stored result of one finished lot, the unit of work of a dataset job."""
 
     number: int
     count: int
-    """Of all lots of the job."""
+    """The total number of lots in the job."""
     parts: tuple[bytes, ...] = ()
-    """What was found in its files, encoded."""
+    """The encoded results of scanning the lot's files."""
     plans: tuple[bytes, ...] = ()
     """``prepare``: the listing of each file that was written, encoded."""
     tally: dict[str, int] = {}
-    """``prepare``: how many samples and tokens went where."""
+    """``prepare``: counts of samples and tokens, by keys such as ``READ`` and ``DROPPED``."""
     files: dict[str, list[str]] = {}
-    """``verify``: those that are ``replaced``, ``missing`` and ``new``."""
+    """``verify``: file names under the keys ``replaced``, ``missing`` and ``new``."""
 
 
 class Progress(Struct, frozen=True, kw_only=True):
-    """How far a job has come."""
+    """The progress of a dataset job."""
 
     done_bytes: int
     total_bytes: int
     done_files: int
-    """Estimated from the bytes."""
+    """The number of processed files, estimated from ``done_bytes``."""
     total_files: int
 
 
 def progress_of(metrics: Mapping[str, float | None], steps: Iterable[int]) -> Progress | None:
-    """From a job's newest metrics and the steps of its ranks, which count bytes; None until the files are listed."""
+    """Compute a dataset job's progress from its newest metrics and its ranks' steps, which count bytes.
+
+    Return None until the job has listed its files.
+    """
     total_bytes, total_files = (int(metrics.get(name) or 0) for name in (TOTAL_BYTES, TOTAL_FILES))
     if not total_bytes:
         return None
@@ -208,13 +219,14 @@ def progress_of(metrics: Mapping[str, float | None], steps: Iterable[int]) -> Pr
 
 
 def verification(source: DatasetVersion) -> Order:
+    """Return the order to verify ``source``."""
     return Order(
         kind="verify", project=source.project, name=source.name, url=source.url, source=source
     )
 
 
 def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | None) -> Order:
-    """The order to make the dataset ``name`` of ``source``: in ``to``, or else below the source.
+    """Return the order to prepare the dataset ``name`` from ``source``, written to ``to`` or else below the source.
 
     Raises:
         InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
@@ -242,7 +254,7 @@ def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | Non
 
 
 def key_of(source: DatasetVersion, how: Preparation) -> str:
-    """Equal for preparations that write the same bytes."""
+    """Return a short hash of the source and options. Preparations with the same key write identical bytes."""
     known = [source.digest, levels.sparing_preparation(how)]
     return blake3(msgspec.json.encode(known)).hexdigest()[:KEY_CHARACTERS]
 
@@ -299,7 +311,7 @@ def _refuse_set(how: Preparation, names: Iterable[str], when: str) -> None:
 
 
 def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
-    """The job that carries an order out. It starts with as few workers as there are slots.
+    """Return the specification of the job that executes ``order``. The job is elastic and can start with one worker.
 
     Args:
         hosts: how many nodes have slots. Each gets a worker, unless ``workers`` says how many there are.
@@ -333,12 +345,15 @@ def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
 
 
 def runs_the_program(spec: JobSpec) -> bool:
-    """Whether its ranks work by themselves on lots. Anybody can submit such a script, so no right follows from this."""
+    """Return whether a job runs the dataset program, whose ranks work independently on lots.
+
+    Any user can submit such a script, so this must not be used to grant permissions.
+    """
     return (spec.script or "").startswith(PROGRAM)
 
 
 def failure_of(job: Job) -> str:
-    """Why a job has ended without completing: what its program refused, in its own words, or else the job's reason."""
+    """Return why a dataset job did not complete: its program's own error message, or else the job's reason."""
     cause = job.incidents[-1].cause if job.incidents else None
     if cause is not None and cause.exit_code == REFUSED_EXIT and cause.error:
         return cause.error

@@ -1,4 +1,4 @@
-"""What a command has changed, for those who follow."""
+"""Events that notify subscribers of changes to the replicated state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Struct
 
 
 class Event(Struct, frozen=True, gc=False, kw_only=True):
-    """What leaves ``apply``: one change, for streams, logs and metrics."""
+    """One state change that applying a command emits, for streams, logs and metrics."""
 
     index: int
     at: float

@@ -26,56 +26,63 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     formed_at: float
     reason: str
     resume_step: int = 0
-    """Steps done when it starts, as far as the coordinator knew; the ranks resume from the furthest among them."""
+    """The coordinator's estimate of the step to resume from. The ranks actually resume from the most advanced state
+    among them.
+    """
     checkpoint_step: int | None = None
     """The committed checkpoint that the ranks read if none of them has a state at least as new;
     None: from scratch."""
     spares: tuple[Member, ...] = ()
     """Slots with a prepared process that has no rank yet; their ranks follow those of the members."""
     joining: tuple[int, ...] = ()
-    """Ranks that had no part in the generation before."""
+    """The ranks that were not part of the previous generation."""
     planned: bool = False
-    """Not because of a failure: the ranks of the generation before change over at a step boundary."""
+    """Whether this is a planned change rather than a recovery. The previous ranks then switch over at a step boundary.
+    """
     running_at: float | None = None
     """When all ranks were training, as the coordinator saw it."""
     from_initial: bool = False
-    """``checkpoint_step`` is that of the job's ``initial`` one, which is another job's."""
+    """Whether ``checkpoint_step`` refers to ``Job.initial``, a checkpoint of another job."""
     vacated: bool = False
-    """Its ranks are to save a checkpoint at a step boundary and end, since they have to leave their slots."""
+    """Whether the ranks must save a checkpoint at a step boundary and exit, in order to leave their slots."""
     owners: tuple[int, ...] = ()
-    """The rank that computes each logical shard; empty: they are dealt out in order."""
+    """The rank that computes each logical shard. If empty, shards are assigned to ranks in order."""
     homes: tuple[tuple[int, str], ...] = ()
-    """While there are fewer ranks than logical shards: the shards that had to leave their nodes, each with that node."""
+    """The ``(shard, former node)`` pairs of shards that had to move, while there are fewer ranks than logical shards.
+    """
     gpus: tuple[str, ...] = ()
     """The UUID of the GPU of each of ``places``, empty where the node's GPUs are not known; no entries for a job without GPUs."""
     locations: dict[str, Location] = {}
-    """Of its ranks' nodes when it was formed, so that all ranks choose the same buddies; empty if they do not differ."""
+    """The nodes' locations, fixed at formation so that all ranks choose the same buddies. Empty if all are identical.
+    """
     health: RunHealth | None = None
-    """As of when it was formed, so that all ranks have the same; None: they check nothing, as below ``Feature.HEALTH_CHECKS``."""
+    """The run's health record, fixed at formation so that all ranks agree. None disables the checks, as below
+    ``Feature.HEALTH_CHECKS``.
+    """
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:
-        """``locations`` by rank."""
-        return by_rank(self.locations, (one.node for one in self.members))
+        """The location of each rank, in rank order."""
+        return by_rank(self.locations, (member.node for member in self.members))
 
     def gpu_of(self, member: Member) -> str:
-        """The UUID of the GPU of a rank or spare; empty if none is assigned."""
+        """Return the UUID of the GPU of a rank or spare, or "" if none is assigned."""
         return self.gpu_of_rank(member.rank)
 
     def gpu_of_rank(self, rank: int) -> str:
-        """The same by its number."""
+        """Return the UUID of the GPU assigned to rank number ``rank``, or "" if there is none."""
         return self.gpus[rank] if rank < len(self.gpus) else ""
 
     @property
     def gpus_of_ranks(self) -> tuple[str, ...]:
-        """Without those of its spares."""
+        """The UUIDs of the ranks' GPUs, excluding those of the spares."""
         return self.gpus[: len(self.members)]
 
     def owners_of(self, count: int) -> tuple[int, ...]:
-        """The rank of each of the job's ``count`` logical shards, also where the table is empty."""
+        """Return the rank that computes each of the job's ``count`` logical shards."""
         return self.owners or owners_in_order(count, len(self.members))
 
     @property
     def places(self) -> tuple[Member, ...]:
-        """All slots that it has, those of spares last."""
+        """All slots of the generation: the members, then the spares."""
         return self.members + self.spares

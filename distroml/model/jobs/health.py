@@ -1,4 +1,4 @@
-"""Failures that do not crash: what ranks find, and what the log keeps of it for later generations."""
+"""Records of anomalies, the silent failures that ranks detect, and of their effect on later generations."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ from distroml.model.jobs.saved import Checkpoint, CheckpointStatus
 
 MAX_EVIDENCE_BYTES: Final = 4096
 MAX_RECORDED_KEYS: Final = 128
-"""More than a worker reports at once."""
+"""The number of anomaly keys retained for deduplication, which is more than a worker reports at once."""
 AUDITS_TO_VERIFY: Final = 33
-"""An audit has a host compute twice. One that errs in one pass of ten gets through so many with a chance of 0.9 ** 66 < 0.1 %."""
+"""The number of passed audits after which a state counts as verified.
+
+A host computes twice per audit. If it errs in one pass of ten, it passes all of them with probability 0.9 ** 66 < 0.1
+%.
+"""
 
 CheckName = Literal["audits", "comparisons", "divergence", "slow_ranks"]
 AnomalyKey = tuple[int, int, FailureKind, Remedy]
@@ -27,14 +31,14 @@ class Suspect(Struct, frozen=True, gc=False, kw_only=True):
     rank: int
     node: str
     gpu: str = ""
-    """Its UUID, if the rank has one."""
+    """The UUID of the rank's GPU, if it has one."""
 
     def __str__(self) -> str:
         return f"rank {self.rank} on node {self.node}"
 
 
 class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
-    """What the ranks of a generation have found. All of them report the same."""
+    """A silent failure that a generation's health checks detected. All ranks report an identical record."""
 
     kind: FailureKind
     generation: int
@@ -42,20 +46,22 @@ class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
     """The step in or after which it was found, counted from 1."""
     reason: str
     suspects: tuple[Suspect, ...] = ()
-    """Empty if no host is at fault, or it is not known which."""
+    """The ranks to blame. Empty if no host is at fault, or if the faulty host is unknown."""
     is_faulty: bool = False
-    """The suspects err repeatedly, so their hosts or GPUs are set aside for the job. Otherwise they get a mark."""
+    """Whether the suspects err repeatedly, so that their hosts or GPUs are set aside for the job instead of only being
+    marked.
+    """
     acquits: bool = False
-    """What the run has found of this kind was its code's own, so hosts lose the marks that they got for it."""
+    """Whether the run's own code caused its anomalies of this type, which clears the marks that hosts got for them."""
     remedy: Remedy = Remedy.NONE
     trusted_step: int = 0
     """For a rollback: the newest step whose state is not affected."""
     skips: tuple[tuple[int, int], ...] = ()
-    """The first and last of steps whose batches the run leaves out from now on."""
+    """Inclusive ranges of steps whose batches the run skips from now on."""
     evidence: bytes = b""
-    """What the ranks need to compare a replay with, in an encoding of their own; see ``MAX_EVIDENCE_BYTES``."""
+    """Opaque data, at most ``MAX_EVIDENCE_BYTES``, against which the ranks compare a replay."""
     failed_check: CheckName | None = None
-    """With the kind ``ERROR``: this check has raised, and the run goes on without it."""
+    """For the type ``ERROR``, the check that raised an exception. The run continues without it."""
 
     @property
     def has_valid_kind(self) -> bool:
@@ -63,29 +69,29 @@ class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def key(self) -> AnomalyKey:
-        """Tells it from the run's others."""
+        """The key that identifies this anomaly within its run."""
         return self.generation, self.step, self.kind, self.remedy
 
 
 class RunHealth(Struct, frozen=True, gc=False, kw_only=True):
-    """What earlier anomalies mean for the ranks of a generation."""
+    """The consequences of earlier anomalies that the ranks of a generation must apply."""
 
     valid_since: int = 0
     """The first generation after the last rollback. A state from an earlier one is dropped."""
     rollbacks: tuple[Anomaly, ...] = ()
-    """Those that caused the newest rollbacks, the oldest first."""
+    """The anomalies that caused the most recent rollbacks, oldest first."""
     skips: tuple[tuple[int, int], ...] = ()
-    """Those of all anomalies, merged and in order."""
+    """The skipped step ranges of all anomalies, merged and sorted."""
     slowness: tuple[Anomaly, ...] = ()
-    """The newest about slow ranks, the oldest first, so that no cause is reported again."""
+    """The most recent anomalies about slow ranks, oldest first, so that no cause is reported twice."""
     audits_all: bool = False
-    """A rank is on a faulty host for lack of others, so every step is audited."""
+    """Whether every step is audited, because a rank runs on a faulty host and no other host is available."""
     failed_checks: tuple[CheckName, ...] = ()
     """The checks that have raised an error, and are left out."""
 
 
 class Cutoff(Struct, frozen=True, gc=False, kw_only=True):
-    """Which checkpoints a rollback has taken out of use."""
+    """The boundary of the checkpoints that a rollback has invalidated."""
 
     before_generation: int
     after_step: int
@@ -95,17 +101,17 @@ class Cutoff(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Setbacks(Struct, frozen=True, gc=False, kw_only=True):
-    """How anomalies have ended a run's generations since it last got further than ever."""
+    """A counter of the generations that anomalies have ended since the run last reached a new highest step."""
 
     count: int = 0
-    """Those after which it resumed no further on than after the one before."""
+    """The number of anomalies after which the run resumed no later than after the previous one."""
     furthest_step: int = 0
-    """The highest in which one was found."""
+    """The highest step at which an anomaly was found."""
     resume_step: int = 0
-    """Where the run resumed after the newest."""
+    """The step from which the run resumed after the latest anomaly."""
 
     def after(self, step: int, resume_step: int) -> Setbacks:
-        """With one more, found in ``step``."""
+        """Return the counter updated for an anomaly at ``step``, after which the run resumes from ``resume_step``."""
         if step > self.furthest_step:
             return Setbacks(count=1, furthest_step=step, resume_step=resume_step)
         count = self.count + (resume_step <= self.resume_step)
@@ -113,30 +119,35 @@ class Setbacks(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
-    """What the log keeps of a job's anomalies."""
+    """The replicated history of a job's anomalies."""
 
     run: RunHealth = RunHealth()
-    """For its next generation."""
+    """The health record that the job's next generation receives."""
     incidents: tuple[Incident, ...] = ()
-    """The newest that ended no generation. They share their numbers with ``Job.incidents``."""
+    """The most recent incidents that ended no generation. They share one numbering with ``Job.incidents``."""
     counts: dict[FailureKind, int] = {}
-    """Of all its anomalies."""
+    """The total number of anomalies of each type."""
     recorded: tuple[AnomalyKey, ...] = ()
-    """Those of the newest anomalies, in order: ranks report each again and again."""
+    """The sorted keys of the most recent anomalies, for deduplication: ranks report each anomaly repeatedly."""
     setbacks: Setbacks = Setbacks()
     renewed_since: int = 0
     """The first generation after the last rollback that replaced all processes."""
     cutoffs: tuple[Cutoff, ...] = ()
-    """Of the newest rollbacks, without those that a later one has gone beyond."""
+    """The cutoffs of the most recent rollbacks, except those that a later rollback supersedes."""
     moving: tuple[int, ...] = ()
-    """Ranks of the newest generation that are to go to other nodes when there is room."""
+    """The ranks of the newest generation that should move to other nodes when slots are free."""
     first_generations: dict[str, int] = {}
-    """In which each node first had a rank; empty if that is not known of the whole run, or no audit could ask."""
+    """The first generation in which each node had a rank. Empty if that is not known for the whole run, or no audit
+    could need it.
+    """
     faulty_gpus: tuple[str, ...] = ()
-    """The UUIDs of GPUs that gave it wrong results repeatedly, and that it no longer uses."""
+    """The UUIDs of GPUs that the job no longer uses because they repeatedly computed wrong results."""
 
     def has_recorded(self, anomaly: Anomaly) -> bool:
-        """One that is older than all remembered ones counts as recorded, unless its remedy is evidently missing."""
+        """Return whether ``anomaly`` was already recorded.
+
+        An anomaly older than all retained keys counts as recorded, unless its remedy has evidently not been applied.
+        """
         is_in_use = anomaly.generation >= self.run.valid_since
         if anomaly.remedy is Remedy.STOP or (anomaly.remedy is Remedy.ROLL_BACK and is_in_use):
             return False
@@ -146,7 +157,9 @@ class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def is_verified(step: int, until_step: int, interval: int) -> bool:
-    """Whether enough audits lie after a step and up to a later one. Each window of ``interval`` steps has one."""
+    """Return whether enough audits ran after ``step`` and up to ``until_step``, given one per window of ``interval``
+    steps.
+    """
     if interval <= 1:  # nothing is audited, or everything before its update
         return interval == 1
     return until_step // interval - -(-step // interval) >= AUDITS_TO_VERIFY
@@ -155,17 +168,18 @@ def is_verified(step: int, until_step: int, interval: int) -> bool:
 def last_verified(
     checkpoints: Sequence[Checkpoint], until_step: int, interval: int, *, before_generation: int = 0
 ) -> Checkpoint | None:
-    """The newest checkpoint that a faulty host has most probably not touched; None: only the beginning is such a state.
+    """Return the newest checkpoint that a faulty host has most likely not affected, or None if only the initial state
+    is safe.
 
     Args:
-        checkpoints: by step.
-        until_step: all audits have passed up to it.
-        before_generation: the first in which that host had a rank; 0: not known.
+        checkpoints: the job's checkpoints, sorted by step.
+        until_step: the step up to which all audits passed.
+        before_generation: the first generation in which the host had a rank, or 0 if unknown.
     """
-    for one in reversed(checkpoints):
-        if one.status is not CheckpointStatus.COMMITTED or one.step > until_step:
+    for checkpoint in reversed(checkpoints):
+        if checkpoint.status is not CheckpointStatus.COMMITTED or checkpoint.step > until_step:
             continue
-        has_stood = one.audited and is_verified(one.step, until_step, interval)
-        if has_stood or one.generation < before_generation:
-            return one
+        passed_audits = checkpoint.audited and is_verified(checkpoint.step, until_step, interval)
+        if passed_audits or checkpoint.generation < before_generation:
+            return checkpoint
     return None

@@ -11,19 +11,19 @@ from distroml.model.jobs.stacks import Stacks
 
 
 class FailureKind(StrEnum):
-    """Which signal revealed a failure."""
+    """The type of a failure, by how it was detected."""
 
     EXIT = "exit"
     ERROR = "error"
     NODE_LOST = "node_lost"
     NODE_LEFT = "node_left"
-    """It shut down gracefully or is draining: nobody's fault."""
+    """The node shut down gracefully or is draining, so nothing is at fault."""
     NODE_RESTARTED = "node_restarted"
     HANG = "hang"
     START_TIMEOUT = "start_timeout"
     CORRUPT_CHECKPOINT = "corrupt_checkpoint"
     CHECKPOINT_AWAY = "checkpoint_away"
-    """Nodes that may have its files cannot be reached. The run waits for them."""
+    """Nodes that may have the checkpoint's files are unreachable. The run waits for them."""
     DIVERGED = "diverged"
     STATE_GONE = "state_gone"
     """The process that had the state to continue from ended while the generation was being formed."""
@@ -32,31 +32,33 @@ class FailureKind(StrEnum):
     CORRUPT_STATE = "corrupt_state"
     """Ranks that hold the same weights or optimizer state have different bits."""
     NOT_FINITE = "not_finite"
-    """A step gave NaN or infinity, and was sound when it was computed again."""
+    """A step produced NaN or infinity, but was finite when recomputed."""
     MISCALCULATION = "miscalculation"
-    """An audit has computed a shard again, with another result."""
+    """An audit recomputed a shard and got a different result."""
     SPIKE = "spike"
     """The loss has jumped, or is not finite wherever it is computed."""
     SLOW_HOST = "slow_host"
     HEAVY_DATA = "heavy_data"
     """A rank is slow, and its shard takes as long on another node."""
     SLOW_RANK = "slow_rank"
-    """A rank is slow for another reason, such as reading, or for one that cannot be told."""
+    """A rank is slow for another reason, such as data loading, or for an unknown one."""
 
 
 class Remedy(StrEnum):
-    """What an anomaly asks of the coordinator."""
+    """The action that an anomaly requires from the coordinator."""
 
     NONE = "none"
-    """The ranks have dealt with it, and train on."""
+    """The ranks have handled the anomaly and continue training."""
     MOVE = "move"
-    """They train on, and the suspects are to leave their hosts by a planned change."""
+    """The ranks continue training, and a planned change moves the suspects to other hosts."""
     RESTART = "restart"
-    """They have left the generation with a sound state. The suspects get new processes."""
+    """The ranks have left the generation with a valid state. The suspects get new processes."""
     ROLL_BACK = "roll_back"
-    """They have left it, and neither their state nor a checkpoint after ``Anomaly.trusted_step`` may be used."""
+    """The ranks have left the generation. Neither their state nor a checkpoint after ``Anomaly.trusted_step`` may be
+    used.
+    """
     STOP = "stop"
-    """They have left it, and the job fails."""
+    """The ranks have left the generation, and the job fails."""
 
     @property
     def ends_generation(self) -> bool:
@@ -66,11 +68,11 @@ class Remedy(StrEnum):
 HOST_FAULTS = frozenset(
     {FailureKind.CORRUPT_STATE, FailureKind.NOT_FINITE, FailureKind.MISCALCULATION}
 )
-"""The anomalies in which a host has given wrong bits."""
+"""The anomalies in which a host produced incorrect values."""
 SLOWNESS = frozenset({FailureKind.SLOW_HOST, FailureKind.HEAVY_DATA, FailureKind.SLOW_RANK})
 """The anomalies that cost only time."""
 ANOMALIES = HOST_FAULTS | SLOWNESS | {FailureKind.SPIKE}
-"""What ranks find by their own checks."""
+"""The failure types that the ranks' own health checks detect."""
 BLAMELESS = ANOMALIES | frozenset(
     {
         FailureKind.NODE_LEFT,
@@ -80,9 +82,11 @@ BLAMELESS = ANOMALIES | frozenset(
         FailureKind.GPU,
     }
 )
-"""Ends of a generation that say nothing about the user's code and do not count as restarts; there
-are finitely many of them: each is planned, takes a checkpoint or a GPU out of use, falls within the bounded
-wait before that, or follows the end of a process that had trained. Anomalies have a limit of their own."""
+"""The failure types that do not implicate the user's code and do not count as restarts.
+
+They cannot repeat forever: each is planned, takes a checkpoint or GPU out of use, falls within the bounded wait before
+that, or follows the exit of a process that had trained. Anomalies have their own limit.
+"""
 
 
 class SuspectedGpu(Struct, frozen=True, gc=False, kw_only=True):
@@ -108,10 +112,10 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     traceback: str | None = None
     last_lines: tuple[str, ...] = ()
     stacks: Stacks | None = None
-    """Of all ranks, before they were ended; only of a hang, and of a recovery in place that took too long."""
+    """The stacks of all ranks before they were stopped. Set only for a hang, or an in-place recovery that timed out."""
     gpus: tuple[SuspectedGpu, ...] = ()
     gpu_finding: str = ""
-    """What came of probing them; empty until that is known."""
+    """The result of probing ``gpus``, or empty until it is known."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
@@ -123,18 +127,20 @@ class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
 
 
 class Handling(Struct, frozen=True, gc=False, kw_only=True):
-    """What was done about an anomaly."""
+    """The action taken in response to an anomaly."""
 
     remedy: Remedy
     ends_generation: bool
-    """False if the ranks trained on, or their generation was over already. It then has no recovery."""
+    """Whether the anomaly ended a generation and so has a recovery. False if training continued or the generation was
+    already over.
+    """
 
 
 class Attempt(Struct, frozen=True, gc=False, kw_only=True):
     """An attempt at a recovery in place that failed before its first step."""
 
     number: int
-    """How many have failed in a row, without those that were nobody's fault."""
+    """The number of consecutive failed attempts, not counting blameless failures."""
     given_up: str = ""
     """Why all ranks restart now; empty if another attempt follows."""
 
@@ -150,12 +156,12 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     collateral: tuple[int, ...]
     """Ranks that ended because of the failure, not by their own fault."""
     culprits: tuple[Culprit, ...] = ()
-    """Processes that no later generation gets."""
+    """The processes that are excluded from all later generations."""
     observed_at: float
     """When an agent or the failure detector first saw it."""
     decided_at: float
     highest_step: int
-    """Steps completed when it failed."""
+    """The number of completed steps when the generation failed."""
     next_generation: int | None = None
     formed_at: float | None = None
     left_at: float | None = None
@@ -165,17 +171,17 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     restored_at: float | None = None
     """When the last rank had the state to resume from."""
     resume_step: int | None = None
-    """Steps done when the next generation began to train; until then as the coordinator expects it."""
+    """The step from which the next generation resumed. Until it trains, this is the coordinator's estimate."""
     source: str = ""
-    """Where its state came from, such as ``rank 2``."""
+    """The source of the next generation's state, such as ``rank 2``."""
     recovered_at: float | None = None
     """When all ranks of the next generation were known to train again."""
     first_step_at: float | None = None
     """When the last rank completed its first step."""
     anomaly: Handling | None = None
-    """Set if it is one."""
+    """How the anomaly was handled, if this incident is an anomaly."""
     attempt: Attempt | None = None
-    """Set if the generation that failed was one."""
+    """The failed attempt, if the generation was an attempt at in-place recovery."""
 
     @property
     def remedy(self) -> Remedy | None:
@@ -187,7 +193,7 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def awaits_probe(self) -> bool:
-        """Whether it is still open if it counts as a restart."""
+        """Whether a GPU probe has yet to decide if this incident counts as a restart."""
         cause = self.cause
         return cause.kind is FailureKind.GPU and bool(cause.gpus) and not cause.gpu_finding
 
@@ -200,11 +206,10 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def phases(self) -> dict[str, tuple[float, float]]:
-        """Begin and end (Unix seconds) of each phase that is over, in order.
+        """The start and end, in Unix seconds, of each completed recovery phase, in order.
 
-        A phase lasts from the end of the one before to its mark. Marks are from clocks of different
-        nodes, and survivors may be out before the next generation is formed: a phase that was
-        already over has zero length.
+        Each phase starts where the previous one ends. The timestamps come from different nodes' clocks, and survivors
+        may leave before the next generation is formed, so a phase that was already over gets zero length.
         """
         marks = {
             "detect": self.decided_at,
@@ -223,17 +228,19 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def phases_ms(self) -> dict[str, float]:
-        """Milliseconds of each phase that is over, in order, and their total."""
+        """The duration in milliseconds of each completed recovery phase, in order, and their total."""
         phases = self.phases
         took_s = {name: ended_at - began_at for name, (began_at, ended_at) in phases.items()}
         over = self.first_step_at or self.recovered_at
         if over is not None:
             since = max([self.observed_at, *(ended_at for _, ended_at in phases.values())])
             took_s["total"] = max(since, over) - self.observed_at
-        return {name: round(one * 1000, 1) for name, one in took_s.items()}
+        return {name: round(seconds * 1000, 1) for name, seconds in took_s.items()}
 
 
 def would_strike(incident: Incident, incidents: Sequence[Incident]) -> bool:
-    """Whether an incident that is counted late is a strike: none of the later ones came after further steps."""
-    later = (one for one in incidents if one.number > incident.number)
-    return all(one.highest_step <= incident.highest_step for one in later)
+    """Return whether an incident that is counted late is a strike, meaning that no later incident reached a higher
+    step.
+    """
+    later = (other for other in incidents if other.number > incident.number)
+    return all(other.highest_step <= incident.highest_step for other in later)

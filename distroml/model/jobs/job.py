@@ -1,4 +1,4 @@
-"""A job with its run."""
+"""The replicated record of a job and its run."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ from distroml.spec.tracking import Progress
 ENDURANCE_S = 300.0
 """A generation of a script that ran for this long has made progress."""
 MAX_ENDURED_RESTARTS = 50
-"""After this many restarts that no longer counts: the script may fail at the same place
-each time."""
+"""The number of restarts after which a long run no longer counts as progress: the script may fail at the same point
+each time.
+"""
 FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 4
 """Versions of how the runtime computes an adapter's steps."""
 DETERMINISTIC_ARITHMETIC = 3
@@ -32,13 +33,13 @@ _HEALTHY = JobHealth()
 
 
 def refuses_nondeterminism(spec: JobSpec, arithmetic: int) -> bool:
-    """Whether torch refuses that job a kernel that is not deterministic."""
+    """Return whether the job makes torch reject nondeterministic kernels."""
     is_wanted = spec.backend == "nccl" and spec.resources.deterministic_kernels
     return is_wanted and arithmetic >= DETERMINISTIC_ARITHMETIC
 
 
 class Result(Struct, frozen=True, gc=False, kw_only=True):
-    """What a finished run left behind."""
+    """The final step, metrics and digests of a finished run."""
 
     state_digest: str
     """SHA-256 over the final model and optimizer tensors in name order."""
@@ -50,15 +51,15 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     checkpoint_step: int | None = None
     duration_s: float = 0.0
     platforms: tuple[PlatformUse, ...] = ()
-    """What its steps were computed with."""
+    """The platforms on which the run's steps were computed."""
     not_finite_step: int | None = None
     """The first step whose loss was NaN or infinite."""
     skipped_steps: tuple[tuple[int, int], ...] = ()
-    """The first and last of steps whose batches its state was not trained on."""
+    """Inclusive ranges of steps whose batches were skipped."""
 
 
 class Ending(Struct, frozen=True, gc=False, kw_only=True):
-    """How a job will complete whose scripts have succeeded, once their files are stored."""
+    """The pending completion of a job whose scripts have succeeded. It takes effect once their files are stored."""
 
     reason: str
     result: Result | None
@@ -66,11 +67,13 @@ class Ending(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Preemption(Struct, frozen=True, gc=False, kw_only=True):
-    """Why a run has to go back to the queue."""
+    """The reason why a run must return to the queue."""
 
     reason: str
     waiter: tuple[str, int] | None = None
-    """The job that is to have the slots, and its generation until it does. Never shown: it may be another project's."""
+    """The job that gets the slots, and its generation number until then. Never shown, since it may be in another
+    project.
+    """
 
 
 class Release(Struct, frozen=True, gc=False, kw_only=True):
@@ -78,12 +81,12 @@ class Release(Struct, frozen=True, gc=False, kw_only=True):
 
     generation: int
     index: int
-    """Where it is in the log."""
+    """The log index of the release."""
     step: int
     ran_s: float
-    """For how long it had run by then, without earlier pauses."""
+    """The run's total running time until the release, excluding earlier pauses."""
     resumed_at: float | None = None
-    """When it got slots again."""
+    """When the run got slots again."""
 
 
 class ImagePin(Struct, frozen=True, gc=False, kw_only=True):
@@ -97,7 +100,7 @@ class ImagePin(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Job(Struct, frozen=True, gc=False, kw_only=True):
-    """A submitted job with its run, as every node knows it."""
+    """The replicated record of a submitted job and its run."""
 
     job_id: str
     run_id: str
@@ -112,47 +115,47 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     started_at: float | None = None
     finished_at: float | None = None
     generation: Generation | None = None
-    """The newest one."""
+    """The newest generation."""
     outgoing: Generation | None = None
-    """The one that trains until the newest one, a planned change, has taken over."""
+    """During a planned change, the previous generation, which trains until the newest one takes over."""
     restarts: int = 0
     strikes: int = 0
     """Failures since the run last made progress. ``max_restarts`` limits them."""
     first_strike: str = ""
-    """The first of these failures."""
+    """A description of the first failure counted in ``strikes``."""
     highest_step: int = 0
-    """Most steps that were completed when a generation failed."""
+    """The highest number of completed steps at which a generation failed."""
     backoff_s: float = 0.0
     """How long to wait, from the failure, before the next generation is formed; 0: not at all."""
     total_steps: int | None = None
     checkpoints: tuple[Checkpoint, ...] = ()
     incidents: tuple[Incident, ...] = ()
-    """Those that ended a generation; see ``all_incidents``."""
+    """The incidents that ended a generation; see also ``all_incidents``."""
     result: Result | None = None
     stop_requested: bool = False
     stopped: bool = False
-    """The stop request ended it, rather than a later cancellation."""
+    """Whether the stop request ended the job, rather than a later cancellation."""
     limited: bool = False
-    """Its time limit has passed: its ranks save their state at the next step boundary and end."""
+    """Whether the time limit has passed, so that the ranks save their state at the next step boundary and exit."""
     initial: Checkpoint | None = None
-    """What the spec's ``init_from`` meant when the job was submitted; it is kept until the job has ended."""
+    """The checkpoint that ``spec.init_from`` resolved to at submission. It is retained until the job has finished."""
     save_request: int = 0
-    """How often a checkpoint was asked for."""
+    """The number of checkpoint requests so far."""
     saved_request: int = 0
-    """The newest of these requests that a committed checkpoint has satisfied."""
+    """The number of the newest checkpoint request that a committed checkpoint has satisfied."""
     committed_step: int = -1
     """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
     committed_generation: int = 0
     """That checkpoint's generation. Files below that step from it or an earlier generation may have
     been deleted."""
     removed: tuple[str, ...] = ()
-    """Directories of checkpoints that were removed by request; their files go as soon as they can."""
+    """The directories of checkpoints that were removed on request. Their files are deleted as soon as possible."""
     imported: bool = False
-    """Its checkpoints were found in a store; it never ran in this cluster."""
+    """Whether the job was imported from checkpoints in a store, and never ran in this cluster."""
     size_bytes: int = 0
-    """What it takes in a snapshot of the state; 0 until it has ended."""
+    """The size of this record in a Raft snapshot, or 0 until the job has finished."""
     folder: KeptFolder | None = None
-    """What its script has written."""
+    """The stored working directory of a script job."""
     submitted_by: str = ""
     """Name of the caller; empty where the cluster had no accounts."""
     relabelled: Labels | None = None
@@ -160,63 +163,74 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     code_bytes: int = 0
     """Size of the code that its specification names."""
     pause_requested: bool = False
-    """It is PAUSED, or will be once its state is saved."""
+    """Whether the job is PAUSED, or will be once its state is saved."""
     preempted: Preemption | None = None
-    """Kept until it leaves the queue again."""
+    """The job's preemption, retained until the job leaves the queue again."""
     release: Release | None = None
     timesheet: Timesheet | None = None
-    """Where its time went; None until it first changes."""
+    """The job's time accounting, or None before its first change."""
     traceparent: str = ""
     """The span of the request that submitted it; empty if that was not traced."""
     trackers: dict[str, Progress] = {}
-    """How far each tracker of its specification has come."""
+    """The export progress of each experiment tracker in the specification."""
     datasets: tuple[PinnedDataset, ...] = ()
-    """The registered datasets that its specification's ``dataset`` meant when it was submitted."""
+    """The dataset versions that ``spec.dataset`` resolved to at submission."""
     awaits: bool = False
-    """The job that its specification's ``after`` names has yet to complete. Until then it is not in line for slots."""
+    """Whether the job named by ``spec.after`` has yet to complete. Until then this job does not compete for slots."""
     arithmetic: int = FIRST_ARITHMETIC
-    """Fixed when its first generation is formed, so that no upgrade changes its result."""
+    """The version of the step arithmetic. It is fixed with the first generation, so that no upgrade changes the result.
+    """
     ruled_out: tuple[str, ...] = ()
-    """Nodes on which its error would only come again, so that it waits for others."""
+    """The nodes on which the job's error would recur. The job waits for other nodes."""
     restored: bool = False
-    """It ran on in a cluster that was lost, so its store may have files that no state knows. Those are never garbage."""
+    """Whether the job kept running in a cluster that was lost. Its store may then hold unknown files, which are never
+    collected.
+    """
     opened: dict[str, str] = {}
-    """The datasets that its code, or that of the job from which it resumes, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
+    """Map from each dataset reference that the job or its predecessor opened (``wiki``) to the pinned version
+    (``wiki@3``).
+    """
     lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
-    """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
+    """The datasets of the jobs from which this job inherits weights, earliest first. They define what its class labels
+    mean.
+    """
     gpu_model: str = ""
-    """That of the GPUs which it was given first, if they had one. It gets no other, which would compute other bits."""
+    """The model of the job's first GPUs, if they had one. The job gets no other model, whose results would differ
+    bitwise.
+    """
     timeline: Timeline | None = None
-    """What it did when; None until that first changes."""
+    """The job's timeline, or None before its first change."""
     out_of_turn: bool = False
-    """It last left the queue by backfill, which does not count in the order of its project's turns."""
+    """Whether the job last left the queue by backfill, which does not count as a turn of its project."""
     checked: JobHealth | None = None
-    """Read it as ``health``. None while there is nothing to keep, as for thousands of jobs."""
+    """The storage behind the ``health`` property. None while it is empty, which saves space with thousands of jobs."""
     path_pins: dict[str, PathPin] = {}
     """The datasets that its code has opened by path or URL, by a hash of that and of the options."""
     unstored: tuple[Unstored, ...] = ()
-    """What its newest generation has written and the log lacks; the limits come last."""
+    """The output of the newest generation that is not committed. Notes about exceeded limits come last."""
     ending: Ending | None = None
-    """Set while only the storing of its files remains. It keeps its status and its slots, and has no workers."""
+    """The pending completion while only storing the files remains. The job keeps its status and slots, but has no
+    workers.
+    """
     image_pin: ImagePin | None = None
-    """None until a node has the image of ``spec.image``."""
+    """The pinned container image, or None until a node has resolved ``spec.image``."""
 
     @property
     def is_storing(self) -> bool:
-        """Whether a node is still trying to commit files of it."""
-        return any(one.is_queued for one in self.unstored)
+        """Whether a node is still trying to commit files of this job."""
+        return any(note.is_queued for note in self.unstored)
 
     @property
     def waits_for_store(self) -> bool:
-        """Whether it has done its work, and keeps its slots until the result is stored."""
+        """Whether the job has finished its work and holds its slots until the result is stored."""
         return self.ending is not None or (bool(self.unstored) and self.spec.script is None)
 
     @property
     def unstored_text(self) -> str:
-        """A clause on what is not stored; empty if everything is."""
+        """A clause that describes the output that is not stored, or "" if everything is stored."""
         if not self.unstored:
             return ""
-        others = len({one.node for one in self.unstored}) - 1
+        others = len({note.node for note in self.unstored}) - 1
         more = f" (and files on {others} more node{'s'[: others != 1]})" if others else ""
         return self.unstored[0].text + more
 
@@ -226,7 +240,10 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def needs(self) -> str | None:
-        """The id of the job that may not be removed because of it: it waits for that one, or has yet to store its files."""
+        """The id of the job that this one depends on, which must not be removed, or None.
+
+        The dependency lasts while this job waits for the other one, or has yet to store the files that it inherits.
+        """
         other = self.spec.after or self.spec.continues
         if other is None or self.terminal:
             return None
@@ -245,7 +262,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def labels(self) -> Labels:
-        """Its tags, notes and group as they are now."""
+        """The job's current tags, notes and group."""
         spec = self.spec
         return self.relabelled or Labels(tags=spec.tags, notes=spec.notes, group=spec.group)
 
@@ -255,14 +272,14 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def generation_number(self) -> int:
-        """0 before the first generation is formed."""
+        """The number of the newest generation, or 0 before the first is formed."""
         return self.generation.number if self.generation else 0
 
     @property
     def generation_numbers(self) -> tuple[int, ...]:
-        """The newest generation, and the one that it replaces."""
+        """The numbers of the newest generation and of the outgoing one, if any."""
         both = (self.generation, self.outgoing)
-        return tuple(one.number for one in both if one is not None)
+        return tuple(generation.number for generation in both if generation is not None)
 
     @property
     def failures(self) -> int:
@@ -271,72 +288,80 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def incident_count(self) -> int:
-        """How many incidents of any kind it has had, including those no longer kept."""
+        """The total number of incidents of any type, including those no longer retained."""
         others = self.health.incidents
         return max(self.failures, others[-1].number) if others else self.failures
 
     @property
     def all_incidents(self) -> tuple[Incident, ...]:
-        """With the anomalies that ended no generation, the oldest first."""
+        """The retained incidents, oldest first, including anomalies that ended no generation."""
         if not self.health.incidents:
             return self.incidents
-        return tuple(sorted(self.incidents + self.health.incidents, key=lambda one: one.number))
+        return tuple(
+            sorted(self.incidents + self.health.incidents, key=lambda incident: incident.number)
+        )
 
     @property
     def last_attempt(self) -> Attempt | None:
-        """The failed attempt at a recovery in place that its newest generation follows, or its next one will."""
+        """The failed attempt at in-place recovery that directly precedes the newest or the next generation, if any."""
         last = self.incidents[-1] if self.incidents else None
         if last is None or self.generation_number not in (last.generation, last.next_generation):
             return None
         return last.attempt
 
     def excuses(self, attempt: Attempt | None) -> bool:
-        """Whether a failure is left out of ``strikes``, as attempts are until one of them gives up."""
+        """Return whether a failure is exempt from ``strikes``. In-place recovery attempts are, until one of them gives
+        up.
+        """
         before = self.last_attempt
         return attempt is not None and not (before and before.given_up)
 
     def is_rolled_back(self, generation: int) -> bool:
-        """Whether what the ranks of a generation have, or have yet to commit, is of no use."""
+        """Return whether a rollback has invalidated a generation's state and uncommitted checkpoints."""
         return 0 < generation < self.health.run.valid_since
 
     @property
     def at_work(self) -> Generation | None:
-        """The generation whose ranks train now, or would."""
+        """The generation that should be training now: the outgoing one during a planned change, otherwise the newest."""
         return self.outgoing or self.generation
 
     @property
     def is_to_end(self) -> bool:
-        """Whether its ranks are to save their state at the next step boundary and end."""
+        """Whether the ranks must save their state at the next step boundary and exit."""
         return self.limited or self.stop_requested
 
     @property
     def is_to_release(self) -> bool:
-        """Whether it has yet to save its state and free its slots. A request to end comes before that."""
+        """Whether the job must still save its state and free its slots. A stop request or time limit takes precedence."""
         asked = self.pause_requested or self.preempted is not None
         return asked and self.status in LIMITABLE and not self.is_to_end
 
     @property
     def admitted_generation(self) -> int:
-        """The generation with which it last left the queue, or next will."""
+        """The number of the generation with which the job last left the queue, or next will."""
         return self.release.generation + 1 if self.release else 1
 
     @property
     def admitted_at(self) -> float | None:
-        """When it last left the queue; None while it is there, or paused."""
+        """When the job last left the queue, or None while it is queued or paused."""
         return self.release.resumed_at if self.release else self.started_at
 
     @property
     def is_to_save(self) -> bool:
-        """Whether a checkpoint was asked for that is not committed yet."""
+        """Whether a requested checkpoint has yet to be committed."""
         return self.save_request > self.saved_request
 
     def made_progress(self, highest_step: int, until: float) -> bool:
-        """Whether the present generation got further than any before it, given its steps and ``until`` when it worked."""
-        committed = any(one.generation in self.generation_numbers for one in self.checkpoints)
+        """Return whether the current generation made progress, given that it reached ``highest_step`` and ran until
+        ``until``.
+        """
+        committed = any(
+            checkpoint.generation in self.generation_numbers for checkpoint in self.checkpoints
+        )
         return committed or highest_step > self.highest_step or self._has_endured(until)
 
     def _has_endured(self, until: float) -> bool:
-        """If a script does not show from which step it resumed, a long run counts as progress."""
+        """Return whether a script that does not report its resume step has run long enough to count as progress."""
         running_at = self.generation.running_at if self.generation else None
         shows_steps = bool(self.incidents) and self.incidents[-1].resume_step is not None
         if self.spec.script is None or running_at is None or shows_steps:
@@ -344,11 +369,11 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
 
     def has_discarded(self, generation: int) -> bool:
-        """Whether no process that had a rank in that generation gets another."""
+        """Return whether a rollback has barred all processes of ``generation`` from getting another rank."""
         return 0 < generation < self.health.renewed_since
 
     def is_to_blame(self, node: str, worker: int) -> bool:
-        """Whether a process caused a generation to fail."""
+        """Return whether a worker process caused a generation to fail."""
         culprit = Culprit(node, worker)
         return any(culprit in incident.culprits for incident in self.incidents)
 
@@ -366,30 +391,32 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         return STOPPED if self.stopped or before else self.status.value
 
     def newest_checkpoint(self) -> Checkpoint | None:
-        """The newest committed checkpoint not known to be corrupt."""
+        """Return the newest committed checkpoint that is not known to be corrupt."""
         good = [c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED]
         return max(good, key=lambda c: c.step, default=None)
 
     def verified_checkpoint(self) -> Checkpoint | None:
-        """Its last verified state, as of its newest checkpoint; None if it has none yet, or audits nothing."""
+        """Return the newest checkpoint that audits up to the latest checkpoint have verified, or None."""
         newest = self.newest_checkpoint()
         if newest is None or not newest.audited:
             return None
         return last_verified(self.checkpoints, newest.step, audit_interval(self.spec))
 
     def newest_finite_checkpoint(self) -> Checkpoint | None:
-        """The newest committed checkpoint not known to be corrupt, or to have NaN or infinity."""
+        """Return the newest committed checkpoint that is not known to be corrupt or to contain NaN or infinity."""
         good = (c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED)
         return max((c for c in good if c.finite is not False), key=lambda c: c.step, default=None)
 
     @property
     def not_finite_step(self) -> int | None:
-        """The first step whose loss was NaN or infinite, as far as the log knows; ranks at work may know more."""
+        """The first step whose loss was NaN or infinite, according to the log. Running ranks may have newer
+        information.
+        """
         known = self.result or self.newest_checkpoint()
         return known.not_finite_step if known else None
 
     def passed_by(self, generation: int) -> int:
-        """The step below which ``generation`` can no longer commit; -1 if there is none.
+        """Return the step below which ``generation`` can no longer commit a checkpoint, or -1 if there is none.
 
         Unlisted checkpoints below it are garbage, and their files may be gone. That stays true even
         if the newest checkpoint proves corrupt and is no longer listed.
@@ -401,19 +428,20 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         )
 
     def origin(self) -> Checkpoint | None:
-        """What ranks without a state begin with: the newest checkpoint of the run, else the initial one."""
+        """Return the checkpoint that ranks without a state start from: the run's newest, or else the initial one."""
         return self.newest_checkpoint() or self.initial
 
     def source_of(self, generation: Generation) -> Checkpoint | None:
-        """The checkpoint that a generation reads if none of its ranks has a state at least
-        as new."""
+        """Return the checkpoint that a generation loads if none of its ranks has a state at least as new."""
         if generation.from_initial:
             return self.initial
         wanted = generation.checkpoint_step
-        return next((one for one in self.checkpoints if one.step == wanted), None)
+        return next(
+            (checkpoint for checkpoint in self.checkpoints if checkpoint.step == wanted), None
+        )
 
     def steps_in(self, checkpoint: Checkpoint | None) -> int:
-        """Steps of this run that are done in ``checkpoint``; 0 where only its weights are taken."""
+        """Return how many of this run's steps ``checkpoint`` includes, which is 0 if only its weights are loaded."""
         if checkpoint is None or (checkpoint is self.initial and self.takes_weights_only):
             return 0
         return checkpoint.step

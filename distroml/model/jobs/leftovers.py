@@ -1,4 +1,4 @@
-"""What the cluster keeps of a job that was removed or evicted."""
+"""Records of removed and evicted jobs and of their remaining files."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from msgspec import Struct
 from distroml.model.jobs.job import Job
 
 LEADER: Final = ""
-"""Among ``Deletion.pending``: whichever node leads, since it cleans the stores that all nodes share."""
+"""The placeholder in ``Deletion.pending`` for the current leader, which cleans the shared stores."""
 
 
 class Deletion(Struct, frozen=True, gc=False, kw_only=True):
-    """Files that somebody has asked to be deleted."""
+    """A pending request to delete a removed job's files."""
 
     directories: tuple[str, ...]
     pending: tuple[str, ...]
-    """The nodes that have yet to delete theirs."""
+    """The nodes that have yet to delete their copies."""
     index: int
-    """Of the entry that asked."""
+    """The log index of the request."""
     trees: tuple[str, ...] = ()
     """The trees of a script's files. A node that was away learns from them which blobs to delete."""
 
@@ -34,7 +34,9 @@ class Leftover(Struct, frozen=True, gc=False, kw_only=True):
     size_bytes: int
     forgotten_at: float
     directories: tuple[str, ...]
-    """All of a job that ran here. Of an imported or restored one what was listed: the rest may be another cluster's."""
+    """The job's directories. For an imported or restored job only the listed ones, since others may belong to another
+    cluster.
+    """
     deletion: Deletion | None = None
     job: Job | None = None
     """An abridged copy of the job, which lists its checkpoints and its script's files.
@@ -43,11 +45,11 @@ class Leftover(Struct, frozen=True, gc=False, kw_only=True):
     Access is decided by ``project``, not by the project of this copy, which may have been removed.
     """
     evicted: bool = False
-    """Nobody asked for the removal, so the job can still be looked up, and other jobs can start from it."""
+    """Whether the job was evicted rather than removed on request. It can then still be looked up and started from."""
     freed: bool = False
-    """Its files were freed, so no job can begin with them any more."""
+    """Whether the job's files were freed, so that no job can start from them."""
     record_bytes: int = 0
-    """The size of this record in a snapshot of the state."""
+    """The size of this record in a Raft snapshot."""
 
 
 class Dropped(Struct, frozen=True, gc=False, kw_only=True):
@@ -60,10 +62,10 @@ class Dropped(Struct, frozen=True, gc=False, kw_only=True):
 
 def jobs_with_files(leftovers: Mapping[str, Leftover]) -> list[Job]:
     """Return the removed and evicted jobs that list checkpoints or a script's files."""
-    jobs = (one.job for one in leftovers.values())
+    jobs = (leftover.job for leftover in leftovers.values())
     return [job for job in jobs if job and (job.checkpoints or job.folder)]
 
 
 def keeps_code(job: Job) -> bool:
-    """Tell whether an evicted job keeps its code. A successor needs it to tell a script's saves from shipped files."""
+    """Return whether an evicted job retains its code, which a successor needs to distinguish saves from uploaded files."""
     return job.spec.code is not None and job.folder is not None and job.folder.size_bytes > 0

@@ -1,4 +1,4 @@
-"""Which of several jobs with one name are continued by none of the others; clients and nodes decide that alike."""
+"""Finding the latest jobs in chains of resubmissions with one name. Clients and nodes share this logic."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 
 class Link(NamedTuple):
+    """The properties of a job that determine its position in a chain of resubmissions."""
+
     job_id: str
     continues: str | None
     is_script: bool
@@ -14,10 +16,10 @@ class Link(NamedTuple):
 
 
 def not_continued(newest_first: Iterable[Link]) -> set[str]:
-    """The ids of the jobs that no later one continues.
+    """Return the ids of the jobs that no later job continues.
 
-    ``continues`` names the job that has the files, so it never names a script without any: the job that continues one
-    has the same ``continues`` as that script, which may be None.
+    ``continues`` names the job that has the files, so it never names a script job without files. A job that continues
+    such a script job has the same ``continues`` value as that job, which may be None.
     """
     last: set[str] = set()
     continued: set[str | None] = set()

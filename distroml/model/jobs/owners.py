@@ -1,4 +1,4 @@
-"""Tables of owners: the rank that computes each logical shard. An empty table deals them out in order. Pure."""
+"""Owner tables, which give the rank that computes each logical shard. An empty table means assignment in order."""
 
 from __future__ import annotations
 
@@ -7,21 +7,23 @@ from collections.abc import Sequence
 
 
 def owners_in_order(count: int, world_size: int) -> tuple[int, ...]:
-    """What an empty table stands for: each rank has a contiguous range of shards, the first ranks one more."""
+    """Return the default owner table: each rank gets a contiguous range of shards, and the first ranks get the
+    remainder.
+    """
     share, left_over = divmod(count, world_size)
     return tuple(rank for rank in range(world_size) for _ in range(share + (rank < left_over)))
 
 
 def shards_by_rank(owners: Sequence[int], world_size: int) -> list[tuple[int, ...]]:
-    """The shards of each rank, in ascending order."""
+    """Return the logical shards of each rank, in ascending order."""
     shards: list[list[int]] = [[] for _ in range(world_size)]
     for shard, rank in enumerate(owners):
         shards[rank].append(shard)
-    return [tuple(some) for some in shards]
+    return [tuple(owned) for owned in shards]
 
 
 def owners_problem(owners: Sequence[int], count: int, world_size: int) -> str:
-    """Why these ranks cannot work by such a table; empty if they can."""
+    """Return why an owner table is invalid for ``count`` shards and ``world_size`` ranks, or "" if it is valid."""
     if not owners:
         return ""
     if len(owners) != count:

@@ -1,4 +1,4 @@
-"""What a run has saved: checkpoints, or the folder of its script."""
+"""Records of a run's saved state: checkpoints, or the working directory of its script."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_PROBLEM_BYTES = 400
 
 
 class CheckpointStatus(StrEnum):
-    """Only COMMITTED ones are ever restored."""
+    """The validity of a checkpoint. Only COMMITTED checkpoints are ever restored."""
 
     COMMITTED = "COMMITTED"
     CORRUPT = "CORRUPT"
@@ -38,11 +38,11 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     status: CheckpointStatus = CheckpointStatus.COMMITTED
     reason: str = ""
     store: str = "local"
-    """Which store it is in, as in the spec's ``checkpointing.store``."""
+    """The store that holds the checkpoint, in the format of ``checkpointing.store``."""
     refers_to: tuple[str, ...] = ()
-    """Directories of earlier checkpoints in whose files some of its tensors are (delta)."""
+    """For a delta checkpoint, the directories of the earlier checkpoints that hold some of its tensors."""
     metric: float | None = None
-    """Its value of the spec's ``checkpointing.best_metric``, unless that is unknown or was evaluated at another step."""
+    """The value of ``checkpointing.best_metric``, or None if it is unknown or was evaluated at another step."""
     save_request: int = 0
     """The newest request for a checkpoint (``Job.save_request``) that its ranks had agreed on by then."""
     finite: bool | None = None
@@ -66,48 +66,53 @@ def best_steps(checkpoints: Iterable[Checkpoint], policy: Checkpointing) -> list
 
 
 class Basis(StrEnum):
-    """Why a state of a working directory is taken for one that no save was in the middle of."""
+    """The evidence that a directory snapshot was not taken in the middle of a save."""
 
     START = "start"
-    """The generation began with it."""
+    """The generation started with this snapshot."""
     STEP = "step"
     DECLARATION = "declaration"
     END = "end"
-    """The scripts ended in order."""
+    """The scripts exited cleanly."""
     PATTERN = "pattern"
-    """No step has followed, but it has the files of an earlier save."""
+    """No step has followed yet, but the files match the pattern of an earlier save."""
     PAUSE = "pause"
-    """Nothing more was written. This is only presumed."""
+    """Writing has paused, so the save is only presumed to be complete."""
 
 
 class Moment(Struct, frozen=True, gc=False, kw_only=True):
-    """A state that one node's working directory had. It lasts for as long as files are only appended to."""
+    """A directory snapshot: a state of one node's working directory. It stays current while files are only appended to."""
 
     tree: str = ""
     basis: Basis = Basis.START
     since_s: float = 0.0
     until_s: float = 0.0
-    """Both count from the meeting of the generation's ranks, so the nodes' clocks do not matter."""
+    """The interval in which the snapshot was current, relative to the generation's rendezvous, so clock skew does not
+    matter.
+    """
     first_step: int = 0
     last_step: int = 0
-    """The step boundaries at which it was there, counted from the start of the generation; there may be none."""
+    """The step boundaries at which the snapshot was current, counted from the generation's start. There may be none."""
     is_final: bool = False
-    """The scripts left it when they ended."""
+    """Whether this is the state in which the scripts left the directory when they exited."""
     pattern: int = 0
     """A checksum that is equal for saves of the same files."""
 
 
 Pattern = tuple[tuple[str, int], ...]
-"""The files of a save in the order of writing: each path without its digits, and how many a directory has of it."""
+"""The files of a save in write order: each path with its digits removed, and the number of such files in its directory.
+"""
 
 
 class SetAside(Struct, frozen=True, gc=False, kw_only=True):
-    """Files that a restart took out of the working directory. Their paths begin with generation and node."""
+    """Files that a restart displaced from the working directory. Their paths start with the generation and node."""
 
     tree: str
     size_bytes: int = 0
     is_export: bool = False
-    """A script had finished these files when it failed. If its job fails for good, they are listed at their own paths too."""
+    """Whether the script had finished these files when it failed. If the job fails for good, they are also listed at
+    their original paths.
+    """
 
 
 class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
@@ -116,13 +121,13 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     node: str
     node_rank: int
     sequence: int
-    """Grows with each commit of that node, so that a late one changes nothing."""
+    """A number that increases with each commit of this node, so that a stale commit is ignored."""
     tree: str
-    """Of its newest moment."""
+    """The tree of the newest directory snapshot."""
     unfinished: tuple[str, ...] = ()
     """From earlier versions: checkpoint directories that were begun there and are not in the tree."""
     sharded: tuple[str, ...] = ()
-    """For lack of moments: checkpoint directories that count only once every node has its files of them."""
+    """Used without ``moments``: checkpoint directories that are complete only once every node has written its files."""
     newest: tuple[str, ...] = ()
     """For traces: the last directory that was written there in each checkpoint series."""
     deleted: tuple[str, ...] = ()
@@ -130,19 +135,20 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     logs: tuple[str, ...] = ()
     """Files that are appended to."""
     size_bytes: int = 0
-    """Of the contents in its trees that the folder's base does not have."""
+    """The size of the contents of this part's trees that are not in the folder's base."""
     base_bytes: int = 0
-    """Of the contents in that base."""
+    """The size of the contents of the folder's base."""
     moments: tuple[Moment, ...] = ()
-    """Those that a restart may still need, the oldest first."""
+    """The directory snapshots that a restart may still need, oldest first."""
     fallback: str = ""
-    """The tree to go back to if the scripts fail on the presumed moment that the generation began with."""
+    """The tree to restore if the scripts fail on the generation's starting snapshot, which was only presumed complete.
+    """
     saves: tuple[Pattern, ...] = ()
-    """How its scripts have saved, for the node that takes its place."""
+    """The patterns of the saves seen on this node, for the node that replaces it."""
     inherited_ns: int = 0
-    """Files that were modified until then came from the job that this one follows."""
+    """The modification time up to which files were inherited from the preceding job."""
     copies_shards: bool = False
-    """Its shards of distributed checkpoints are only copies of some that the node of rank 0 has."""
+    """Whether this node's shards of distributed checkpoints are only copies of shards on the node of rank 0."""
 
     @property
     def trees(self) -> tuple[str, ...]:
@@ -151,31 +157,33 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
-    """The working directory of a run: what all nodes began with, and what each has made of it."""
+    """The stored working directory of a run: a base that all nodes started from, and each node's current part."""
 
     since: int = 0
     """The generation that began with ``base``."""
     base: str = ""
-    """Name of a tree; empty where there was nothing, or one node has it all."""
+    """The name of the base tree. Empty if there were no files, or if one node has all of them."""
     node_count: int = 1
     parts: tuple[FolderPart, ...] = ()
-    """By their ``node_rank``."""
+    """The nodes' parts, sorted by ``node_rank``."""
     index: int = 0
     """Log index of the last commit."""
     committed_at: float | None = None
     set_aside: tuple[SetAside, ...] = ()
-    """From all generations."""
+    """The files that restarts displaced, from all generations."""
 
     @property
     def size_bytes(self) -> int:
         base_bytes = max((part.base_bytes for part in self.parts), default=0)
-        sizes = [one.size_bytes for one in self.parts] + [one.size_bytes for one in self.set_aside]
+        sizes = [part.size_bytes for part in self.parts] + [
+            displaced.size_bytes for displaced in self.set_aside
+        ]
         return base_bytes + sum(sizes)
 
     def has_commit(self, node: str, since: int, sequence: int) -> bool:
-        """Return whether it has that commit of a node, or a later one on the same base."""
+        """Return whether the folder includes a node's commit ``sequence``, or a later one on the same base."""
         parts = self.parts if since == self.since else ()
-        return any(one.node == node and one.sequence >= sequence for one in parts)
+        return any(part.node == node and part.sequence >= sequence for part in parts)
 
     @property
     def working_trees(self) -> tuple[str, ...]:
@@ -185,8 +193,10 @@ class KeptFolder(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def trees(self) -> tuple[str, ...]:
-        """Names of all trees that it is made of."""
-        return tuple(dict.fromkeys((*self.working_trees, *(one.tree for one in self.set_aside))))
+        """The names of all trees in the folder, including those of displaced files."""
+        return tuple(
+            dict.fromkeys((*self.working_trees, *(displaced.tree for displaced in self.set_aside)))
+        )
 
 
 class UnstoredKind(StrEnum):
@@ -216,13 +226,15 @@ class UnstoredKind(StrEnum):
 
 
 class Unstored(Struct, frozen=True, gc=False, kw_only=True):
-    """A note that the log lacks something which a run has written. A node has at most one from its agent and one from its workers."""
+    """A note that some output of a run is not committed. A node has at most one from its agent and one from its
+    workers.
+    """
 
     node: str
-    """Empty for a checkpoint."""
+    """The node that has the files, or empty for a checkpoint."""
     kind: UnstoredKind
     problem: str
-    """Empty if the upload only takes long."""
+    """The error, or empty if the upload is only slow."""
     since: float
     sequence: int = 0
     """A commit of that node with this ``FolderPart.sequence``, or a later one, removes the note."""

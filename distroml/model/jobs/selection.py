@@ -1,4 +1,4 @@
-"""Which jobs a list or a purge is about."""
+"""Filters that select jobs for listing or purging."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from distroml.model import Job
 
 
 class Selection(Struct, frozen=True, gc=False, kw_only=True):
-    """Conditions that a job has to meet, all of them. The defaults select every job."""
+    """A filter that matches the jobs which meet all of its conditions. The defaults match every job."""
 
     statuses: tuple[str, ...] = ()
     """Statuses or outcomes."""
     name: str | None = None
-    """``*`` stands for any text, ``?`` for one character."""
+    """A name pattern, in which ``*`` matches any string and ``?`` one character."""
     projects: tuple[str, ...] | None = None
     group: str | None = None
     tags: tuple[tuple[str, str | None], ...] = ()
-    """Names and values; None is any value."""
+    """Required tags as ``(name, value)`` pairs. The value None matches any value."""
 
     def matches(self, job: Job) -> bool:
-        """Whether the job is selected."""
         return (
             (not self.statuses or job.status in self.statuses or job.outcome in self.statuses)
             and (self.projects is None or job.project in self.projects)

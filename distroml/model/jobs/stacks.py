@@ -6,23 +6,23 @@ from msgspec import Struct
 
 MAIN_THREAD = "MainThread"
 OMITTED = "..."
-"""Stands for frames that were left out."""
+"""The placeholder for omitted frames."""
 
 
 class Stack(Struct, frozen=True, gc=False, kw_only=True):
-    """Threads with the same name that are at the same place."""
+    """A stack trace shared by threads with the same name, in one or more ranks."""
 
     ranks: tuple[int, ...]
     thread: str
-    """Empty if the name is not known."""
+    """The thread name, or empty if it is unknown."""
     frames: tuple[str, ...]
-    """Each as ``FILE:LINE in FUNCTION``, the most recent call last."""
+    """The frames as ``FILE:LINE in FUNCTION``, most recent call last."""
     in_child: bool = False
-    """Of a process that the rank's first Python process has started, such as a data loader."""
+    """Whether the stack is from a child of the rank's main Python process, such as a data loader."""
     gil_held: bool = False
-    """One thread of the process kept the GIL, so no other one could run."""
+    """Whether one thread of the process held the GIL, so that no other could run."""
     count: int = 1
-    """Threads, in all of these ranks."""
+    """The number of threads with this stack across all of ``ranks``."""
 
 
 class Unanswered(Struct, frozen=True, gc=False, kw_only=True):
@@ -33,14 +33,18 @@ class Unanswered(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Stacks(Struct, frozen=True, gc=False, kw_only=True):
-    """Main threads come first, and of those the ones that fewest ranks share."""
+    """The deduplicated stacks of a job's ranks. Main threads come first, starting with the stacks that the fewest ranks
+    share.
+    """
 
     stacks: tuple[Stack, ...] = ()
     unanswered: tuple[Unanswered, ...] = ()
     left_out: int = 0
-    """Entries that did not fit."""
+    """The number of entries omitted because of the size limit."""
 
     def place_of(self, rank: int | None) -> str:
-        """Name the innermost frame of a rank's main thread; empty if it is not known."""
-        own = (one for one in self.stacks if rank in one.ranks and not one.in_child)
-        return next((one.frames[-1] for one in own if one.thread == MAIN_THREAD and one.frames), "")
+        """Return the innermost frame of a rank's main thread, or "" if it is unknown."""
+        own = (stack for stack in self.stacks if rank in stack.ranks and not stack.in_child)
+        return next(
+            (stack.frames[-1] for stack in own if stack.thread == MAIN_THREAD and stack.frames), ""
+        )

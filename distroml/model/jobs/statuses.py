@@ -1,4 +1,4 @@
-"""Where a job stands, and what may follow what."""
+"""Job statuses and the transitions between them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class JobStatus(StrEnum):
-    """Where a job stands; ``TRANSITIONS`` says what may follow what."""
+    """The lifecycle status of a job."""
 
     QUEUED = "QUEUED"
     STARTING = "STARTING"
@@ -21,12 +21,12 @@ class JobStatus(StrEnum):
 
     @property
     def is_terminal(self) -> bool:
-        """Whether nothing follows."""
+        """Whether this status is final."""
         return self in TERMINAL
 
 
 STOPPED = "STOPPED"
-"""How a job ended that was stopped on request; its status is CANCELLED."""
+"""The outcome of a job that was stopped on request. Its status is CANCELLED."""
 
 _S = JobStatus
 WITHOUT_SLOTS = frozenset({_S.QUEUED, _S.PAUSED})
@@ -44,7 +44,7 @@ TRANSITIONS: dict[JobStatus, frozenset[JobStatus]] = {
     _S.FAILED: frozenset(),
     _S.CANCELLED: frozenset(),
 }
-"""The protocol of a job as data; the diagram in the docs is drawn from this table."""
+"""The statuses that may follow each status. The diagram in the docs is drawn from this table."""
 
 TERMINAL = frozenset(status for status, following in TRANSITIONS.items() if not following)
 ACTIVE = frozenset(TRANSITIONS) - TERMINAL
@@ -55,4 +55,4 @@ ADMITTED = ACTIVE - WITHOUT_SLOTS
 WAITING = ACTIVE - ASSIGNED - {_S.PAUSED}
 """States in which a job waits for slots, or for another precondition of its next generation."""
 LIMITABLE = ADMITTED - {_S.STOPPING}
-"""States in which a run may find that its time is over, or be asked to release its slots."""
+"""States in which a run can reach its time limit or be asked to release its slots."""

@@ -1,4 +1,4 @@
-"""Where a span is in its trace, as W3C Trace Context writes it. Pure."""
+"""Span identifiers in the W3C Trace Context format."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SAMPLED: Final = 1
 
 
 class SpanContext(Struct, frozen=True, gc=False):
-    """Identifies a span."""
+    """The trace id, span id and flags that identify a tracing span."""
 
     trace_id: int
     span_id: int
@@ -32,21 +32,23 @@ class SpanContext(Struct, frozen=True, gc=False):
 
     @property
     def hex_ids(self) -> dict[str, str]:
-        """As logs and tracing backends show them."""
+        """The trace and span ids in hexadecimal, as logs and tracing backends show them."""
         return {"trace_id": f"{self.trace_id:032x}", "span_id": f"{self.span_id:016x}"}
 
     def derived(self, *of: object) -> SpanContext:
-        """Another span of the same trace, with a ``derived_id``."""
+        """Return the context of another span in this trace, whose id is a hash of the values ``of``."""
         return SpanContext(self.trace_id, derived_id(8, *of), self.flags)
 
 
 def parse_traceparent(text: str) -> SpanContext | None:
-    """None if it is malformed: the standard says to ignore it."""
+    """Parse a ``traceparent`` header. Return None if it is malformed, since the standard requires ignoring it."""
     match = _FORM.fullmatch(text)
     return SpanContext(*(int(part, 16) for part in match.groups())) if match else None
 
 
 def derived_id(size_bytes: int, *of: object) -> int:
-    """An id that all nodes compute alike. Never 0, which OpenTelemetry takes for no id."""
+    """Hash the values ``of`` into an id that is identical on all nodes. It is never 0, which OpenTelemetry treats as
+    invalid.
+    """
     digest = hashlib.sha256("/".join(map(str, of)).encode()).digest()
     return int.from_bytes(digest[:size_bytes], "big") or 1

@@ -1,4 +1,4 @@
-"""Who holds which piece of a run's state, at which version, how much memory that takes, and what a loss would cost.
+"""The placement of a run's sharded state on ranks, its versions, its memory footprint, and the cost of losing a rank.
 
-Pure: the coordinator and the ranks draw the same conclusions.
+These modules are pure, so the coordinator and the ranks reach the same conclusions.
 """

@@ -1,4 +1,4 @@
-"""Decides whether a job's state fits a memory, and finds settings with which it would."""
+"""Estimates of whether a job's state fits in memory, and suggestions for settings that would fit."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from distroml.model.layout.footprint import (
 from distroml.spec import MAX_WORKERS, Distributed, JobSpec
 
 ADVISED_SHARE: Final = 0.8
-"""How much of a memory an advised setting may fill. The rest is for activations."""
+"""The fraction of memory that a suggested setting may fill. The rest is for activations."""
 LORA_SHARE: Final = 0.005
-"""The assumed size of a LoRA beside its model. One of rank 8 on all layers of a 7B model has 0.003."""
+"""The assumed size of a LoRA adapter relative to its model. Rank 8 on all layers of a 7B model gives 0.003."""
 
 
 class Kind(StrEnum):
-    """Whose memory it is, in the words of a message.
+    """The type of a memory budget. Each value is the phrase that describes it in a message.
 
-    Only the last may contain "node": the coordinator tries other nodes for a refusal that does.
+    Only ``NODE`` may contain the word "node": the coordinator tries other nodes when an error message contains it.
     """
 
     GPU = "its GPU has"
@@ -42,7 +42,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True)
 class Memory:
-    """A memory, and the ranks that share it."""
+    """A memory budget (a GPU, a worker's limit or a node) and the loads of the ranks that share it."""
 
     kind: Kind
     size_bytes: int
@@ -52,7 +52,7 @@ class Memory:
 
 @dataclass(frozen=True)
 class Estimate:
-    """What a job needs of one memory."""
+    """An estimate of how much of one memory budget a job needs."""
 
     model: ModelSize
     spec: JobSpec
@@ -60,7 +60,7 @@ class Estimate:
 
     @property
     def terms(self) -> Counter[str]:
-        """Bytes by purpose, of all ranks that share the memory."""
+        """The estimated bytes by purpose, summed over all ranks that share the memory."""
         footprint = on_device if self.memory.kind is Kind.GPU else on_host
         terms = Counter(dict.fromkeys(PURPOSES, 0))
         for load in self.memory.loads:
@@ -70,11 +70,13 @@ class Estimate:
 
     @property
     def share(self) -> float:
-        """How much of the memory it fills; above 1 it probably does not fit."""
+        """The fraction of the memory that the job needs. Above 1, the job probably does not fit."""
         return self.terms.total() / self.memory.size_bytes
 
     def cannot_fit(self, certain: ModelSize) -> bool:
-        """Whether even a lower bound exceeds the memory, given the part of the model that is ``certain`` to need some."""
+        """Return whether even a lower bound exceeds memory plus swap. ``certain`` is the part of the model that must be
+        resident.
+        """
         memory = self.memory
         if self._is_beside_gpu:
             return False
@@ -82,7 +84,7 @@ class Estimate:
         return least > memory.size_bytes + memory.swap_bytes
 
     def describe(self) -> str:
-        """Give the sum, and what would lower it, in sentences."""
+        """Return a message that itemizes the estimate and suggests how to lower it."""
         memory, terms, ranks = self.memory, self.terms, len(self.memory.loads)
         who = "a worker needs" if ranks == 1 else f"{ranks} workers on one node need"
         parts = " + ".join(f"{size(size_bytes)} {name}" for name, size_bytes in terms.items())
@@ -92,16 +94,19 @@ class Estimate:
         )
 
     def alternatives(self) -> dict[str, Estimate]:
-        """Find settings that would fit: on as many workers, on more, and with a LoRA. The keys have the fields to set."""
+        """Return settings that would fit: with the same workers, with more workers, and with a LoRA adapter.
+
+        Each key is a string that names the fields to set.
+        """
         workers = self.spec.resources.workers
         same = dict(self._first_that_fits(self._strategies(workers)))
-        is_protected = any(found.spec.distributed.copies > 1 for found in same.values())
+        is_protected = any(estimate.spec.distributed.copies > 1 for estimate in same.values())
         more = {} if is_protected else dict(self._first_that_fits(self._more_workers()))
         return same | more | dict(self._first_that_fits(self._with_lora()))
 
     @property
     def _is_beside_gpu(self) -> bool:
-        """Whether it is the host memory of a job on GPUs, which holds only copies."""
+        """Whether this budget is the host memory of a GPU job, which holds only copies."""
         return self.spec.backend == "nccl" and self.memory.kind is not Kind.GPU
 
     def _advice(self) -> str:
@@ -114,8 +119,8 @@ class Estimate:
                 )
             return "For fewer activations, set activation_checkpointing or lower per_device_train_batch_size in huggingface.args."
         settings = [
-            f"{fields} ({size(found.terms.total())})"
-            for fields, found in self.alternatives().items()
+            f"{fields} ({size(estimate.terms.total())})"
+            for fields, estimate in self.alternatives().items()
         ]
         if not settings:
             return "It needs more memory, or smaller layers."
@@ -129,7 +134,7 @@ class Estimate:
                 return
 
     def _strategies(self, workers: int) -> _Settings:
-        """List sharded strategies, beginning with those that give up least."""
+        """Yield estimates for the sharded strategies, starting with those that have the fewest drawbacks."""
         if workers == 1:
             return
         spec = replace(self.spec, resources=replace(self.spec.resources, workers=workers))
@@ -138,7 +143,9 @@ class Estimate:
         options["strategy: fsdp"] = fsdp
         if spec.hyperparameters.accumulate > 1:
             options["strategy: fsdp, reduction: fast"] = replace(fsdp, reduction="fast")
-        options |= {f"{text}, copies: 1": replace(each, copies=1) for text, each in options.items()}
+        options |= {
+            f"{text}, copies: 1": replace(option, copies=1) for text, option in options.items()
+        }
         also = ", compression: none" if spec.compression.has_error_feedback else ""
         if any(load.shards > 1 for load in self.memory.loads):
             also += ", no resources.min_workers"

@@ -18,7 +18,7 @@ CHECKPOINTS: Final = "checkpoints being written"
 PURPOSES: Final = (WEIGHTS, GRADIENTS, OPTIMIZER, COPIES, BUFFERS, CHECKPOINTS)
 
 Terms = Iterator[tuple[str, float]]
-"""Bytes, each with the name under which they are added up. Names may repeat."""
+"""Pairs of a purpose and a byte count, to be summed by purpose. Purposes may repeat."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,9 +27,9 @@ class ModelSize:
 
     weight_bytes: int
     trained_bytes: int
-    """Of the weights that get gradients."""
+    """The size of the weights that get gradients."""
     layer_bytes: int
-    """Of the largest layer."""
+    """The size of the largest layer."""
     optimizer_slots: int
     """Tensors that the optimizer keeps for each trained weight, such as 2 for Adam."""
 
@@ -39,18 +39,18 @@ class ModelSize:
 
 
 class Load(NamedTuple):
-    """What one rank has been given."""
+    """The work and state that are assigned to one rank."""
 
     shards: int = 1
-    """Logical shards that it computes."""
+    """The number of logical shards that the rank computes."""
     pieces: int = 0
-    """Pieces that it holds, including copies."""
+    """The number of pieces that the rank holds, including copies."""
     shares_host: bool = False
     """Whether the job has several ranks, all on one host."""
 
 
 def on_device(model: ModelSize, spec: JobSpec, load: Load) -> Terms:
-    """Estimate what a rank keeps where it computes: on its GPU, or else in host memory."""
+    """Estimate a rank's memory use on its compute device: its GPU, or else host memory."""
     kind, trained = spec.distributed.kind, model.trained_bytes
     if _cuts_weights(spec):
         yield from _pieces(model, spec, load, model.weight_bytes, trained)
@@ -81,7 +81,7 @@ def on_device(model: ModelSize, spec: JobSpec, load: Load) -> Terms:
 
 
 def on_host(model: ModelSize, spec: JobSpec, load: Load) -> Terms:
-    """Estimate what a rank keeps in host memory."""
+    """Estimate a rank's use of host memory."""
     if spec.backend != "nccl":
         yield from on_device(model, spec, load)
     elif spec.saves:
@@ -115,7 +115,7 @@ def _cuts_weights(spec: JobSpec) -> bool:
 
 
 def _accumulates(spec: JobSpec, load: Load) -> bool:
-    """Whether a rank keeps gradients of the whole model from one backward pass to the next."""
+    """Return whether a rank retains gradients of the whole model between backward passes."""
     has_several_passes = spec.hyperparameters.accumulate * load.shards > 1
     return has_several_passes and spec.distributed.reduction != "fast"
 
@@ -131,7 +131,7 @@ def _pieces(
 
 
 def _computing_bytes(model: ModelSize, spec: JobSpec, load: Load) -> float:
-    """Estimate the weights and gradients of the passes, beside the pieces."""
+    """Estimate the temporary weights and gradients that forward and backward passes need in addition to the pieces."""
     mesh, trained = mesh_of(spec), model.trained_bytes
     if mesh.pipeline == mesh.tensor == 1:
         in_flight = 3 if spec.param_dtype else 5

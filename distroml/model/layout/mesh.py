@@ -17,11 +17,11 @@ from distroml.spec.strategies import mesh_shape
 
 Axis = Literal["replica", "pipeline", "shard", "tensor"]
 AXES: Final[tuple[Axis, ...]] = ("replica", "pipeline", "shard", "tensor")
-"""From the outermost to the innermost."""
+"""The mesh axes, from outermost to innermost."""
 
 
 class Coordinates(NamedTuple):
-    """Where a position is along each axis."""
+    """The index of a mesh position along each axis."""
 
     replica: int = 0
     pipeline: int = 0
@@ -31,7 +31,9 @@ class Coordinates(NamedTuple):
 
 @dataclass(frozen=True)
 class Mesh:
-    """The size of each axis. Positions that differ only in their replica have the same piece."""
+    """A four-dimensional grid of logical positions, given by its axis sizes. Positions that differ only in replica
+    share a piece.
+    """
 
     replica: int = 1
     shard: int = 1
@@ -55,7 +57,7 @@ class Mesh:
         return sum(at * self._stride(axis) for axis, at in zip(AXES, coordinates, strict=True))
 
     def along(self, axis: Axis, position: int) -> range:
-        """The positions that differ from this one along ``axis`` at most, in order."""
+        """Return the positions in the same line as ``position`` along ``axis``, in order and including itself."""
         stride = self._stride(axis)
         first = position - getattr(self.coordinates(position), axis) * stride
         return range(first, first + getattr(self, axis) * stride, stride)
@@ -65,5 +67,5 @@ class Mesh:
 
 
 def mesh_of(spec: JobSpec) -> Mesh:
-    """The mesh of a job. Where the strategy does not cut the model along an axis, all positions are replicas."""
+    """Return a job's mesh. If the strategy does not partition the model, all positions are replicas."""
     return Mesh(**asdict(mesh_shape(spec)))

@@ -13,34 +13,34 @@ from typing import Final
 from distroml.model.nodes.locations import Location, dividing_tiers, domain_text, domains_of
 
 COMMON: Final = -1
-"""Stands for the common part where it is listed among pieces."""
+"""The piece number that denotes the common part of the state, which all ranks have."""
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where the pieces are."""
+    """The assignment of a state's pieces to the ranks of one generation."""
 
     nodes: tuple[str, ...]
     """The node of each rank."""
     holders: tuple[tuple[int, ...], ...] = ()
     """The ranks that hold each piece. The first is its owner, which saves it."""
     locations: tuple[Location, ...] = ()
-    """Of each rank; empty if they do not differ."""
+    """The location of each rank, or empty if all are identical."""
 
     def held_by(self, rank: int) -> list[int]:
-        """The pieces of a rank, in order."""
+        """Return the pieces that a rank holds, in order."""
         return [piece for piece, ranks in enumerate(self.holders) if rank in ranks]
 
     def owned_by(self, rank: int) -> list[int]:
-        """Those of them that it owns."""
+        """Return the pieces that a rank owns, and therefore saves."""
         return [piece for piece, ranks in enumerate(self.holders) if ranks[0] == rank]
 
     def missing_from(self, ranks: Set[int]) -> list[int]:
-        """The pieces that none of these ranks holds."""
+        """Return the pieces that none of ``ranks`` holds."""
         return [piece for piece, holders in enumerate(self.holders) if ranks.isdisjoint(holders)]
 
     def warning(self, *, saves: bool) -> str:
-        """Which single loss would take a piece with it, for people; empty if none would."""
+        """Return a warning if losing one worker, node or domain would lose all copies of a piece, otherwise ""."""
         cost = "the steps since the last checkpoint" if saves else "all steps"
         if len(self.nodes) > 1 and any(len(ranks) == 1 for ranks in self.holders):
             return f"pieces of its state have no copy: the loss of a worker can cost {cost}"

@@ -18,14 +18,15 @@ MAX_CACHED_LAYOUTS: Final = 1024
 
 
 def has_pieces(spec: JobSpec) -> bool:
-    """Whether there is state that not every rank has. What a script holds is its own matter."""
+    """Return whether a job has state that only some ranks hold. Scripts manage their own state and never count."""
     if spec.script is not None:
         return False
     return spec.distributed.kind != "data_parallel" or spec.compression.has_error_feedback
 
 
 def layout_in(spec: JobSpec, generation: Generation) -> Layout:
-    nodes = [one.node for one in generation.members]
+    """Return the layout of a job's pieces in ``generation``."""
+    nodes = [member.node for member in generation.members]
     return layout_of(spec, nodes, generation.owners, generation.rank_locations)
 
 
@@ -35,10 +36,11 @@ def layout_of(
     owners: tuple[int, ...] = (),
     locations: Sequence[Location] = (),
 ) -> Layout:
-    """Where the pieces of a job are when rank r runs on ``nodes[r]``, and rank ``owners[s]`` computes logical shard s.
+    """Return the layout of a job's pieces when rank r runs on ``nodes[r]`` and rank ``owners[s]`` computes logical
+    shard s.
 
-    Each piece is on ``distributed.copies`` nodes and ranks at least, as far as there are so many, and in so many of
-    the domains that ``locations`` gives the ranks, as far as their memory allows.
+    Each piece is placed on at least ``distributed.copies`` ranks and nodes, if that many exist. It is also spread over
+    as many failure domains of ``locations`` as the ranks' memory allows.
 
     Raises:
         ValueError: the job cannot have that many ranks.
@@ -55,7 +57,7 @@ def layout_of(
 def layout_of_shards(
     spec: JobSpec, count: int, nodes: Sequence[str], locations: Sequence[Location] = ()
 ) -> Layout:
-    """The same whatever the strategy, for one piece with each of ``count`` logical shards."""
+    """Return a layout with one piece for each of ``count`` logical shards, regardless of the job's strategy."""
     positions = tuple((shard,) for shard in range(count))
     return _laid_out(spec, positions, owners_in_order(count, len(nodes)), nodes, locations)
 
@@ -67,13 +69,15 @@ def _laid_out(
     nodes: Sequence[str],
     locations: Sequence[Location],
 ) -> Layout:
-    """Labels alone cost no memory; only a job that asks to be spread may pay with a piece more."""
+    """Return the layout for a job's settings. Spreading over domains may cost a rank an extra piece only with
+    ``topology.spread``.
+    """
     copies, slack = spec.distributed.copies, int(spec.topology.spread is not None)
     return _layout(positions, rank_at, tuple(nodes), copies, tuple(locations), slack)
 
 
 def _positions(spec: JobSpec) -> tuple[Sequence[int], ...]:
-    """The logical positions that need each piece."""
+    """Return the logical positions that need each piece."""
     workers, servers = spec.resources.workers, spec.distributed.servers
     match spec.distributed.kind:
         case "data_parallel" | "local_sgd" | "diloco":
@@ -94,15 +98,19 @@ def _layout(
     locations: tuple[Location, ...],
     slack: int,
 ) -> Layout:
-    """Cached, since the coordinator asks at each of its turns.
+    """Compute the holders of each piece. The result is cached, because the coordinator needs it in every iteration.
 
-    Copies lie apart at the outermost tier at which that gives no rank over ``slack`` pieces more than it could have anyway.
-    Otherwise one rank in a rack of its own would hold the whole state.
+    Copies are separated at the outermost tier at which that raises the highest number of pieces per rank by at most
+    ``slack``. Without this limit, a single rank in its own rack would hold the whole state.
     """
-    needing = [list(dict.fromkeys(rank_at[at] for at in some)) for some in positions]
+    needing = [
+        list(dict.fromkeys(rank_at[at] for at in piece_positions)) for piece_positions in positions
+    ]
     ring = sorted(range(len(nodes)), key=lambda rank: nodes.index(nodes[rank]))
     holders = _with_buddies(needing, ring, [nodes], copies)
-    tiers = [[one.domain(tier) for one in locations] for tier in dividing_tiers(locations)]
+    tiers = [
+        [location.domain(tier) for location in locations] for tier in dividing_tiers(locations)
+    ]
     if tiers:
         paths, most = paths_of(locations), _most_held(holders) + slack
         ring.sort(key=lambda rank: paths[locations[rank]])
@@ -110,21 +118,21 @@ def _layout(
             _with_buddies(needing, ring, [*tiers[first:], nodes], copies)
             for first in range(len(tiers))
         )
-        holders = next((one for one in tried if _most_held(one) <= most), holders)
+        holders = next((candidate for candidate in tried if _most_held(candidate) <= most), holders)
     return Layout(nodes=nodes, holders=tuple(map(tuple, holders)), locations=locations)
 
 
 def _with_buddies(
     needing: list[list[int]], ring: list[int], tiers: Sequence[Sequence[Hashable]], copies: int
 ) -> list[list[int]]:
-    """Give each piece that lacks a copy to the rank with the fewest pieces, in a further domain if there is one.
+    """Return each piece's holders, adding missing copies on the least loaded ranks, in another domain where possible.
 
-    Among equals the search begins one largest domain further on in the ring: unless a domain has more than half of the
-    ranks, that pairs each rank with a buddy of its own.
+    To break ties, the search starts the size of the largest domain ahead in the ring. Unless one domain has more than
+    half of the ranks, this gives each rank a different buddy.
 
     Args:
-        ring: the ranks, domain after domain.
-        tiers: the domain of each rank, for the outermost tier first. The last one has their nodes.
+        ring: the ranks, grouped by domain.
+        tiers: the domain of each rank per tier, outermost tier first. The last tier lists their nodes.
     """
     holders, tiers = [list(ranks) for ranks in needing], [*tiers, range(len(ring))]
     counts = [len(set(domains)) for domains in tiers]
@@ -150,7 +158,9 @@ def _most_held(holders: Iterable[list[int]]) -> int:
 
 
 def _least_loaded(candidates: Iterable[int], load: Counter[int]) -> int:
-    """The first such one. That is usually the very first, and with a thousand ranks it pays to look no further."""
+    """Return the first candidate with the lowest load. It stops at the global minimum, which pays off with a thousand
+    ranks.
+    """
     least, seen = min(load.values()), []
     for rank in candidates:
         if load[rank] == least:

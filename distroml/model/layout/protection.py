@@ -1,7 +1,7 @@
-"""Decides what the loss of one worker would cost a job now, why, and what to change. Pure.
+"""Assessment of how much progress a job would lose if one worker failed now, with the reason and advice.
 
-The answer is never stored. Each node derives it from the replicated job and the reports of its ranks, so it costs no entry in
-the log and does not depend on who coordinates.
+The result is never stored. Each node derives it from the replicated job and the ranks' reports, so it needs no log
+entry and does not depend on which node coordinates.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "r
 
 
 class Loss(StrEnum):
-    """What a failure would cost."""
+    """How much progress a failure would lose."""
 
     NO_STEP = "no_step"
     STEPS_SINCE_SAVE = "steps_since_save"
@@ -35,7 +35,7 @@ class Loss(StrEnum):
 
 
 class Protection(Struct, frozen=True, kw_only=True):
-    """What the loss of one worker would cost a job now."""
+    """An assessment of how much progress a job would lose if one worker failed now."""
 
     loses: Loss
     save_step: Annotated[
@@ -56,44 +56,45 @@ class Protection(Struct, frozen=True, kw_only=True):
 
 
 def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
-    """Work out what a failure would cost.
+    """Assess how much progress a job would lose if one worker failed now.
 
     Args:
-        ranks: what is known of the ranks of the generation at work, in their order.
+        ranks: the reports about the ranks of the training generation, in rank order.
 
     Returns:
-        None if the job has no ranks, or trains nothing, or none of them has reported on its script. Older versions never do.
+        None if the job has no ranks, does not train, or no rank has reported on its script. Older versions never
+            report.
     """
     generation = job.at_work
     if generation is None or job.status not in ASSIGNED or runs_the_program(job.spec):
         return None
     if job.spec.script is None:
-        found, risk = _of_adapter(job, generation, ranks), state_risk(ranks)
+        protection, risk = _of_adapter(job, generation, ranks), state_risk(ranks)
         # A job that starts over makes its variables again.
-        if risk is None or found.loses is Loss.EVERYTHING:
-            return found
-        return replace(_because(risk, found), may_change_result=True)
-    scripts = [one.script for one in ranks if one.script is not None]
+        if risk is None or protection.loses is Loss.EVERYTHING:
+            return protection
+        return replace(_because(risk, protection), may_change_result=True)
+    scripts = [worker.script for worker in ranks if worker.script is not None]
     return _of_script(job.spec, generation, scripts, first_risk(ranks)) if scripts else None
 
 
 def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
-    """Find what keeps a script from recovering in place. The reason names the rank, unless that is rank 0."""
-    for one in ranks:
-        if risk := one.script and one.script.risk:
-            where = f" (on rank {one.rank})" if one.rank else ""
+    """Return the first obstacle to in-place recovery that a rank reports, or None. It names the rank unless that is 0."""
+    for worker in ranks:
+        if risk := worker.script and worker.script.risk:
+            where = f" (on rank {worker.rank})" if worker.rank else ""
             return Risk(risk.reason + where, risk.advice or _GENERAL_ADVICE)
     return None
 
 
 def state_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
-    """Find which variables of an adapter a failure could lose."""
-    return next((one.state_risk for one in ranks if one.state_risk), None)
+    """Return the first warning by a rank about adapter variables that a failure could lose, or None."""
+    return next((worker.state_risk for worker in ranks if worker.state_risk), None)
 
 
 def has_begun(generation: Generation, ranks: Sequence[WorkerFact]) -> bool:
-    """Whether all ranks of an adapter have the state."""
-    restored = sum(one.marks.restored_at is not None for one in ranks)
+    """Return whether all ranks of an adapter job have restored the state."""
+    restored = sum(worker.marks.restored_at is not None for worker in ranks)
     return generation.running_at is not None or restored == len(generation.members)
 
 
@@ -113,14 +114,14 @@ def _of_adapter(job: Job, generation: Generation, ranks: Sequence[WorkerFact]) -
     holders = "each piece of its state has a copy" if layout.holders else "each rank has the state"
     if state_risk(ranks):
         holders = "the rest of its state has a copy"
-    found = _from_survivors(holders, restart, _copy_interval(spec))
+    protection = _from_survivors(holders, restart, _copy_interval(spec))
     if len(set(layout.nodes)) > 1 and (warning := layout.warning(saves=spec.saves)):
-        return _adding(found, warning, "")
-    return _with_node_loss(found, restart, spec, generation)
+        return _adding(protection, warning, "")
+    return _with_node_loss(protection, restart, spec, generation)
 
 
 def _from_checkpoint(job: Job) -> Protection:
-    """What an adapter loses if no rank is left with its state."""
+    """Assess what an adapter job loses if no surviving rank has its state."""
     if step := job.steps_in(job.origin()):
         return _since_save(step, "it would resume from its newest checkpoint")
     if not job.spec.saves:
@@ -144,15 +145,19 @@ def _of_script(
     spec: JobSpec, generation: Generation, scripts: list[ScriptFact], risk: Risk | None
 ) -> Protection:
     restart = _from_save(spec, scripts)
-    in_memory = sum(one.recovery is Recovery.MEMORY for one in scripts) == len(generation.members)
+    in_memory = sum(script.recovery is Recovery.MEMORY for script in scripts) == len(
+        generation.members
+    )
     if in_memory and spec.max_restarts and not risk:
-        found = _from_memory(max(one.copy_every_n_steps for one in scripts), restart)
-        return _with_node_loss(found, restart, spec, generation)
+        protection = _from_memory(max(script.copy_every_n_steps for script in scripts), restart)
+        return _with_node_loss(protection, restart, spec, generation)
     if risk := risk or _why_it_restarts(spec, generation, scripts):
         return _because(risk, restart)
-    interval = _copied_by_script(spec, max(one.copy_every_n_steps for one in scripts))
-    found = _from_survivors("a new process would get the state from a survivor", restart, interval)
-    return _with_node_loss(found, restart, spec, generation)
+    interval = _copied_by_script(spec, max(script.copy_every_n_steps for script in scripts))
+    protection = _from_survivors(
+        "a new process would get the state from a survivor", restart, interval
+    )
+    return _with_node_loss(protection, restart, spec, generation)
 
 
 def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
@@ -177,11 +182,11 @@ def _why_it_restarts(
 ) -> Risk | None:
     if not spec.max_restarts:
         return _NO_RESTARTS
-    ready = sum(one.recovery is Recovery.SURVIVORS for one in scripts)
+    ready = sum(script.recovery is Recovery.SURVIVORS for script in scripts)
     if ready == len(generation.members):
-        lacks_copies = spec.distributed.copies == 1 and any(one.has_pieces for one in scripts)
+        lacks_copies = spec.distributed.copies == 1 and any(script.has_pieces for script in scripts)
         return _lack_of_holders(spec, generation, lacks_copies=lacks_copies)
-    if ready or spec.in_place or all(one.recovery is Recovery.UNKNOWN for one in scripts):
+    if ready or spec.in_place or all(script.recovery is Recovery.UNKNOWN for script in scripts):
         return Risk("not all ranks are known to have passed a first step")
     more = " on two workers or more" if len(generation.members) == 1 else ""
     advice = f"to lose no step, use distroml.steps, or --in-place{more}"
@@ -189,9 +194,9 @@ def _why_it_restarts(
 
 
 def _from_save(spec: JobSpec, scripts: list[ScriptFact]) -> Protection:
-    """What a script loses if all of its processes start again."""
-    known = {one.resumption for one in scripts}
-    saves = [one.save for one in scripts if one.save is not None]
+    """Assess what a script job loses if all of its processes restart."""
+    known = {script.resumption for script in scripts}
+    saves = [script.save for script in scripts if script.save is not None]
     if not saves:
         if Resumption.FROM_ELSEWHERE in known:
             return _since_save(None, "it has resumed from a save outside of its working directory")
@@ -225,8 +230,8 @@ def _advice_for_trainer(script: str) -> str:
 
 
 def _newest_step(saves: list[StoredSave]) -> int | None:
-    """Only the ranks that wrote a save know its step."""
-    dated = [(one.modified_ns, one.step) for one in saves if one.step is not None]
+    """Return the step of the newest save whose step is known, or None. Only the ranks that wrote a save know its step."""
+    dated = [(save.modified_ns, save.step) for save in saves if save.step is not None]
     return max(dated)[1] if dated else None
 
 
@@ -234,7 +239,7 @@ def _newest_step(saves: list[StoredSave]) -> int | None:
 
 
 def _lack_of_holders(spec: JobSpec, generation: Generation, *, lacks_copies: bool) -> Risk | None:
-    """Why the survivors of one lost worker would not have the whole state."""
+    """Return why the survivors of one lost worker would not have the whole state, or None if they would."""
     if len(generation.members) == 1:
         has_shrunk = spec.resources.workers > 1
         advice = "free a slot for another worker" if has_shrunk else "use two workers or more"
@@ -280,7 +285,7 @@ def _everything(reason: str, advice: str) -> Protection:
 
 
 def _because(risk: Risk, restart: Protection) -> Protection:
-    """The cost of a restart, with why there would be one."""
+    """Return ``restart`` with the reason and advice of ``risk`` prepended."""
     cause = replace(restart, reason=risk.reason, advice=risk.advice)
     return _adding(cause, restart.reason, restart.advice)
 

@@ -1,4 +1,4 @@
-"""What a rank reports of how its script would come back from a failure; ``protection`` draws the conclusion."""
+"""A rank's report on how its script would recover from a failure. The module ``protection`` evaluates it."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from msgspec import Struct
 
 
 class Recovery(StrEnum):
-    """How a script would come back from a failure."""
+    """The mechanism by which a script would recover from a failure."""
 
     UNKNOWN = "unknown"
-    """It has yet to pass a first step."""
+    """The script has not completed its first step yet."""
     RESTART = "restart"
     SURVIVORS = "survivors"
-    """It recovers in place or with ``distroml.elastic``, and has the state."""
+    """The script recovers in place or with ``distroml.elastic``, and has the state."""
     MEMORY = "memory"
-    """It uses ``distroml.steps``, and a restart would find a snapshot."""
+    """The script uses ``distroml.steps``, and a restart would find a memory snapshot."""
 
 
 class Resumption(StrEnum):
-    """What is known of whether a script loads its save when it starts again."""
+    """The evidence on whether a script loads its save after a restart."""
 
     UNKNOWN = "unknown"
     NEEDS_ARGUMENT = "needs_argument"
-    """It trains with Trainer, and was not seen to look for a checkpoint."""
+    """The script uses Trainer and was not observed looking for a checkpoint."""
     BUILT_IN = "built_in"
-    """``distroml.elastic`` does that for it."""
+    """``distroml.elastic`` loads the save for the script."""
     RESUMED = "resumed"
     FROM_ELSEWHERE = "from_elsewhere"
-    """It resumed although its working directory had nothing to resume from."""
+    """The script resumed although its working directory had no save."""
     IGNORED_SAVE = "ignored_save"
 
 
 class Risk(Struct, frozen=True, gc=False):
-    """Why a failure would cost steps, and what to change. Both are clauses for people."""
+    """A human-readable reason why a failure would cost steps, with advice on what to change."""
 
     reason: str
     advice: str = ""
@@ -48,15 +48,15 @@ class StoredSave(Struct, frozen=True, gc=False, array_like=True):
 
 
 class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """What one rank knows of how its script would come back from a failure."""
+    """One rank's report on how its script would recover from a failure."""
 
     recovery: Recovery = Recovery.UNKNOWN
     risk: Risk | None = None
-    """Why it would restart although its job asks for recovery in place."""
+    """The reason why the script would restart although its job requests in-place recovery."""
     save: StoredSave | None = None
-    """The newest one in its node's working directory."""
+    """The newest save in the working directory of the rank's node."""
     resumption: Resumption = Resumption.UNKNOWN
     has_pieces: bool = False
-    """Whether it has state that not every rank has."""
+    """Whether the script has state that only some ranks hold."""
     copy_every_n_steps: int = 1
-    """Steps between the states that survivors or a restart can go back to."""
+    """The number of steps between the states from which survivors or a restart can resume."""

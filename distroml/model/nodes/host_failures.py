@@ -1,4 +1,4 @@
-"""What speaks against a host: jobs that failed there and not elsewhere, and what their checks have found."""
+"""Evidence that a host is faulty: jobs that failed only there, and anomalies that health checks blamed on it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _FAULTS: Final = (FailureKind.ERROR, FailureKind.EXIT, FailureKind.HANG, Failure
 _KILLS: Final = ("SIGKILL", "SIGTERM")
 FAULT_MARK_S: Final = 86_400.0
 SLOW_MARK_S: Final = 3600.0
-"""How long marks last. What slows a host down often passes."""
+"""The lifetimes of marks for wrong results and for slowness. Slowness is often temporary."""
 
 
 class FailedJob(Struct, frozen=True, gc=False, array_like=True):
-    """A job that failed on a node, and has run well without it since; or another of its program has."""
+    """A job that failed on a node, after which it or another job of the same program ran well elsewhere."""
 
     at: float
     job_id: str
@@ -34,13 +34,13 @@ class Mark(Struct, frozen=True, gc=False, kw_only=True):
     project: str
     kind: FailureKind
     gpu: str = ""
-    """Its UUID, if the rank had one."""
+    """The UUID of the rank's GPU, if it had one."""
     is_repeated: bool = False
-    """The job got wrong results there repeatedly, so the project's other jobs prefer other hosts."""
+    """Whether the job repeatedly got wrong results on the node, so that the project's other jobs prefer other hosts."""
 
     @property
     def is_fault(self) -> bool:
-        """False: the node was only slow."""
+        """Whether the node computed wrong results, rather than only being slow."""
         return self.kind is not FailureKind.SLOW_HOST
 
     @property
@@ -49,16 +49,17 @@ class Mark(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Exclusion(Struct, frozen=True, gc=False, kw_only=True):
-    """Sets a host aside for those who have evidence against it. Their own code may be the cause, so it binds nobody else.
+    """A record that sets a host aside for one job or one user.
 
-    It is either for one job that got wrong results there, until that ends, or for a user whose jobs failed there.
+    It applies to a job that got wrong results on the host, until that job finishes, or to a user whose jobs failed
+    there. Their own code may be the cause, so it affects nobody else.
     """
 
     project: str
     job_ids: tuple[str, ...]
     """The jobs that the evidence comes from."""
     user: str | None = None
-    """Who submitted them, as in ``Job.submitted_by``; None if it binds only the job itself."""
+    """The submitter of those jobs, as in ``Job.submitted_by``, or None if the exclusion applies only to the job."""
     expires_at: float | None = None
 
     def is_for_job(self, job_id: str) -> bool:
@@ -72,51 +73,59 @@ class Exclusion(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
-    """Of a node; it outlasts restarts, until ``drain --undo``."""
+    """The failure history of a node. It survives restarts and is cleared by ``drain --undo``."""
 
     failed_jobs: tuple[FailedJob, ...] = ()
-    """The oldest first."""
+    """The jobs that failed on this node but not elsewhere, oldest first."""
     aside_for: tuple[str, ...] = ()
     """The projects whose jobs get no new ranks there, or ``ALL_PROJECTS``."""
     since: float = 0.0
-    """Failures before this are forgiven."""
+    """The time before which failures are ignored."""
     marks: tuple[Mark, ...] = ()
-    """The oldest first. Expired ones stay until the next is added."""
+    """The anomalies blamed on this node, oldest first. Expired marks are dropped when the next one is added."""
     faulty_for: tuple[str, ...] = ()
-    """The projects for which it has given wrong bits repeatedly. Their jobs run there only if they cannot run elsewhere."""
+    """The projects for which the node repeatedly computed wrong results. Their jobs run there only as a last resort."""
     exclusions: tuple[Exclusion, ...] = ()
-    """From ``Feature.EXCLUSIONS`` on these are added, and ``aside_for`` and ``faulty_for`` no longer grow."""
+    """The exclusions per job or user. From ``Feature.EXCLUSIONS`` on, they are added instead of ``aside_for`` and
+    ``faulty_for``.
+    """
 
     @property
     def is_marked(self) -> bool:
         return bool(self.marks or self.faulty_for or self.exclusions)
 
     def marks_at(self, now: float) -> tuple[Mark, ...]:
-        """Those that have not expired."""
-        return tuple(one for one in self.marks if one.expires_at > now)
+        """Return the marks that have not expired at time ``now``."""
+        return tuple(mark for mark in self.marks if mark.expires_at > now)
 
     def is_slow_for(self, project: str, now: float) -> bool:
-        return any(one.project == project and not one.is_fault for one in self.marks_at(now))
+        return any(mark.project == project and not mark.is_fault for mark in self.marks_at(now))
 
     def is_faulty_for(self, project: str, job_id: str) -> bool:
-        """Whether the host is set aside for this job because of wrong results."""
-        return project in self.faulty_for or any(one.is_for_job(job_id) for one in self.exclusions)
+        """Return whether the host is set aside for this job because of wrong results."""
+        return project in self.faulty_for or any(
+            exclusion.is_for_job(job_id) for exclusion in self.exclusions
+        )
 
     def excludes_user(self, project: str, user: str) -> bool:
-        """Whether the host is set aside for this user's jobs, since several have failed there."""
-        return any(one.is_for_user(project, user) for one in self.exclusions)
+        """Return whether the host is set aside for this user's jobs, because several have failed there."""
+        return any(exclusion.is_for_user(project, user) for exclusion in self.exclusions)
 
     def is_doubtful_for(self, project: str, now: float) -> bool:
-        """Whether other jobs have given this project a reason to prefer other hosts."""
-        has_erred = any(one.is_repeated and one.project == project for one in self.marks_at(now))
-        return has_erred or any(one.user is not None for one in self.exclusions)
+        """Return whether this project should prefer other hosts, because of other jobs' wrong results or failures here."""
+        has_erred = any(mark.is_repeated and mark.project == project for mark in self.marks_at(now))
+        return has_erred or any(exclusion.user is not None for exclusion in self.exclusions)
 
     def without_job(self, job_id: str) -> HostFailures:
-        """Return what remains when a job ends. Its marks for wrong bits stay until they expire, for operators to see."""
+        """Return a copy without a finished job's exclusions and slowness marks. Marks for wrong results stay visible
+        until they expire.
+        """
         return replace(
             self,
-            marks=tuple(one for one in self.marks if one.is_fault or one.job_id != job_id),
-            exclusions=tuple(one for one in self.exclusions if not one.is_for_job(job_id)),
+            marks=tuple(mark for mark in self.marks if mark.is_fault or mark.job_id != job_id),
+            exclusions=tuple(
+                exclusion for exclusion in self.exclusions if not exclusion.is_for_job(job_id)
+            ),
         )
 
     def is_aside_for(self, project: str) -> bool:
@@ -124,17 +133,18 @@ class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def host_faults(incidents: Sequence[Incident]) -> list[tuple[str, Incident]]:
-    """The incidents that may be their host's doing, each with its name.
+    """Return the incidents that their host may have caused, as ``(node name, incident)`` pairs.
 
-    A kill or a hang may come from anywhere, and is fixed fastest in place. So it counts only when it recurs before a step.
+    A kill or hang can have any cause and is fixed fastest on the same host, so it counts only if it recurs there
+    without progress.
     """
-    found = []
-    for before, one in zip((None, *incidents), incidents, strict=False):
-        cause = one.cause
+    faults = []
+    for before, incident in zip((None, *incidents), incidents, strict=False):
+        cause = incident.cause
         if cause.node is None or cause.kind not in _FAULTS:
             continue
         recurs = before and before.cause.node == cause.node
-        is_stuck = before and recurs and one.highest_step <= before.highest_step
+        is_stuck = before and recurs and incident.highest_step <= before.highest_step
         if is_stuck or not (cause.signal in _KILLS or cause.kind is FailureKind.HANG):
-            found.append((cause.node, one))
-    return found
+            faults.append((cause.node, incident))
+    return faults

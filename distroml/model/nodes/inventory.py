@@ -1,4 +1,4 @@
-"""What a node has that some jobs need. Nodes report it; only a pool's ``Sample`` enters the log."""
+"""The capabilities of a node that jobs may require. Nodes report them; only a pool's ``Sample`` enters the log."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from distroml.common.missing_packages import FOR_FRAMEWORKS
 UV: Final = "uv"
 PODMAN: Final = "podman"
 TORCH: Final = "torch"
-"""Is listed as missing where the node has tried in vain to load it, and is not listed elsewhere."""
+"""The key of ``Inventory.packages`` that is False if the node failed to load torch, and absent otherwise."""
 TORCH_FOR_ADAPTERS: Final = "torch for adapters"
-"""Is listed as missing there too, and on nodes that are not to load torch."""
+"""The key of ``Inventory.packages`` that is False if the node failed to load torch or is configured not to."""
 SCRIPTS_ONLY: Final = "the node was started with --scripts-only"
 EXTRAS: Final = {
     "aiobotocore": "s3",
@@ -31,19 +31,21 @@ EXTRAS: Final = {
 
 
 class Inventory(Struct, frozen=True, gc=False, kw_only=True):
-    """None stands for not known, as from an older node, and excludes no job."""
+    """The labels, secrets, packages and GPUs of a node. None means unknown, as from an older node, and excludes no job."""
 
     labels: dict[str, str] = {}
     secrets: dict[str, tuple[str, ...]] | None = None
-    """By project: the names of their files or variables, never values."""
+    """The file or variable names of each project's secrets, never their values."""
     packages: dict[str, bool] = {}
-    """Whether it has each of ``EXTRAS``, ``UV`` and ``PODMAN``, as far as it has checked."""
+    """Whether the node has each of ``EXTRAS``, ``UV`` and ``PODMAN``, as far as it has checked."""
     gpus: int | None = None
     projects: tuple[str, ...] | None = None
-    """Those that it has a Unix user for, if it keeps projects apart."""
+    """The projects for which the node has a Unix user, if it isolates projects."""
 
     def with_fitness(self, unfit_for_adapters: str) -> Inventory:
-        """Return the inventory of a node that reports this reason, which may be empty."""
+        """Return the inventory with torch marked as unavailable if the node reports a reason why it cannot run
+        adapters.
+        """
         if not unfit_for_adapters:
             return self
         tried = {} if unfit_for_adapters == SCRIPTS_ONLY else {TORCH: False}
@@ -56,5 +58,7 @@ class Inventory(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def secret_files(name: str) -> tuple[str, ...]:
-    """``HF_TOKEN`` may be in ``hf_token`` or ``hf-token``, as secrets are named for Docker and Kubernetes."""
+    """Return the possible file names of a secret: ``HF_TOKEN`` may be ``hf_token`` or ``hf-token`` under Docker and
+    Kubernetes.
+    """
     return (name, name.lower(), name.lower().replace("_", "-"))

@@ -1,6 +1,7 @@
-"""Where a node stands, by its labels: in which zone and rack, and behind which switch. Pure.
+"""The topology of nodes, derived from their labels: zone, rack and switch.
 
-Names of racks and switches count within their zone. A switch may connect several racks, or a rack have several switches.
+Rack and switch names are scoped to their zone. A switch may connect several racks, and a rack may have several
+switches.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from typing import Final, NamedTuple
 KUBERNETES_ZONE: Final = "topology.kubernetes.io/zone"
 
 Domain = tuple[str, str]
-"""The nodes that fail together at one tier: their zone, and the name that they share."""
+"""A failure domain at one tier, as ``(zone, name)``. Its nodes may fail together."""
 
 
 class Location(NamedTuple):
-    """A name is empty where the node lacks the label. Such nodes count as one more domain."""
+    """The zone, rack and switch of a node. A missing label is empty, and such nodes form one additional domain."""
 
     zone: str = ""
     rack: str = ""
@@ -38,39 +39,41 @@ def location_of(labels: Mapping[str, str]) -> Location:
 
 
 def by_rank(locations: Mapping[str, Location], nodes: Iterable[str]) -> tuple[Location, ...]:
-    """The location of each of ``nodes``; empty where there are no ``locations``."""
+    """Return the location of each of ``nodes``, or an empty tuple if ``locations`` is empty."""
     return tuple(locations.get(node, NOWHERE) for node in nodes) if locations else ()
 
 
 def domains_of(locations: Iterable[Location], tier: str) -> set[Domain]:
     at = TIERS.index(tier)
-    return {(one.zone, one[at]) for one in locations}
+    return {(location.zone, location[at]) for location in locations}
 
 
 def outermost_first(locations: Iterable[Location]) -> tuple[str, ...]:
-    """The tiers, from the one with the largest domains to the one with the smallest."""
+    """Return the tiers, ordered from the one with the fewest domains to the one with the most."""
     distinct = set(locations)
     return tuple(sorted(TIERS, key=lambda tier: len(domains_of(distinct, tier))))
 
 
 def dividing_tiers(locations: Iterable[Location]) -> list[str]:
-    """Of ``outermost_first``, those that divide these nodes further than the tier before."""
-    distinct, found, before = set(locations), [], 1
+    """Return the tiers, outermost first, that split these locations into more domains than the previous tier does."""
+    distinct, tiers, before = set(locations), [], 1
     for tier in outermost_first(distinct):
         if (count := len(domains_of(distinct, tier))) > before:
-            found.append(tier)
+            tiers.append(tier)
             before = count
-    return found
+    return tiers
 
 
 def paths_of(locations: Collection[Location]) -> dict[Location, tuple[str, ...]]:
-    """For each location its names, the outermost first. Sorted by these, the nodes of each domain are adjacent."""
+    """Return a sort key for each location, under which the nodes of a domain are adjacent: its names, outermost tier
+    first.
+    """
     order = [TIERS.index(tier) for tier in outermost_first(locations)]
-    return {one: tuple([one[at] for at in order]) for one in set(locations)}
+    return {location: tuple([location[at] for at in order]) for location in set(locations)}
 
 
 def domain_text(domain: Domain, tier: str) -> str:
-    """Such as ``rack r1 of zone west``."""
+    """Describe a domain for a message, as in ``rack r1 of zone west``."""
     zone, name = domain
     text = f"{tier} {name}" if name else f"the nodes without a {tier}"
     return f"{text} of zone {zone}" if zone and tier != "zone" else text

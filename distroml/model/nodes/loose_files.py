@@ -17,7 +17,7 @@ class LooseKind(StrEnum):
     UNCOMMITTED = "uncommitted"
     """A working directory has files that could not be committed, for example because the store was away."""
     OUTSIDE = "outside"
-    """A job wrote them beside its working directory, or a restart set them aside."""
+    """A job wrote the files outside its working directory, or a restart displaced them."""
     UNLISTED = "unlisted"
     """The log does not know their job: it came after a backup, or an earlier release removed it."""
 
@@ -26,10 +26,10 @@ class Directory(Struct, frozen=True, gc=False, kw_only=True):
     """A directory with loose files, as its node has measured it."""
 
     path: str
-    """Absolute, on that node."""
+    """The absolute path on the node."""
     kind: LooseKind
     job_id: str = ""
-    """Empty if nothing shows which job wrote them."""
+    """The job that wrote the files, or empty if it is unknown."""
     file_count: int = 0
     size_bytes: int = 0
 
@@ -40,22 +40,26 @@ class Directory(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class LooseFiles(Struct, frozen=True, gc=False, kw_only=True):
-    """The log's record of one such directory. Its id depends on the files, so a directory that changes gets a new record."""
+    """The replicated record of a directory with loose files. Its id depends on the files, so a change creates a new
+    record.
+    """
 
     node: str
     directory: Directory
     project: str = ""
-    """Empty if it is unknown or was removed. Only administrators of the cluster see the record then."""
+    """The owning project, or empty if it is unknown or was removed. Only cluster administrators see the record then."""
     counted_bytes: int = 0
-    """What counts against the project's quota."""
+    """The size that counts against the project's quota."""
     found_at: float = 0.0
     tree: str = ""
-    """Names a copy that is replicated and backed up like a job's code; empty while only the node has the files."""
+    """The tree of a copy that is replicated and backed up like a job's code, or empty while only the node has the
+    files.
+    """
     copy_requested: bool = False
     problem: str = ""
     """Why the last attempt at a copy failed."""
     discarded: bool = False
-    """Somebody has given the files up, and the node has yet to delete them."""
+    """Whether a user has discarded the files and the node has yet to delete them."""
 
     @property
     def is_only_copy(self) -> bool:
@@ -64,11 +68,11 @@ class LooseFiles(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class DiskSearch(Struct, frozen=True, gc=False, kw_only=True):
-    """What a node reports of its last search for loose files."""
+    """A node's report on its last search for loose files."""
 
     drained_at: float | None = None
     """The ``Node.changed_at`` of the drain during which it was made, if no job was left on the node."""
     index: int = 0
-    """The log has all that this search found from this index on."""
+    """The log index from which the state includes everything that this search found."""
     problem: str = ""
     """Why the log may lack some of the node's loose files."""

@@ -1,4 +1,4 @@
-"""The hosts of a cluster."""
+"""The replicated record of a node, and its statuses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from distroml.model.nodes.locations import NOWHERE, Location
 
 
 class NodeStatus(StrEnum):
-    """What the cluster has agreed about a node."""
+    """The membership status of a node, as recorded in the replicated state."""
 
     ALIVE = "ALIVE"
     DRAINING = "DRAINING"
@@ -45,36 +45,38 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     workers_since: int = 0
     """The incarnation whose agent spawned the workers that run there; 0: this one."""
     drain_deadline: float | None = None
-    """When the drain must have emptied it, in Unix seconds of the node's own clock."""
+    """When the node must be empty, in Unix seconds of the node's own clock."""
     failures: HostFailures = HostFailures()
     gpus: tuple[Gpu, ...] | None = None
-    """None: its agent has not found out, so its workers claim whichever GPU is free."""
+    """The node's GPUs, or None if its agent has not detected them. Workers then claim whichever GPU is free."""
     location: Location = NOWHERE
 
     def gpu(self, uuid: str) -> Gpu | None:
-        return next((one for one in self.gpus or () if one.uuid == uuid), None)
+        return next((gpu for gpu in self.gpus or () if gpu.uuid == uuid), None)
 
     def holds(self, member: Member) -> bool:
-        """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""
+        """Return whether a worker that was assigned to this node in ``member.incarnation`` may still be running."""
         return (self.workers_since or self.incarnation) <= member.incarnation <= self.incarnation
 
 
 def faulty_hosts(nodes: Mapping[str, Node], job: Job, generation: Generation) -> list[str]:
-    """The nodes of a generation that are set aside for its job, or on which a rank has a GPU that is out of use for wrong results."""
-    found = set()
+    """Return the nodes of a generation that are set aside for its job, or where a rank's GPU is out of use for wrong
+    results.
+    """
+    names = set()
     for member in generation.members:
         node = nodes.get(member.node)
         if node is None or not node.failures.is_marked:
             continue
         gpu = node.gpu(uuid := generation.gpu_of(member))
         is_out = gpu is not None and gpu.state is GpuState.QUARANTINED
-        has_erred = any(one.is_fault and one.gpu == uuid for one in node.failures.marks)
+        has_erred = any(mark.is_fault and mark.gpu == uuid for mark in node.failures.marks)
         has_faulty_gpu = (is_out and has_erred) or uuid in job.health.faulty_gpus
         if has_faulty_gpu or node.failures.is_faulty_for(job.project, job.job_id):
-            found.add(node.name)
-    return sorted(found)
+            names.add(node.name)
+    return sorted(names)
 
 
 def find_gpu(nodes: Mapping[str, Node], name: str, uuid: str) -> Gpu | None:
-    """None if there is no such node, or it has no such GPU."""
+    """Return the GPU ``uuid`` of the node ``name``, or None if either does not exist."""
     return nodes[name].gpu(uuid) if name in nodes else None

@@ -1,4 +1,4 @@
-"""What the bits of a run depend on beside its specification, its code and its data."""
+"""Records of the hardware and software on which a run's bitwise result depends."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 MAX_PLATFORMS = 16
-"""That a run remembers; those that took part last."""
+"""The number of most recently used platforms that a run records."""
 MAX_NAME_CHARS = 96
 
 
 class Platform(Struct, frozen=True, gc=False, kw_only=True):
-    """What a rank computes with."""
+    """The processor, GPU, torch version and thread count with which a rank computes."""
 
     processor: str
     instructions: str
@@ -22,7 +22,7 @@ class Platform(Struct, frozen=True, gc=False, kw_only=True):
     torch: str
     threads: int
     rounding: str
-    """A hash that is equal on platforms that round alike, whatever their CPUs are called."""
+    """A hash that is equal on platforms with identical floating-point rounding, regardless of their CPU names."""
 
     def __str__(self) -> str:
         gpu = f"{self.gpu}, " if self.gpu else ""
@@ -30,7 +30,7 @@ class Platform(Struct, frozen=True, gc=False, kw_only=True):
         return f"{gpu}{self.processor} ({self.instructions}), torch {self.torch}, {threads}"
 
     def bounded(self) -> Platform:
-        """With texts that are short enough for the log."""
+        """Return a copy with the strings truncated to ``MAX_NAME_CHARS``, for the log."""
         texts = ("processor", "instructions", "gpu", "torch", "rounding")
         return replace(self, **{name: getattr(self, name)[:MAX_NAME_CHARS] for name in texts})
 
@@ -41,24 +41,27 @@ class PlatformUse(Struct, frozen=True, gc=False):
     platform: Platform
     first_step: int
     last_step: int | None = None
-    """None: it took part in the newest one."""
+    """The last step computed on the platform, or None if it is still in use."""
 
 
 def round_alike(platforms: Iterable[Platform]) -> bool:
-    """Whether the same operations give bitwise identical results on all of them."""
-    return len({one.rounding for one in platforms}) <= 1
+    """Return whether the same operations give bitwise identical results on all of ``platforms``."""
+    return len({platform.rounding for platform in platforms}) <= 1
 
 
 def with_step(
     uses: Sequence[PlatformUse], present: Sequence[Platform], step: int
 ) -> tuple[PlatformUse, ...]:
-    """``uses`` once ``step`` has been computed on the ``present`` platforms."""
-    first_steps = {one.platform: one.first_step for one in uses}
+    """Return ``uses`` updated for ``step`` having been computed on the ``present`` platforms."""
+    first_steps = {use.platform: use.first_step for use in uses}
     gone = [
-        replace(one, last_step=one.last_step or step - 1)
-        for one in uses
-        if one.platform not in present
+        replace(use, last_step=use.last_step or step - 1)
+        for use in uses
+        if use.platform not in present
     ]
-    here = [PlatformUse(one, first_steps.get(one, step)) for one in dict.fromkeys(present)]
-    kept = [*gone, *here][-MAX_PLATFORMS:]
-    return tuple(sorted(kept, key=lambda one: (one.first_step, str(one.platform))))
+    here = [
+        PlatformUse(platform, first_steps.get(platform, step))
+        for platform in dict.fromkeys(present)
+    ]
+    recent = [*gone, *here][-MAX_PLATFORMS:]
+    return tuple(sorted(recent, key=lambda use: (use.first_step, str(use.platform))))

@@ -1,4 +1,4 @@
-"""Pools: hosts of one kind that the leader has a provider create and terminate."""
+"""Autoscaling pools: sets of identical hosts that the leader creates and terminates through a provider."""
 
 from __future__ import annotations
 
@@ -14,27 +14,30 @@ from distroml.model.nodes.gpus import MAX_GPUS
 from distroml.model.nodes.inventory import Inventory
 
 POOL_LABEL: Final = "pool"
-"""Every host of a pool has it, with the pool's name."""
+"""The label that every host of a pool has, with the pool's name as its value."""
 NAME_PATTERN: Final = r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?"
-"""With a host's suffix, still a name for a machine in any cloud."""
+"""The pattern of pool names. With a host's suffix appended, they are valid machine names in any cloud."""
 MAX_POOLS: Final = 64
 MAX_HOSTS: Final = 1000
-"""Of one pool."""
+"""The maximum number of hosts per pool."""
 MAX_FORMER: Final = 256
-"""Names of terminated hosts that a pool remembers."""
+"""The number of terminated hosts whose names a pool retains."""
 SUFFIX_DIGITS: Final = 8
-"""A host is named after its pool, with a hyphen and so many hexadecimal digits."""
+"""The number of hexadecimal digits in a host's name, which has the form ``<pool>-<digits>``."""
 BROKE_EARLY: Final = "a new host broke"
-"""Begins the ``failure`` of a pool whose host broke soon after it had joined. That the next one joins then proves nothing."""
+"""The prefix of ``Pool.failure`` when a host broke soon after joining. Another host joining then does not prove
+recovery.
+"""
 LATER_RESULTS: Final = "results from after the backup"
 """The ``only_copy`` of a host that has not joined since a restore, so that nobody knows what it has."""
 
 
 class HostStatus(StrEnum):
-    """How far a host has come.
+    """The lifecycle status of a pool's host.
 
-    REQUESTED: the provider has not confirmed it. STARTING: its node is not ready yet. DRAINING: it gets no ranks, and what it
-    stores is copied. TERMINATING: there is no way back. TERMINATED: its node is yet to be removed.
+    REQUESTED: the provider has not confirmed the host. STARTING: its node is not ready yet. DRAINING: it gets no ranks,
+    and its data is being copied. TERMINATING: it is being shut down irreversibly. TERMINATED: its node has yet to be
+    removed.
     """
 
     REQUESTED = "REQUESTED"
@@ -65,17 +68,19 @@ class PoolHost(Struct, frozen=True, gc=False, kw_only=True):
     reason: str = ""
     changed_at: float = 0.0
     changed_index: int = 0
-    """Both of its status."""
+    """The time and log index of the last status change."""
     requested_index: int = 0
     provider_id: str = ""
     only_copy: str = ""
-    """What might be lost with it, such as ``checkpoints``. It is not terminated while this is set."""
+    """The data that might exist only on this host, such as ``checkpoints``. The host is not terminated while this is
+    set.
+    """
     drained_by_request: bool = False
-    """A person had drained it before the pool did, so the pool does not take it back for a job."""
+    """Whether an operator drained the host before the pool did. The pool then does not undrain it for a job."""
 
 
 class PoolSettings(Struct, frozen=True, gc=False, kw_only=True):
-    """What administrators choose; ``PoolPatch`` describes it."""
+    """The settings of a pool that administrators choose. ``PoolPatch`` documents the fields."""
 
     min_hosts: int = 0
     max_hosts: int = 0
@@ -94,7 +99,7 @@ class PoolSettings(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
-    """Settings of a pool to change. What is left out stays; a new pool needs max_hosts and slots."""
+    """Changes to a pool's settings. Omitted fields stay unchanged; a new pool needs max_hosts and slots."""
 
     min_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
     max_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
@@ -122,7 +127,10 @@ class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fiel
 
 
 class Sample(Struct, frozen=True, gc=False, kw_only=True):
-    """What a host of a pool turned out to have. Without it, an empty pool would grow again and again for a job that its hosts do not suit."""
+    """The observed resources of one of a pool's hosts.
+
+    Without them, an empty pool would grow repeatedly for a job that its hosts cannot run.
+    """
 
     slots: int
     gpus: int
@@ -139,49 +147,49 @@ class Pool(Struct, frozen=True, gc=False, kw_only=True):
     former: tuple[str, ...] = ()
     """Terminated hosts, the oldest first. A call that was delayed may still create one."""
     set_index: int = 0
-    """When it was last set."""
+    """The log index at which the settings were last set."""
     changed_index: int = 0
-    """When it was last set or asked for hosts."""
+    """The log index at which the settings were last set or hosts were last requested."""
     shaped_index: int = 0
-    """Hosts that were requested before may be of another shape."""
+    """The log index of the last change to ``settings.shape``. Hosts requested earlier may have another shape."""
     sample: Sample | None = None
     failures: int = 0
-    """How often hosts did not come since one did."""
+    """The number of consecutive failures to bring up hosts."""
     failure: str = ""
-    """Why, the last time."""
+    """The reason for the last of those failures."""
     backing_off: bool = False
     trouble: str = ""
     """Why calls of the provider fail."""
     strays: tuple[str, ...] = ()
     """Some hosts that the provider lists and the pool does not know. They are left alone."""
     removing: bool = False
-    """It is removed once it has no hosts."""
+    """Whether the pool is removed once it has no hosts."""
     created_index: int = 0
     adopted_index: int = 0
-    """When it last took over the hosts that its provider listed after a restore."""
+    """The log index at which the pool last adopted the hosts that its provider listed after a restore."""
 
     @property
     def size(self) -> int:
-        """The hosts that may exist, and so count against its limit."""
-        return sum(one.status is not HostStatus.TERMINATED for one in self.hosts.values())
+        """The number of hosts that may exist, and so count against the pool's limit."""
+        return sum(host.status is not HostStatus.TERMINATED for host in self.hosts.values())
 
     @property
     def limits(self) -> tuple[int, int]:
-        """The fewest and the most hosts that it is to have."""
+        """The minimum and maximum number of hosts, both 0 while the pool is being removed."""
         return (0, 0) if self.removing else (self.settings.min_hosts, self.settings.max_hosts)
 
     @property
     def labels(self) -> dict[str, str]:
-        """Those that its hosts are started with."""
+        """The labels with which the pool's hosts are started."""
         return {POOL_LABEL: self.name, **self.settings.labels}
 
     def having(self, *statuses: HostStatus) -> list[str]:
-        """Its hosts with one of these statuses, the oldest first."""
+        """Return the names of the hosts that have one of ``statuses``, oldest first."""
         return [name for name, host in self.hosts.items() if host.status in statuses]
 
 
 def is_host_name(pool: str, name: str) -> bool:
-    """Whether a pool of this name could have chosen this name for a host."""
+    """Return whether ``name`` has the form of the host names that ``pool`` generates."""
     return bool(re.fullmatch(f"{re.escape(pool)}-[0-9a-f]{{{SUFFIX_DIGITS}}}", name))
 
 
@@ -192,13 +200,13 @@ def owning_pool(pools: Mapping[str, Pool], node: str) -> Pool | None:
 
 
 def is_drained_by_pool(pools: Mapping[str, Pool], node: str) -> bool:
-    """Whether a pool is emptying this node in order to terminate its host."""
+    """Return whether a pool is draining this node in order to terminate its host."""
     pool = owning_pool(pools, node)
     return pool is not None and pool.hosts[node].status in (_S.DRAINING, *GOING)
 
 
 def with_host_given_up(pool: Pool, name: str, at: float, index: int) -> Pool:
-    """Return the pool after a person has given up one of its hosts, with all that is stored there."""
+    """Return the pool with a host marked for termination at an operator's request, even if data is lost with it."""
     host = pool.hosts[name]
     if host.status is _S.TERMINATED:
         return pool
@@ -214,7 +222,7 @@ def with_host_given_up(pool: Pool, name: str, at: float, index: int) -> Pool:
 
 
 def terminating_pool(pools: Mapping[str, Pool], node: str) -> str | None:
-    """The pool that has given up this node's host for good, if any."""
+    """Return the name of the pool that is terminating or has terminated this node's host, or None."""
     pool = pools.get(node.rpartition("-")[0])
     if pool is None:
         return None

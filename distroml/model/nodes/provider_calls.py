@@ -1,6 +1,6 @@
-"""What the leader and a provider's command tell each other, as JSON on its standard input and output.
+"""The JSON protocol between the leader and a provider's command, over standard input and output.
 
-Providers that others wrote rely on it: fields may be added, and none changes its meaning.
+Third-party providers rely on it: fields may be added, but none may change its meaning.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Action = Literal["create", "terminate", "list"]
 
 
 class PoolShape(Struct, frozen=True, kw_only=True):
-    """What each host of a pool is to have."""
+    """The resources and labels that each host of a pool must have."""
 
     name: str
     slots: int
@@ -34,7 +34,7 @@ class HostRequest(Struct, frozen=True, kw_only=True):
 
 
 class Call(Struct, frozen=True, kw_only=True):
-    """A provider's input. The same call may come again, also while the first one runs."""
+    """A request to a provider. The same request may be repeated, even while the first is still running."""
 
     version: int = VERSION
     action: Action
@@ -44,16 +44,16 @@ class Call(Struct, frozen=True, kw_only=True):
 
 
 class HostAnswer(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What has become of one host."""
+    """A provider's report on one host."""
 
     name: str
     state: Literal["exists", "no_capacity", "failed", "gone"]
     id: str = ""
-    """The provider's own, for people to read."""
+    """The provider's own id of the host, for display."""
     message: str = ""
 
 
 class Answer(Struct, frozen=True, kw_only=True):
-    """A provider's output. The outcome for a host that it leaves out is unknown."""
+    """A provider's response. The outcome for an omitted host is unknown."""
 
     hosts: tuple[HostAnswer, ...]

@@ -1,4 +1,4 @@
-"""``Roster``: the hosts that files are placed on, with as much of their history as the placement depends on. Pure."""
+"""``Roster``: the hosts that files are placed on, with as much of their history as the placement depends on."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ from distroml.model.nodes.node import Node, NodeStatus
 
 
 class Roster(Struct, frozen=True, gc=False, kw_only=True):
-    """Numbered posts, and who is at each.
+    """A stable assignment of hosts to numbered positions, on which the placement of files is based.
 
-    A host that comes takes the post that was given up last, or a new one if none is vacant. That undoes the last
-    departure, which need not be remembered then. So there are never more posts than there were hosts at one time.
+    A joining host takes the most recently vacated position, or a new one if none is vacant. That undoes the last
+    departure, which then need not be recorded. So there are never more positions than there were hosts at one time.
     """
 
     hosts: tuple[str, ...] = ()
-    """At each post; empty at a vacant one."""
+    """The host at each position, or "" at a vacant one."""
     vacant: tuple[int, ...] = ()
-    """Posts, in the order in which they were given up."""
+    """The vacant positions, in the order in which they were vacated."""
 
     def following(self, nodes: Mapping[str, Node]) -> Roster:
-        """The roster of those of ``nodes`` that may get ranks. Several come or go in a fixed order."""
+        """Return the roster updated to the nodes that are alive and have slots. Changes are applied in a deterministic
+        order.
+        """
         present = {
             name for name, node in nodes.items() if node.status is NodeStatus.ALIVE and node.slots
         }

@@ -1,4 +1,4 @@
-"""``distroml.submit``, ``distroml.sweep`` and the ``Job`` that they give: scripts and functions from programs and notebooks.
+"""``distroml.submit``, ``distroml.sweep`` and ``Job``: submitting scripts and functions from programs and notebooks.
 
-What the command line does as well, such as packing and checking, belongs to ``client`` itself.
+Logic shared with the command line, such as packaging and validation, belongs in ``client``.
 """

@@ -1,6 +1,7 @@
-"""The script that each rank of a submitted function runs: it calls the function and leaves the outcome in the job's folder.
+"""The script that calls a submitted function on each rank and writes the outcome to the job's working directory.
 
-This file travels with the job, so that both ends agree whatever version the nodes run. It imports nothing of DistroML.
+This file is uploaded with the job, so client and rank agree whatever version the nodes run. It imports nothing from
+DistroML.
 """
 
 from __future__ import annotations
@@ -23,27 +24,27 @@ CALL_FILE = f"{DIRECTORY}/call.pickle"
 RESULT_FILE = f"{DIRECTORY}/result.pickle"
 ERROR_FILE = DIRECTORY + "/error-{generation}-{rank}.pickle"
 EXIT_HOPELESS = 78
-"""EX_CONFIG: starting again would not help."""
+"""The exit code (EX_CONFIG) which signals that a restart would not help."""
 
 
 class CannotCall(Exception):
-    """The function cannot get here, or its result cannot get back."""
+    """The function cannot be loaded on this node, or its result cannot be pickled."""
 
 
 def python_version() -> str:
-    """Pickled functions hold bytecode, which changes with each of these."""
+    """Return this Python's ``major.minor`` version, on which the bytecode in pickled functions depends."""
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def main() -> None:
-    folder = Path.cwd()  # the function may go elsewhere
+    folder = Path.cwd()  # the function may change the working directory
     settings = json.loads((folder / SETTINGS_FILE).read_bytes())
     sys.path[:1] = [str(folder / path) for path in settings["path"]]
     function, args, kwargs = _load(folder, settings["python"])
     rank = int(os.environ["RANK"])
     generation = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1
     error_file = folder / ERROR_FILE.format(generation=generation, rank=rank)
-    # A job that began with the files of another must not pass that one's outcome off as its own.
+    # Remove any outcome that was inherited with another job's files.
     error_file.unlink(missing_ok=True)
     if rank == 0:
         (folder / RESULT_FILE).unlink(missing_ok=True)
@@ -53,7 +54,7 @@ def main() -> None:
             result = asyncio.run(result)
     except Exception as error:
         if settings["keep_errors"]:
-            with contextlib.suppress(CannotCall, OSError):  # then its text has to do
+            with contextlib.suppress(CannotCall, OSError):  # the traceback is the fallback
                 _leave(error_file, error)
         raise
     if rank == 0:
@@ -76,6 +77,7 @@ def _load(folder: Path, submitted_with: str) -> Any:
 
 
 def _leave(file: Path, value: object) -> None:
+    """Pickle ``value`` to ``file`` atomically."""
     import cloudpickle
 
     try:

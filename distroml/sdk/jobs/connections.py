@@ -1,4 +1,4 @@
-"""One client for each cluster that this process talks to, so that nobody has to close a ``Job``."""
+"""A cache of one client per cluster, so that a ``Job`` never needs to be closed."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from distroml.client.blocking import Client
 from distroml.client.transport.target import Target, find_target
 
 _clients: dict[tuple[int, Target], Client] = {}
-"""By process too: the thread of a client does not survive a fork."""
+"""The clients by process id and target. The process id matters because a client's thread does not survive a fork."""
 _lock = threading.Lock()
 
 
 def client_for(url: str | Sequence[str] | None) -> Client:
-    """The client of these nodes, with the credentials that the variables or the saved login name now."""
+    """Return the shared client for these nodes and the current credentials from the environment or the saved login."""
     target = find_target(url)
     key = (os.getpid(), target)
     with _lock:

@@ -1,4 +1,4 @@
-"""A call of a function as files of a package, which ``call`` reads on the nodes."""
+"""Packaging of a function call as files of a job's code, which the script ``call`` executes on the nodes."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 
 COMMAND: Final = f"python {call.SCRIPT_FILE}"
 _REGISTRY_LOCK: Final = threading.Lock()
-"""Which modules cloudpickle takes by value is a setting of the whole process."""
+"""The lock for cloudpickle's process-wide registry of modules that are pickled by value."""
 
 
 def is_function(job: types.JobView) -> bool:
-    """Whether the API's document is of a job that calls a function."""
+    """Return whether a job runs a submitted function."""
     return bool(job["spec"].get("script") == COMMAND)
 
 
@@ -47,7 +47,7 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def with_script(package: Package) -> Package:
-    """``package`` with the file that ``COMMAND`` runs."""
+    """Return ``package`` with the script that ``COMMAND`` runs added."""
     return package.adding({call.SCRIPT_FILE: inspect.getsource(call).encode()})
 
 
@@ -59,7 +59,7 @@ def with_call(
     *,
     keep_errors: bool,
 ) -> Package:
-    """``package`` with what ``COMMAND`` needs to call the function.
+    """Return ``package`` with the pickled function, its arguments and the call's settings added.
 
     Args:
         keep_errors: whether an exception is left in the job's folder.
@@ -93,7 +93,7 @@ def with_call(
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: object) -> Any:
-        """Our own modules, classes and functions are named so that nodes of older versions can load them."""
+        """Pickle DistroML's own modules, classes and functions under names that nodes of older versions can load."""
         if sys.platform == "win32" and (reduced := windows_pickles.for_linux(value)):
             return reduced
         if isinstance(value, ModuleType) and value.__name__.startswith("distroml."):
@@ -109,7 +109,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 @functools.cache
 def _importer() -> Callable[[str], ModuleType]:
-    """A local function, since those are pickled by value and so need nothing of ours on the node.
+    """Return a function that imports a module, or substitutes an empty one for a missing DistroML module.
+
+    It is a local function, so it is pickled by value and needs nothing from the node's DistroML.
 
     cloudpickle makes a function that uses ``distroml`` import each loaded submodule whose name it mentions:
     ``self.model`` and ``torchvision.datasets`` are enough for ``distroml.model.datasets``, which older versions lack.
@@ -127,7 +129,7 @@ def _importer() -> Callable[[str], ModuleType]:
 
 
 def dumps(value: object) -> bytes:
-    """A pickle that nodes of every version can load."""
+    """Pickle ``value`` so that nodes of every version can load it."""
     pickled = io.BytesIO()
     _Pickler(pickled).dump(value)
     return pickled.getvalue()
@@ -149,7 +151,7 @@ def _check_arguments(
 
 
 def _search_path(package: Package) -> list[str]:
-    """The directories of the code in which this process finds modules, such as ``src``."""
+    """Return the entries of ``sys.path`` that lie in the uploaded code, such as ``src``, relative to its root."""
     places = [Path(os.path.realpath(place)) for place in sys.path]
     inside = [
         place.relative_to(package.root).as_posix()
@@ -162,7 +164,7 @@ def _search_path(package: Package) -> list[str]:
 def _absent_module(
     function: Callable[..., Any], package: Package, search_path: Sequence[str]
 ) -> ModuleType | None:
-    """The function's module if nodes cannot import it, since it is neither part of the code nor a library."""
+    """Return the function's module if it is neither uploaded nor a library, so that nodes cannot import it; else None."""
     module = sys.modules.get(getattr(_without_partial(function), "__module__", ""))
     file = getattr(module, "__file__", None)
     if module is None or file is None:

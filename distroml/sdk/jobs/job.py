@@ -1,4 +1,4 @@
-"""``Job``: a submitted job as a Python object, which reads like a ``concurrent.futures.Future``."""
+"""``Job``: a handle to a submitted job, with an interface similar to ``concurrent.futures.Future``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _Result = TypeVar("_Result", covariant=True)
 MAX_LINES: Final = 10_000
 MAX_POINTS: Final = 10_000
 DISPLAY_TIMEOUT_S: Final = 3.0
-"""A notebook that only shows a job does not wait longer for the cluster."""
+"""The timeout for querying the cluster when a notebook displays a job."""
 
 
 class JobFailed(DistroMLError):
@@ -47,10 +47,12 @@ class _Lines(str):
 
 
 class Job(Generic[_Result]):
-    """A job of a cluster. It keeps running when this process ends, and ``Job(id)`` finds it again.
+    """A handle to a job in a cluster.
+
+    The job keeps running when this process exits, and ``Job(id)`` reconnects to it.
 
     Args:
-        url: the nodes to ask; default: ``DISTROML_URL``.
+        url: the cluster's nodes. Defaults to ``DISTROML_URL``.
     """
 
     def __init__(self, job_id: str, *, url: str | Sequence[str] | None = None) -> None:
@@ -63,30 +65,32 @@ class Job(Generic[_Result]):
         return client_for(self._urls)
 
     def describe(self) -> types.JobView:
-        """The API's document of the job, with its workers, step and specification."""
+        """Return the API's description of the job, including its workers, step and specification."""
         return self._client.job(self.id)
 
     def status(self) -> str:
-        """Such as QUEUED or RUNNING, and in the end COMPLETED, FAILED, STOPPED or CANCELLED."""
+        """Return the job's status, such as QUEUED or RUNNING, and finally COMPLETED, FAILED, STOPPED or CANCELLED."""
         return shown_status(self.describe())
 
     def done(self) -> bool:
-        """Whether it has ended, in whichever way."""
+        """Return whether the job has finished, successfully or not."""
         return self.describe()["status"] in TERMINAL
 
     def wait(self, timeout: float | None = None) -> str:
-        """Wait until it has ended, at most ``timeout`` seconds (then TimeoutError), and return its
-        status."""
+        """Wait for the job to finish, and return its final status.
+
+        Raises:
+            TimeoutError: the job has not finished within ``timeout`` seconds.
+        """
         return shown_status(self._ended(timeout))
 
     def result(self, timeout: float | None = None) -> _Result:
-        """Wait for what the function returned on rank 0; for a script, the last value of each
-        metric.
+        """Wait for the job, and return the function's result on rank 0 or, for a script, the last value of each metric.
 
         Raises:
-            Exception: what the function raised, with the traceback on the node as its cause.
-            JobFailed: it ended otherwise without completing.
-            TimeoutError: it has not ended within ``timeout`` seconds, and continues.
+            Exception: the exception that the function raised, with the remote traceback as its cause.
+            JobFailed: the job did not complete for another reason.
+            TimeoutError: the job has not finished within ``timeout`` seconds. It keeps running.
         """
         job = self._ended(timeout)
         if job["status"] != JobStatus.COMPLETED:
@@ -94,7 +98,7 @@ class Job(Generic[_Result]):
         return cast(_Result, self._returned() if is_function(job) else self.metrics())
 
     def __await__(self) -> Generator[Any, None, _Result]:
-        """``await job`` is ``job.result()`` for an event loop."""
+        """Wait for ``result()`` without blocking the event loop."""
 
         async def result() -> _Result:
             async with AsyncClient(self._urls) as client:
@@ -104,7 +108,7 @@ class Job(Generic[_Result]):
         return result().__await__()
 
     def logs(self, rank: int | None = None, *, tail: int = MAX_LINES) -> str:
-        """The last lines that one rank wrote, or those of all ranks with ``[rank]`` before each."""
+        """Return the last ``tail`` lines of one rank's output, or of all ranks with each line prefixed by ``[rank]``."""
         self._settle()
         lines = self._client.logs(self.id, rank=rank, tail=tail)["lines"]
         form = "[{rank}] {line}" if rank is None else "{line}"
@@ -115,7 +119,7 @@ class Job(Generic[_Result]):
     @overload
     def metrics(self, name: str) -> dict[int, float]: ...
     def metrics(self, name: str | None = None) -> dict[str, float] | dict[int, float]:
-        """The values of one metric by step, or without a name the last value of each.
+        """Return the values of the metric ``name`` by step or, without a name, the last value of every metric.
 
         Raises:
             NotFound: the job has ended without such a metric.
@@ -134,53 +138,53 @@ class Job(Generic[_Result]):
         return {int(step): value for step, value in numbers(values, series.get(NOT_FINITE)).items()}
 
     def files(self, path: str = "") -> list[str]:
-        """The paths of the files that it has written, all or those below ``path``."""
+        """Return the paths of the files that the job has written, optionally only those below ``path``."""
         files = self._client.files(self.id, downloads.folder_path(path) or None)["files"]
         paths = [file["path"] for file in files if file["type"] != "directory"]
-        return [one for one in paths if not one.startswith(f"{call.DIRECTORY}/")]
+        return [name for name in paths if not name.startswith(f"{call.DIRECTORY}/")]
 
     def download(
         self, path: str, target: str | os.PathLike[str] = ".", *, force: bool = False
     ) -> Path:
-        """Copy a file or directory of the job to ``target``, or into it if that is a directory.
-        Returns the new path.
+        """Download a file or directory of the job to ``target``, or into it if it is a directory, and return the new
+        path.
 
         Args:
             force: replace files that exist.
         """
         with contextlib.suppress(NotFound):  # a removed job still has its files
-            for one in self.describe().get("unstored", ()):
+            for note in self.describe().get("unstored", ()):
                 warnings.warn(
-                    f"Job {self.id} has written more than this: {one['message']}.", stacklevel=2
+                    f"Job {self.id} has written more than this: {note['message']}.", stacklevel=2
                 )
-        got = run_on(
+        result = run_on(
             self._client,
             lambda client: downloads.download(client, self.id, path, target, force=force),
         )
-        if got.links_left_out:
-            warnings.warn(got.note_on_links(), stacklevel=2)
-        return got.target
+        if result.links_left_out:
+            warnings.warn(result.note_on_links(), stacklevel=2)
+        return result.target
 
     def summary(self) -> types.JobSummary:
-        """Its step, rate (``steps_per_s``), time left (``eta_s``) and loss."""
+        """Return the job's step, rate (``steps_per_s``), estimated remaining time (``eta_s``) and loss."""
         return self._client.summary(self.id)
 
     def label(
         self, *, tags: TagsLike = (), notes: str | None = None, group: str | None = None
     ) -> None:
-        """Change its tags, notes or group. Other tags stay; one with the value None is removed."""
+        """Change the job's tags, notes or group. Tags that are not mentioned stay; the value None removes a tag."""
         self._client.label(self.id, tags=tags, notes=notes, group=group)
 
     def pause(self) -> None:
-        """Ask it to save and free its slots. Its status is PAUSED once it has."""
+        """Request that the job save its state and free its slots. Its status becomes PAUSED once it has."""
         self._client.pause(self.id)
 
     def resume(self) -> None:
-        """Let it resume from where it was paused."""
+        """Resume a paused job from where it was paused."""
         self._client.resume(self.id)
 
     def stop(self) -> None:
-        """Ask it to end, unless it already has: a script gets SIGTERM, and time to save."""
+        """Stop the job gracefully, unless it has already finished. A script gets SIGTERM and time to save."""
         try:
             self._client.stop(self.id)
         except Conflict:
@@ -188,7 +192,7 @@ class Job(Generic[_Result]):
                 raise
 
     def cancel(self) -> bool:
-        """End it now; False if it had already completed or failed."""
+        """Cancel the job immediately. Return False if it had already completed or failed."""
         try:
             self._client.cancel(self.id)
         except Conflict:
@@ -216,7 +220,10 @@ class Job(Generic[_Result]):
         return self._client.wait(self.id, timeout_s)
 
     def _settle(self) -> None:
-        """The last lines and metrics may reach a node after the job's end does. Its stream ends only once they are there."""
+        """If the job has finished, wait for its last logs and metrics, which can arrive after its final status.
+
+        The job's stream ends only once they have arrived.
+        """
         if not self._settled and self.done():
             list(self._client.stream(self.id, "now", types=("state",)))
             self._settled = True
@@ -235,16 +242,17 @@ class Job(Generic[_Result]):
             raise
 
     def _failure(self, job: types.JobView) -> Exception:
-        told = f"Job {self.id} ({job['name']}) is {shown_status(job)}: {job['reason']}"
+        """Return the exception to raise for a job that did not complete."""
+        message = f"Job {self.id} ({job['name']}) is {shown_status(job)}: {job['reason']}"
         has_failed = job["status"] == JobStatus.FAILED
         incidents = self._client.incidents(self.id)["incidents"] if has_failed else []
-        incidents = [one for one in incidents if one.get("ends_generation", True)]
+        incidents = [incident for incident in incidents if incident.get("ends_generation", True)]
         if not incidents:
-            return JobFailed(told)
+            return JobFailed(message)
         generation, cause = incidents[-1]["generation"], incidents[-1]["cause"]
-        failed = JobFailed(f"{told}\n\n{cause['traceback'] or ''}".rstrip())
+        failed = JobFailed(f"{message}\n\n{cause['traceback'] or ''}".rstrip())
         if is_function(job):
-            # It may have been killed, or have raised what cannot be rebuilt here: then the text has to do.
+            # The rank may have been killed, or its exception may not unpickle here. The traceback is the fallback.
             with contextlib.suppress(Exception):
                 error: Exception = self._unpickled(
                     call.ERROR_FILE.format(generation=generation, rank=cause["rank"])
@@ -261,7 +269,7 @@ class Job(Generic[_Result]):
 
 
 def urls_of(job: Job[Any]) -> Sequence[str]:
-    """The nodes of its cluster."""
+    """Return the URLs of the nodes of a job's cluster."""
     return job._urls
 
 

@@ -1,4 +1,4 @@
-"""``distroml.resubmit``: an ended job again, with the files that it had."""
+"""``distroml.resubmit``: continuing a finished job as a new job that inherits its files."""
 
 from __future__ import annotations
 
@@ -34,25 +34,27 @@ def resubmit(
     same_code: bool = False,
     **options: Any,
 ) -> Job[Any]:
-    """Submit an ended job again as a new one, which begins with its files and resumes from them. The current directory
-    is shipped as its code; all else stays as it was, unless an option changes it.
+    """Submit a finished job again as a new job, which inherits its files and resumes from them.
+
+    The current directory is uploaded as the new job's code. All other settings stay the same unless an option changes
+    them.
 
     >>> again = distroml.resubmit(job)
     >>> again = distroml.resubmit(job, "--lr", 0.01, workers=8)
     >>> again = distroml.resubmit(job, train, lr=0.01)
 
     Args:
-        job: a ``Job``, or its id, a prefix of that, or its name.
-        target: as for ``submit``, or the first of the arguments to add to the old command; default: what the job ran.
-            A function that is not given again runs as it was, with the code that it had.
-        args: its arguments.
-        same_code: run the code that the job had, in place of the current directory.
-        options: as for ``submit``; ``env`` and ``tags`` are added to those of the job.
+        job: a ``Job``, or a job's id, id prefix or name.
+        target: a script or function as for ``submit``, or the first argument to append to the old command. Defaults to
+            the old target. A function that is not passed again runs unchanged, with its old code.
+        args: arguments of the script or function.
+        same_code: whether to run the old job's code instead of the current directory.
+        options: the options of ``submit``. ``env`` and ``tags`` are merged with those of the old job.
 
     Raises:
         NotFound: there is no such job.
-        Conflict: it has not ended.
-        InvalidSpec: it runs no script, or something is wrong with the new job; that was not submitted.
+        Conflict: the job has not finished.
+        InvalidSpec: the job runs no script, or the new job is invalid. Nothing was submitted.
     """
     if same_code and ("code" in options or callable(target)):
         raise InvalidSpec(
@@ -67,7 +69,7 @@ def resubmit(
     reference, project = job.id if isinstance(job, Job) else job, options.get("project")
     old = run_on(
         client,
-        lambda one: find_job(one, reference, Use.CONTINUE, project or default_project(), tell),
+        lambda api: find_job(api, reference, Use.CONTINUE, project or default_project(), tell),
     )
     if callable(target):
         base = inherited(old, None, same_code=False)
@@ -75,7 +77,9 @@ def resubmit(
         for field in ("script", "on_restart", "params"):
             base.pop(field, None)
         return Template(target, args, options | {"url": client.urls}, base).submit({})
-    check_no_keywords({n: one for n, one in options.items() if n not in Options.__annotations__})
+    check_no_keywords(
+        {n: value for n, value in options.items() if n not in Options.__annotations__}
+    )
     command = shlex.join(command_words(target, args)) if target is not None or args else None
     if is_function(old) and (command is None or adds_arguments(command)):
         if command is not None or "code" in options:
@@ -84,7 +88,7 @@ def resubmit(
                 "the function again: distroml.resubmit(job, function, ...)."
             )
         same_code = True
-    fields = {name: one for name, one in options.items() if name not in ("url", "quiet")}
+    fields = {name: value for name, value in options.items() if name not in ("url", "quiet")}
     document = described(fields, inherited(old, command, same_code=same_code))
     submission = prepare_again(document, "same_code=True")
     for note in submission.notes:

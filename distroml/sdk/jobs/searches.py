@@ -1,4 +1,6 @@
-"""Where the parameters of a sweep come from: a grid, or a study with ``ask`` and ``tell``. Optuna fits, and is not imported."""
+"""Sources of a sweep's parameters: a grid, or a study with ``ask`` and ``tell``, such as Optuna's (which is not
+imported).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ Space = Mapping[str, Any] | Callable[[Any], Mapping[str, Any]]
 
 
 class Study(Protocol):
-    """What a sweep needs of an optimizer."""
+    """The ask-and-tell interface that a sweep requires of a hyperparameter optimizer."""
 
     @property
     def ask(self) -> Callable[..., Any]:
@@ -21,7 +23,7 @@ class Study(Protocol):
         argument."""
 
     def tell(self, trial: Any, value: float, /) -> object:
-        """Take the value of a trial; NaN if it has failed."""
+        """Record the value of a trial, which is NaN if the trial failed."""
 
 
 class Proposal(NamedTuple):
@@ -32,7 +34,7 @@ class Proposal(NamedTuple):
 
 
 def proposals(space: Space, study: Study | None) -> Iterator[Proposal]:
-    """The parameters of trial after trial; a study is asked only when the next ones are wanted.
+    """Return an iterator over the parameters of successive trials. A study is queried lazily, one trial at a time.
 
     Raises:
         InvalidSpec: the space is invalid, or needs a study.
@@ -76,14 +78,14 @@ def proposals(space: Space, study: Study | None) -> Iterator[Proposal]:
 
 
 def direction(study: Study | None, best_is: str | None) -> str:
-    """``min`` or ``max``.
+    """Return whether a sweep minimizes (``min``) or maximizes (``max``), according to the study or ``best_is``.
 
     Raises:
         InvalidSpec: it is neither, or the study wants something else.
     """
     if best_is not in (None, "min", "max"):
         raise InvalidSpec(f"best_is must be 'min' or 'max', not {best_is!r}.", field="best_is")
-    own = ["max" if one.name == "MAXIMIZE" else "min" for one in getattr(study, "directions", ())]
+    own = ["max" if goal.name == "MAXIMIZE" else "min" for goal in getattr(study, "directions", ())]
     if len(own) > 1:
         raise InvalidSpec(
             "A sweep compares one value; give it a study with one direction.", field="study"

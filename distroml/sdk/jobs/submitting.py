@@ -1,4 +1,4 @@
-"""``distroml.submit``: a script or a function becomes a job."""
+"""``distroml.submit``: submitting a script or a function as a job."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _FUNCTION_FIRST = frozenset(
         "mounts",
     }
 )
-"""Options that are arguments wherever the function takes them, as they were before jobs had such options."""
+"""Job options that are passed to the function instead if it accepts them, as they were before these options existed."""
 
 
 class Options(TypedDict, total=False):
@@ -69,12 +69,12 @@ class Options(TypedDict, total=False):
     workers: int
     min_workers: int
     nodes: int
-    """1: all workers on one node, also after a failure."""
+    """The number of nodes to spread over. With 1, all workers run on one node, even after a failure."""
     gpus_per_worker: int
     gpu_model: str
     name: str
     code: str | os.PathLike[str] | None
-    """The directory that is shipped; default: the current one. None: no files."""
+    """The directory to upload, by default the current one. None uploads no files."""
     env: Mapping[str, str | int | float]
     secrets: Sequence[str]
     environment: str | os.PathLike[str]
@@ -86,25 +86,25 @@ class Options(TypedDict, total=False):
     standby: bool
     in_place: bool
     topology: Mapping[str, str | bool]
-    """Such as ``{"pack": "rack", "required": True}``."""
+    """Placement by topology, such as ``{"pack": "rack", "required": True}``."""
     max_restarts: int
     time_limit_s: int
     backfill: bool
     hang_limit_s: float
     after: Job[Any] | str
-    """The job that has to complete first, and whose files this one begins with; or its id, a prefix of that, or its name."""
+    """The job that must complete first and whose files this job inherits: a ``Job``, id, id prefix or name."""
     priority: int
     project: str
-    """Default: ``DISTROML_PROJECT``."""
+    """The job's project. Defaults to ``DISTROML_PROJECT``."""
     tags: TagsLike
     notes: str
     group: str
     webhook: str
     tracking: Mapping[str, Mapping[str, str]]
     url: str | Sequence[str]
-    """The nodes to ask; default: ``DISTROML_URL``."""
+    """The cluster's nodes. Defaults to ``DISTROML_URL``."""
     quiet: bool
-    """Print nothing, such as what was left out of the code."""
+    """Whether to suppress messages, such as those about files excluded from the upload."""
 
 
 @overload
@@ -114,8 +114,9 @@ def submit(
 @overload
 def submit(target: Callable[..., _Result], /, *args: Any, **options: Any) -> Job[_Result]: ...
 def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
-    """Run a script or a function on each worker of a new job, as under torchrun. The current
-    directory is shipped with it.
+    """Submit a job that runs a script or function on each worker, as torchrun would, and return its ``Job``.
+
+    The current directory is uploaded as the job's code.
 
     >>> job = distroml.submit("train.py", "--lr", 0.1, workers=4)
     >>> job = distroml.submit(train, lr=0.1, workers=4)
@@ -123,25 +124,24 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
 
     Args:
         target: a file, a command, or a function, which may be defined in a notebook.
-        args: its arguments.
-        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
-            keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model, in_place, python, image, mounts, topology and backfill,
-            unless the function takes them.
-            Other keywords are arguments of the function.
+        args: arguments of the script or function.
+        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart, keep, standby,
+            max_restarts, time_limit_s, priority, url and quiet configure the job. So do project, tags, notes, group,
+            webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model, in_place, python, image, mounts,
+            topology and backfill, unless the function accepts them. All other keywords are passed to the function.
 
     Raises:
-        InvalidSpec: something is wrong with the job; it was not submitted.
+        InvalidSpec: the job is invalid and was not submitted.
         Unavailable: no node responded.
     """
     return Template(target, args, options).submit({})
 
 
 class Template:
-    """A script or function whose code is packed once, for one job or for all of a sweep.
+    """A script or function whose code is packaged once and can be submitted repeatedly, as in a sweep.
 
     Args:
-        base: the fields that count where no option says otherwise.
+        base: default specification fields, which the options override.
     """
 
     def __init__(
@@ -169,7 +169,7 @@ class Template:
         self.group: str = document.get(
             "group", f"{job_name(document['name'])}-{secrets.token_hex(3)}"
         )
-        """What the jobs of a sweep share; empty if the cluster has no groups yet."""
+        """The group of a sweep's jobs, or empty if the cluster does not support groups yet."""
         for note in self._prepared.notes:
             self.tell(note)
 
@@ -178,7 +178,9 @@ class Template:
             print(printable(text), file=sys.stderr)
 
     def submit(self, params: Mapping[str, Any], number: int | None = None) -> Job[Any]:
-        """One job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` ends the job's name."""
+        """Submit one job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` is appended
+        to the job's name.
+        """
         document, package = dict(self._prepared.document), self._prepared.package
         implied: Json = {}
         if number is not None:
@@ -186,7 +188,7 @@ class Template:
             document["name"] = f"{job_name(document['name'])}-{number}"
         if callable(self._target):
             implied["params"] = _recorded(self._kwargs, params)
-            # Secrets are masked in the text of an error, which they could not be in a pickle of it.
+            # Secrets can be masked in an error's text, but not in its pickle.
             package = functions.with_call(
                 package or Package(),
                 self._target,
@@ -198,7 +200,9 @@ class Template:
             document["script"] += " " + shlex.join(
                 f"--{name}={value}" for name, value in params.items()
             )
-        job = self._send(document, package, {name: one for name, one in implied.items() if one})
+        job = self._send(
+            document, package, {name: value for name, value in implied.items() if value}
+        )
         if number is None:
             for note in self._prepared.notes_on(job):
                 self.tell(note)
@@ -209,7 +213,9 @@ class Template:
         return Job(job["job_id"], url=self._client.urls)
 
     def _send(self, document: Json, package: Package | None, implied: Json) -> types.JobView:
-        """Submit with the ``implied`` fields, which nobody asked for, or without them where the cluster is too old for them."""
+        """Submit with the automatically added ``implied`` fields, and retry without them if an older cluster rejects
+        them.
+        """
         try:
             return run_on(self._client, Submission(implied | document, package).send)
         except (InvalidSpec, NotBuilt) as error:
@@ -220,6 +226,7 @@ class Template:
 
 
 def _taken_by(target: object, args: Sequence[Any]) -> set[str]:
+    """Return the names in ``_FUNCTION_FIRST`` that ``target`` accepts as keyword arguments."""
     taken = set()
     for name in _FUNCTION_FIRST:
         with contextlib.suppress(TypeError, ValueError):
@@ -231,11 +238,13 @@ def _taken_by(target: object, args: Sequence[Any]) -> set[str]:
 
 
 def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
-    """The parameters of a function's run: those of its sweep, and keywords that are numbers. Other text may be a credential."""
-    given = {name: one for name, one in keywords.items() if isinstance(one, numbers.Real)} | dict(
-        swept
-    )
-    return {name[:MAX_NAME_CHARACTERS]: _param(given[name]) for name in list(given)[-MAX_PARAMS:]}
+    """Return the parameters to record for a function's run: swept values and numeric keywords. Strings could be
+    credentials.
+    """
+    params = {
+        name: value for name, value in keywords.items() if isinstance(value, numbers.Real)
+    } | dict(swept)
+    return {name[:MAX_NAME_CHARACTERS]: _param(params[name]) for name in list(params)[-MAX_PARAMS:]}
 
 
 def _param(value: object) -> bool | int | float | str:
@@ -243,13 +252,13 @@ def _param(value: object) -> bool | int | float | str:
         return value
     if isinstance(value, numbers.Real):
         number = int(value) if isinstance(value, numbers.Integral) else float(value)
-        if abs(number) < 2**63:  # which NaN is not
+        if abs(number) < 2**63:  # false for NaN
             return number
     return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
 
 
 def described(options: Mapping[str, Any], base: Json) -> Json:
-    """The fields of ``base`` as these options change them."""
+    """Return the specification document that results from applying ``submit`` options to ``base``."""
     document: Json = {
         name: os.fspath(value) if isinstance(value, os.PathLike) else value
         for name, value in options.items()
@@ -272,14 +281,17 @@ def described(options: Mapping[str, Any], base: Json) -> Json:
 
 
 def command_words(script: object, args: Sequence[object]) -> list[str]:
-    """The command that runs a file or command with these arguments."""
+    """Return the argument list that runs a script file or command with ``args``."""
     if not isinstance(script, str | os.PathLike):
         raise InvalidSpec(
             f"Submit a script such as 'train.py', or a function without calling it; not a {type(script).__name__}."
         )
     words = words_of(script) if isinstance(script, str) else [os.fspath(script)]
     python = ["python"] if words and words[0].endswith(".py") and words[0][0] != "-" else []
-    arguments = (one.as_posix() if isinstance(one, PurePath) else str(one) for one in args)
+    arguments = (
+        argument.as_posix() if isinstance(argument, PurePath) else str(argument)
+        for argument in args
+    )
     return [*python, *words, *arguments]
 
 

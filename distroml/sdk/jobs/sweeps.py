@@ -1,4 +1,4 @@
-"""``distroml.sweep``: one job for each set of parameters, a few at a time. A search is asked for each and told its value."""
+"""``distroml.sweep``: hyperparameter search with one job per trial."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from distroml.sdk.jobs.submitting import Script, Template
 
 POLL_S: Final = 0.25
 MAX_OUTAGE_S: Final = 600.0
-"""How long a sweep sits out a cluster that does not respond."""
+"""How long a sweep tolerates an unresponsive cluster before it fails."""
 DEFAULT_METRIC: Final = "loss"
 
 
 @dataclass(frozen=True)
 class Trial:
-    """One job of a sweep that has ended."""
+    """The parameters and outcome of one finished job of a sweep."""
 
     params: dict[str, Any]
     value: float
-    """NaN if the trial failed."""
+    """The value that the sweep compares, or NaN if the trial failed."""
     job: Job[Any]
     error: Exception | None = None
 
 
 @dataclass(frozen=True)
 class Best:
-    """The best trial of a sweep, and all of them in the order in which they were started."""
+    """The result of a sweep: its best trial, and all trials in the order in which they started."""
 
     params: dict[str, Any]
     value: float
     job: Job[Any]
     trials: Sequence[Trial] = field(repr=False)
     group: str = field(default="", repr=False)
-    """What its jobs share, for ``distroml experiments --group``."""
+    """The group of the sweep's jobs, for ``distroml experiments --group``."""
 
 
 def sweep(
@@ -56,25 +56,29 @@ def sweep(
     study: Study | None = None,
     **options: Any,
 ) -> Best:
-    """Try parameters, each set in a job of its own, and wait for the best. Interrupting it cancels the jobs that run.
+    """Run a hyperparameter sweep with one job per trial, wait for all trials, and return the best.
+
+    Interrupting the call cancels the running jobs.
 
     >>> best = distroml.sweep(train, {"lr": [0.1, 0.01]}, at_once=4)
     >>> best.params, best.value
 
     Args:
-        target: as for ``submit``. A function gets the parameters as keywords, a script as ``--name=value``.
-        space: the values of each parameter; all combinations are tried. With a study also its distributions, or a function
-            that makes parameters of the study's trial.
-        at_once: how many jobs there are at a time.
-        trials: how many there are at most; needed with a study.
-        metric: what is compared: a key of what the function returns, or a metric of the job. Default: the number that the
-            function returns, else ``loss``.
-        best_is: default: the direction of the study, else ``min``.
-        study: chooses the parameters; an Optuna study, or anything else with its ``ask`` and ``tell``.
-        options: as for ``submit``.
+        target: a script or function as for ``submit``. A function gets the parameters as keywords, a script as
+            ``--name=value``.
+        space: the values of each parameter. Without a study, all combinations are tried. With a study, it may also hold
+            distributions, or be a function that returns the parameters for one of the study's trials.
+        at_once: the maximum number of concurrent jobs.
+        trials: the maximum number of trials. Required with a study.
+        metric: the value to compare, either a key of the function's result or a metric of the job. Defaults to the
+            number that the function returns, or else to ``loss``.
+        best_is: whether the lowest or highest value is best. Defaults to the study's direction, or else to ``min``.
+        study: the optimizer that chooses the parameters, such as an Optuna study or any object with the same ``ask``
+            and ``tell``.
+        options: the options of ``submit``.
 
     Raises:
-        JobFailed: no trial had a value.
+        JobFailed: no trial produced a value.
     """
     for name, count in (("at_once", at_once), ("trials", 1 if trials is None else trials)):
         if not isinstance(count, int) or count < 1:
@@ -113,7 +117,7 @@ class _Sweep:
                 self._start(number, proposal)
                 self._wait_for_fewer_than(
                     at_once
-                )  # before the study is asked, so that it knows the most
+                )  # before the next proposal, so that the study has the latest results
             self._wait_for_fewer_than(1)
         finally:
             self._abandon()

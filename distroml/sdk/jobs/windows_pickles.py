@@ -1,4 +1,4 @@
-"""Pickles between a client on Windows and nodes on Linux, each of which lacks the other's paths and system modules."""
+"""Pickling between a Windows client and Linux nodes, which have different path classes and system modules."""
 
 from __future__ import annotations
 
@@ -17,11 +17,15 @@ _IN_OS_PATH: Final = {
     for name in posixpath.__all__
     if callable(function := getattr(ntpath, name, None))
 } | {id(ntpath): "os.path"}
-"""After ``from os.path import join``, a function would bring the ``join`` of Windows along, and make paths with backslashes."""
+"""Portable names of the ``ntpath`` functions, by id. Otherwise a pickled ``os.path.join`` would use backslashes on the
+node.
+"""
 
 
 def for_linux(value: object) -> tuple[Any, ...] | None:
-    """How to pickle what stands for "this system's", so that it is the node's. None for all else."""
+    """Return a reduce tuple that unpickles a Windows path or OS function as its Linux equivalent, or None for other
+    values.
+    """
     if isinstance(value, PureWindowsPath) and isinstance(value, Path):
         return Path, (value.as_posix(),)
     if name := _IN_OS_PATH.get(id(value)):
@@ -32,7 +36,7 @@ def for_linux(value: object) -> tuple[Any, ...] | None:
 
 
 def loads(data: bytes) -> Any:
-    """What a node has pickled. On Windows its paths become pure ones."""
+    """Unpickle data from a node. On Windows, ``PosixPath`` objects become ``PurePosixPath``."""
     return (_FromLinux if sys.platform == "win32" else pickle.Unpickler)(io.BytesIO(data)).load()
 
 

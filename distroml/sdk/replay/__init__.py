@@ -1,1 +1,3 @@
-"""``distroml replay`` without torch: it fetches what a job's steps depend on, and starts the process that computes them."""
+"""The torch-free part of ``distroml replay``: it downloads a job's inputs and starts the process that recomputes its
+steps.
+"""

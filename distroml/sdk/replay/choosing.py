@@ -1,4 +1,4 @@
-"""Whether a step can be replayed, and from where. Pure."""
+"""Validation of a replay request, and the choice of its starting checkpoint."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ SECRET_PREFIX = "DISTROML_SECRET_"
 
 
 def check_kind(job: types.JobView) -> None:
+    """Raise ``Conflict`` unless the job is an adapter job that has run in this cluster."""
     if job["spec"].get("script"):
         raise Conflict(
             f"Job {job['job_id']} runs a script, whose loop and data are its own. Only the steps of adapters and built-in models "
@@ -26,7 +27,9 @@ def check_kind(job: types.JobView) -> None:
 
 
 def check_step(job: types.JobView, step: int, first: int, last: int) -> None:
-    """A job that has failed or is stuck may have done so within the step after its ``last``."""
+    """Raise ``InvalidRequest`` unless the job has run ``step``. An incomplete job may have failed or hung in step
+    ``last + 1``.
+    """
     last += job["status"] != "COMPLETED" and last != job["total_steps"]
     if not first <= step <= last:
         steps = f"the steps {first} to {last}" if first <= last else "no step of its own"
@@ -34,13 +37,16 @@ def check_step(job: types.JobView, step: int, first: int, last: int) -> None:
 
 
 def runs_own_code(job: types.JobView) -> bool:
-    """Variables such as ``PYTHONPATH`` load code, and so may a model of the hub."""
+    """Return whether replaying a job may execute user code, which variables such as ``PYTHONPATH`` and hub models can
+    load too.
+    """
     spec = job["spec"]
     named = any(spec.get(name) for name in ("code", "entrypoint", "env", "huggingface"))
     return named or spec["framework"] != "pytorch" or "transform" in spec.get("dataset_options", {})
 
 
 def check_trust(job: types.JobView, caller: str) -> None:
+    """Raise ``PermissionDenied`` if a replay would execute code that another user submitted."""
     if runs_own_code(job) and job["submitted_by"] not in ("", caller):
         raise PermissionDenied(
             f"A replay runs the code of job {job['job_id']} on this machine, with all of your rights, and {job['submitted_by']!r} "
@@ -49,23 +55,26 @@ def check_trust(job: types.JobView, caller: str) -> None:
 
 
 def secrets_from(environ: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
-    found = {name: environ.get(SECRET_PREFIX + name) or environ.get(name, "") for name in names}
-    if missing := [name for name, value in found.items() if not value]:
+    values = {name: environ.get(SECRET_PREFIX + name) or environ.get(name, "") for name in names}
+    if missing := [name for name, value in values.items() if not value]:
         raise InvalidRequest(
             f"The job has secrets, which never leave the nodes. Set {', '.join(missing)} in your environment; any text will do for "
             "one that its steps do not use."
         )
-    return found
+    return values
 
 
 def starts(kept: Sequence[int], step: int, wanted: int | None, beginning: int) -> list[int]:
-    """The steps from which to try, the best first.
+    """Return the steps from which a replay of ``step`` can start, best first.
 
     Args:
-        kept: those with a checkpoint.
-        beginning: the steps that were done before the job's first one.
+        kept: the steps that have a checkpoint.
+        wanted: the step that the user chose with ``--from``, if any.
+        beginning: the number of steps completed before the job's first.
     """
-    possible = sorted({beginning, *(one for one in kept if beginning < one < step)}, reverse=True)
+    possible = sorted(
+        {beginning, *(saved for saved in kept if beginning < saved < step)}, reverse=True
+    )
     if wanted is None:
         return possible
     if wanted in (0, *possible):
@@ -77,15 +86,19 @@ def starts(kept: Sequence[int], step: int, wanted: int | None, beginning: int) -
 
 
 def places_of(given: Sequence[str], references: Sequence[str]) -> dict[str, str]:
-    """``--dataset NAME=PLACE`` by reference."""
+    """Parse ``--dataset NAME=PLACE`` options into a map from dataset reference to path or URL."""
     places = {}
-    for one in given:
-        name, _, place = one.partition("=")
-        meant = {found for found in references if name in (found, found.partition("@")[0])}
-        if not place or len(meant) != 1:
+    for option in given:
+        name, _, place = option.partition("=")
+        matches = {
+            reference
+            for reference in references
+            if name in (reference, reference.partition("@")[0])
+        }
+        if not place or len(matches) != 1:
             has = ", ".join(sorted(set(references))) or "no registered dataset"
             raise InvalidRequest(
-                f"--dataset {one}: write NAME=PATH or NAME=URL. The job has read {has}."
+                f"--dataset {option}: write NAME=PATH or NAME=URL. The job has read {has}."
             )
-        places[meant.pop()] = place
+        places[matches.pop()] = place
     return places

@@ -1,4 +1,4 @@
-"""Starts the process that computes a replay, and reads what it leaves."""
+"""Running the subprocess that computes a replay, and reading its results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CREDENTIALS = ("DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CREDENTIALS_F
 
 
 def check_machine(framework: str) -> None:
-    """Before anything is fetched."""
+    """Raise ``ConfigError`` if this machine cannot replay a job of ``framework``. Call it before downloading anything."""
     if sys.platform != "linux":
         raise ConfigError("A replay computes as a worker does, and so needs Linux.")
     if missing := sorted(name for name in FOR_TRAINING if find_spec(name) is None):
@@ -40,7 +40,7 @@ def check_machine(framework: str) -> None:
 
 
 def report(directory: Path, secrets: Mapping[str, str], entrypoint: str | None) -> dict[str, Any]:
-    """What the job's code prints goes to standard error."""
+    """Run the replay prepared in ``directory`` and return its report. The job's own output goes to standard error."""
     code = _run([str(directory)], secrets, stdin=subprocess.DEVNULL, stdout=STDERR)
     if (directory / "problem.json").exists():
         problem = msgspec.json.decode((directory / "problem.json").read_bytes())
@@ -49,12 +49,12 @@ def report(directory: Path, secrets: Mapping[str, str], entrypoint: str | None) 
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         hint = " It holds the state of all workers, so memory may have run out."
         raise Conflict(f"The replay's process {how}.{hint * (code == -signal.SIGKILL)}")
-    found: dict[str, Any] = msgspec.json.decode((directory / "report.json").read_bytes())
-    return found
+    document: dict[str, Any] = msgspec.json.decode((directory / "report.json").read_bytes())
+    return document
 
 
 def debug(directory: Path, secrets: Mapping[str, str], *, on_stderr: bool) -> None:
-    """Compute again, up to what ``report`` has found, and open pdb on this terminal."""
+    """Run the replay again up to the problem that ``report`` found, and open pdb on this terminal."""
     before = signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is the debugger's
     try:
         _run([str(directory), "pdb"], secrets, stdin=None, stdout=STDERR if on_stderr else None)
@@ -88,7 +88,7 @@ def _error(slug: str, detail: str, entrypoint: str | None) -> DistroMLError:
         return ConfigError(
             f"The job imports '{detail}', which {sys.executable} lacks. Install it in the version that the nodes have{install_hint(detail)}."
         )
-    kind = next((one for one in all_kinds() if one.slug == slug), DistroMLError)
+    kind = next((candidate for candidate in all_kinds() if candidate.slug == slug), DistroMLError)
     if issubclass(kind, InvalidDataset):
         detail += " If a registered dataset's files are elsewhere on this machine, add --dataset NAME=PATH."
     return (Conflict if kind is DistroMLError else kind)(detail)

@@ -1,4 +1,4 @@
-"""Fetches what a replay needs into a directory, through the API alone, and writes its order."""
+"""Downloading a replay's inputs into a directory through the API, along with the order file that describes them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 MAX_POINTS = 10_000
 MAX_COMPARED = 3
-"""Checkpoints on the way that are fetched to compare with; the newest."""
+"""The number of checkpoints within the replayed range, newest first, that are downloaded for comparison."""
 HISTORY_LAG_S = 3.0
 POLL_S = 0.2
 
@@ -34,7 +34,7 @@ Document = dict[str, Any]
 
 @dataclass(frozen=True)
 class Wanted:
-    """What the command line said."""
+    """The command-line options of a replay."""
 
     step: int
     from_step: int | None = None
@@ -44,6 +44,8 @@ class Wanted:
 
 @dataclass
 class Fetcher:
+    """A downloader that collects the inputs of one replay in ``directory``."""
+
     client: AsyncClient
     job: types.JobView
     wanted: Wanted
@@ -55,21 +57,24 @@ class Fetcher:
         return self.job["job_id"]
 
     async def write_order(self) -> None:
-        """As ``runtime.control.replay_order.Order``, which a client cannot import."""
+        """Download all inputs and write ``order.json``, in the format of ``runtime.control.replay_order.Order``.
+
+        A client cannot import that class.
+        """
         step, result = self.wanted.step, self.job["result"]
         inputs = await self._inputs()
         initial = inputs["initial"]
         beginning = initial["step"] if initial and not initial["weights_only"] else 0
         listed = (await self.client.checkpoints(self._job_id))["checkpoints"]
-        kept = [one["step"] for one in listed if one["status"] == "COMMITTED"]
+        kept = [checkpoint["step"] for checkpoint in listed if checkpoint["status"] == "COMMITTED"]
         choosing.check_step(self.job, step, beginning + 1, await self._last_step(beginning, kept))
         starts = choosing.starts(kept, step, self.wanted.from_step, beginning)
-        read = [*(one["dataset"] for one in inputs["datasets"]), *inputs["opened"].values()]
-        places = choosing.places_of(self.wanted.datasets, [_reference(one) for one in read])
+        read = [*(pin["dataset"] for pin in inputs["datasets"]), *inputs["opened"].values()]
+        places = choosing.places_of(self.wanted.datasets, [_reference(version) for version in read])
         code_dir = await self._code()
         from_step, start = await self._start(starts, initial)
         final = result["state_digest"] if result and result["step"] == step else ""
-        compared = [one for one in kept if from_step < one <= step - bool(final)]
+        compared = [saved for saved in kept if from_step < saved <= step - bool(final)]
         order = {
             "inputs": inputs,
             "spec": self.job["spec"],
@@ -79,7 +84,9 @@ class Fetcher:
             "compared": await self._compared(compared[-MAX_COMPARED:]),
             "final_digest": final,
             "code_dir": code_dir,
-            "indexes": await self._indexes([*read, *(v for one in inputs["lineage"] for v in one)]),
+            "indexes": await self._indexes(
+                [*read, *(v for versions in inputs["lineage"] for v in versions)]
+            ),
             "places": {name: absolute(place) for name, place in places.items()},
             "losses": await self._losses(from_step + 1),
         }
@@ -95,10 +102,10 @@ class Fetcher:
             raise Conflict("This cluster's version cannot serve a replay; upgrade it.") from None
 
     async def _last_step(self, beginning: int, kept: Sequence[int]) -> int:
-        """History may be ahead of what the job's record says, after a failure."""
+        """Return the job's last completed step. After a failure, its metrics history may be ahead of its record."""
         last = max(self.job["step"], beginning, *kept)
         later = await self.client.metrics(self._job_id, name="loss", from_step=last + 1)
-        return max([last, *(step for one in later["series"] for step in one["steps"])])
+        return max([last, *(step for series in later["series"] for step in series["steps"])])
 
     # --- checkpoints -------------------------------------------------------------------------------------------
 
@@ -127,19 +134,19 @@ class Fetcher:
             ) from None
 
     async def _compared(self, steps: Sequence[int]) -> list[Document]:
-        found = []
+        exports = []
         for step in steps:
             try:
-                found.append(await self._export(self._job_id, step))
+                exports.append(await self._export(self._job_id, step))
             except (NotFound, StoreError) as error:
                 self.tell(f"The checkpoint of step {step} is not compared: {error.detail}")
-        return found
+        return exports
 
     async def _export(self, job_id: str, step: int) -> Document:
         detail = await self.client.checkpoint(job_id, step)
         path = self.directory / f"{job_id}-{step}.safetensors"
         await self.client.export_checkpoint(job_id, step, path, everything=True, values=True)
-        names = {_whole_name(one) for one in detail["tensors"]}
+        names = {_whole_name(tensor) for tensor in detail["tensors"]}
         return {**detail, "tensors": None, "path": str(path), "names": sorted(names)}
 
     # --- code, data and history --------------------------------------------------------------------------------
@@ -163,8 +170,10 @@ class Fetcher:
         return str(target)
 
     async def _indexes(self, versions: Sequence[types.DatasetVersion]) -> dict[str, str]:
-        """Without those that were removed: the process says so if it needs one."""
-        found = {}
+        """Download the datasets' indexes and return their paths by reference. Removed datasets are skipped; the replay
+        reports any it needs.
+        """
+        paths = {}
         for number, reference in enumerate(dict.fromkeys(map(_reference, versions))):
             path = self.directory / f"index-{number}"
             try:
@@ -173,11 +182,13 @@ class Fetcher:
                 )
             except NotFound:
                 continue
-            found[reference] = str(path)
-        return found
+            paths[reference] = str(path)
+        return paths
 
     async def _losses(self, first: int) -> dict[int, str]:
-        """A running job's newest steps reach history a little later."""
+        """Return the recorded losses from step ``first`` on as hex floats, waiting briefly for a running job's newest
+        steps.
+        """
         last = self.wanted.step
         losses: dict[int, str] = {}
         for begin in range(first, last + 1, MAX_POINTS):
@@ -207,16 +218,16 @@ def _reference(version: types.DatasetVersion) -> str:
 
 
 def _whole_name(tensor: types.TensorView) -> str:
-    """A region is stored as ``name[0:8]``."""
+    """Return a tensor's name without the region suffix of a partial tensor, as in ``name[0:8]``."""
     is_part = "region" in tensor and tensor["shape"] != tensor["region"]["shape"]
     return tensor["name"].rpartition("[")[0] if is_part else tensor["name"]
 
 
 def unpack(archive: Path, target: Path) -> None:
-    """Raises ``InvalidTree`` for an archive that would write outside of ``target``."""
+    """Extract a code archive into ``target`` and delete it. Raise ``InvalidTree`` if it would write outside ``target``."""
     with tarfile.open(archive) as tar:
         members = tar.getmembers()
-        entries = (trees.Entry(path=one.name, link=one.linkname) for one in members)
+        entries = (trees.Entry(path=member.name, link=member.linkname) for member in members)
         trees.check_code(trees.check(trees.tree_of(entries)))
         target.mkdir()
         for member in members:

@@ -1,4 +1,5 @@
 """``distroml selftest``: qualifies a cluster with ordinary jobs, through the public API.
 
-``checks`` submit ``programs`` through ``jobs``, ``verdicts`` judge what those recorded, and ``report`` makes that fit to share.
+The module ``checks`` submits the ``programs`` through ``jobs``, ``verdicts`` evaluates their records, and ``report``
+formats the results for sharing.
 """

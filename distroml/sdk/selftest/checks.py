@@ -1,4 +1,4 @@
-"""The checks: which jobs each one runs. ``verdicts`` judges them."""
+"""The checks of the self-test. Each runs jobs, whose outcomes the module ``verdicts`` evaluates."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ WIDE: Final = 128
 MAX_PROBES_AT_ONCE: Final = 32
 MAX_RANKS: Final = 8
 SLOTS_TIMEOUT_S: Final = 10.0
-"""For the slots of the jobs that have just ended."""
+"""How long to wait for finished jobs to free their slots."""
 
 
 @dataclass
 class Selftest:
-    """What the checks share."""
+    """The state that the checks of one self-test share."""
 
     client: AsyncClient
     jobs: Jobs
@@ -41,23 +41,25 @@ class Selftest:
     nodes: list[types.NodeView]
     gpus: types.GpuList
     devices: list[Device] = field(default_factory=list)
-    """Those that the first check has probed."""
+    """The devices that the inventory check has probed."""
 
     async def pool(self, ranks: int) -> Pool:
-        """Where jobs can run now, without nodes that have a faulty device.
+        """Return the largest pool of identical nodes with free slots, excluding nodes that have a faulty device.
 
         Raises:
             TooSmall: it has no room for so many ranks.
         """
         wrong = verdicts.faults(self.devices)
-        unfit = {one.place for one in self.devices if one.label in wrong}
-        sound = {one.place: one.probe for one in self.devices if one.place not in unfit}
-        expected = hardware.largest_pool(hardware.places(self.nodes, self.gpus["gpus"]), sound)
+        unfit = {device.place for device in self.devices if device.label in wrong}
+        healthy = {
+            device.place: device.probe for device in self.devices if device.place not in unfit
+        }
+        expected = hardware.largest_pool(hardware.places(self.nodes, self.gpus["gpus"]), healthy)
         ends = asyncio.get_running_loop().time() + SLOTS_TIMEOUT_S
         while True:
             nodes, gpus = (await self.client.nodes())["nodes"], (await self.client.gpus())["gpus"]
-            known = [one for one in nodes if one["name"] in hardware.aliases(self.nodes)]
-            pool = hardware.largest_pool(hardware.places(known, gpus), sound)
+            known = [node for node in nodes if node["name"] in hardware.aliases(self.nodes)]
+            pool = hardware.largest_pool(hardware.places(known, gpus), healthy)
             if pool.room >= expected.room or asyncio.get_running_loop().time() > ends:
                 break
             await asyncio.sleep(0.2)
@@ -67,34 +69,35 @@ class Selftest:
         return pool
 
     def ranks(self, pool: Pool) -> int:
-        """Of a training job: these divide the model's layers and heads."""
+        """Return the number of ranks for a training job, which must divide the model's layers and heads."""
         return 4 if pool.room >= 4 and not self.quick else 2
 
 
 class TooSmall(Exception):
-    """The cluster is, for a check. The text says what it needs."""
+    """The cluster is too small for a check. The message states what the check needs."""
 
 
 Findings = AsyncIterator[Finding]
 
 
 async def inventory(test: Selftest) -> Findings:
+    """Report the problems that the cluster already knows, and probe each node's devices for the later checks."""
     for finding in verdicts.inventory(test.nodes, test.gpus):
         yield finding
     places = hardware.places(test.nodes, test.gpus["gpus"])
     for at in range(0, len(places), MAX_PROBES_AT_ONCE):
-        some = places[at : at + MAX_PROBES_AT_ONCE]
+        batch = places[at : at + MAX_PROBES_AT_ONCE]
         started = {
             place: await test.jobs.submit(
                 "probe", [place], place.room if place.model else 1, _probe(place.device)
             )
-            for place in some
+            for place in batch
             if place.room
         }
-        for place in some:
+        for place in batch:
             for finding in await _probed(test, place, started.get(place)):
                 yield finding
-    for finding in verdicts.versions(one.probe for one in test.devices):
+    for finding in verdicts.versions(device.probe for device in test.devices):
         yield finding
 
 
@@ -106,7 +109,7 @@ async def _probed(test: Selftest, place: Place, job_id: str | None) -> list[Find
     except NoRoom as error:
         await test.jobs.end(job_id)
         return [skipped(f"{place.alias}: its probe did not get slots", str(error))]
-    indexes = {one["uuid"]: one["index"] for one in test.gpus["gpus"]}
+    indexes = {view["uuid"]: view["index"] for view in test.gpus["gpus"]}
     probes = outcome.all(Probe)
     for probe in probes:
         gpu = f"GPU {indexes[probe.gpu]}" if probe.gpu in indexes else f"rank {probe.rank}'s GPU"
@@ -120,9 +123,12 @@ async def _probed(test: Selftest, place: Place, job_id: str | None) -> list[Find
 
 
 async def bits(test: Selftest) -> Findings:
+    """Check that all probed devices of one model computed bitwise identical results."""
     for finding in verdicts.bits(test.devices):
         yield finding
-    if left_out := len(test.gpus["gpus"]) - sum(bool(one.place.model) for one in test.devices):
+    if left_out := len(test.gpus["gpus"]) - sum(
+        bool(device.place.model) for device in test.devices
+    ):
         yield skipped(
             f"{left_out} GPUs were not probed: in use, out of use, without a slot, or MIG"
         )
@@ -131,6 +137,7 @@ async def bits(test: Selftest) -> Findings:
 
 
 async def bandwidth(test: Selftest) -> Findings:
+    """Measure the bandwidth of collective sums within one node and between nodes."""
     pool = await test.pool(2)
     size_bytes = (4 if test.quick else 256 if pool.model else 32) * MIB
     most = 2 if test.quick else MAX_RANKS
@@ -146,7 +153,7 @@ async def bandwidth(test: Selftest) -> Findings:
         return
     apart = script | {"resources": {"nodes": ranks}}
     outcome = await test.jobs.run("bandwidth", spread, ranks, apart)
-    is_one_host = len({one.machine for one in outcome.all(Sum)}) == 1
+    is_one_host = len({record.machine for record in outcome.all(Sum)}) == 1
     where = "between nodes of one host" if is_one_host else "between hosts"
     yield verdicts.bandwidth(where, outcome, ranks, size_bytes)
     if is_one_host:
@@ -154,6 +161,7 @@ async def bandwidth(test: Selftest) -> Findings:
 
 
 async def strategies(test: Selftest) -> Findings:
+    """Check that each strategy gives the same result undisturbed, killed, resumed and shrunk."""
     pool = await test.pool(2)
     workers, run = test.ranks(pool), test.jobs.run
     undisturbed: dict[str, Outcome] = {}
@@ -178,7 +186,11 @@ async def strategies(test: Selftest) -> Findings:
 async def _shrunk(
     test: Selftest, pool: Pool, workers: int, undisturbed: dict[str, Outcome]
 ) -> Findings:
-    """A drain would move other people's ranks. So jobs are confined to one node, whose surplus a job of ours occupies."""
+    """Check that each strategy gives the same result on fewer ranks.
+
+    A drain would move other users' ranks. So the jobs are confined to one node, whose surplus slots a filler job
+    occupies.
+    """
     place = pool.places[-1]
     ranks = min(place.room, workers - 1)
     if undisturbed and (surplus := place.room - ranks):
@@ -200,6 +212,7 @@ async def _shrunk(
 
 
 async def kills(test: Selftest) -> Findings:
+    """Check that many kills neither change the result nor leak resources in the survivors."""
     pool = await test.pool(2)
     planned = 6 if test.quick else 20
     steps, workers = (planned + 2) * KILL_EVERY, test.ranks(pool)
@@ -214,11 +227,12 @@ async def kills(test: Selftest) -> Findings:
 
 
 async def hosts(test: Selftest) -> Findings:
+    """Check that a job across two nodes survives kills with the same result."""
     pool = await test.pool(2)
     on, ranks, where = _on_two_nodes(pool)
     if len(on) < 2:
         raise TooSmall("it needs room on two nodes of one kind")
-    # One at each moment, but only if the job cannot do without the victim's host; see ``kills``.
+    # Kill once in each phase, but only if the job cannot do without the victim's host; see ``kills``.
     planned = 4 if ranks == sum(place.room for place in on) else 1
     steps, batch = planned * KILL_EVERY + STEPS, {"hyperparameters": {"batch_size": 2 * ranks}}
     plain = _training("data_parallel", steps, width=WIDE)
@@ -230,6 +244,7 @@ async def hosts(test: Selftest) -> Findings:
 
 
 async def in_place(test: Selftest) -> Findings:
+    """Check that an Accelerate script recovers in place with the same result."""
     pool = await test.pool(2)
     on, ranks, where = _on_two_nodes(pool)
     lacking = {device.place.name for device in test.devices if not device.probe.has_accelerate}
@@ -246,7 +261,7 @@ async def in_place(test: Selftest) -> Findings:
 
 
 def _on_two_nodes(pool: Pool) -> tuple[tuple[Place, ...], int, str]:
-    """Return the two roomiest places, the ranks for all their free GPUs or some of their slots, and words for that."""
+    """Return the two nodes with the most free slots, the number of ranks to run on them, and a description."""
     on = pool.places[:2]
     room = sum(place.room for place in on)
     ranks = room if pool.model else min(room, MAX_RANKS)
@@ -254,12 +269,13 @@ def _on_two_nodes(pool: Pool) -> tuple[tuple[Place, ...], int, str]:
 
 
 async def scripts(test: Selftest) -> Findings:
+    """Check that two concurrent scripts get different GPUs, and that an elastic script survives a kill."""
     pool = await test.pool(2)
     # Only on one node could they get the same GPU.
     on = pool.fewest_for(2)
     holding = _probe(pool.device, ORPHAN_LIMIT_S)
     pair = [await test.jobs.submit("neighbour", on, 1, holding) for _ in range(2)]
-    seen = [await test.jobs.outcome(one, lambda now: bool(now.all(Probe))) for one in pair]
+    seen = [await test.jobs.outcome(job_id, lambda now: bool(now.all(Probe))) for job_id in pair]
     yield verdicts.side_by_side(seen)
     for job_id in pair:
         await test.jobs.end(job_id)
@@ -270,10 +286,11 @@ async def scripts(test: Selftest) -> Findings:
 
 
 async def speed(test: Selftest) -> Findings:
+    """Compare step time and peak memory with those of PyTorch's DDP."""
     pool = await test.pool(2)
     # Adapters and scripts are spread differently, so both get one node, or just as many as they fill.
     on = pool.fewest_for(2)
-    ranks = min(sum(one.room for one in on), 2 if test.quick else MAX_RANKS)
+    ranks = min(sum(place.room for place in on), 2 if test.quick else MAX_RANKS)
     # A GPU must be kept busy, or only Python is measured.
     is_large = bool(pool.model) and not test.quick
     steps, width, context, batch = (30, 512, 256, 8) if is_large else (20, 128, 32, 4)
@@ -326,4 +343,4 @@ CHECKS: Final[dict[str, tuple[str, Callable[[Selftest], Findings]]]] = {
     "scripts": ("Two scripts side by side, and an elastic one", scripts),
     "speed": ("Step time and memory beside DDP", speed),
 }
-"""The first probes the nodes for all others."""
+"""The title and function of each check, in run order. The first probes the nodes for all the others."""

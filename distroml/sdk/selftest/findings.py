@@ -1,4 +1,4 @@
-"""What a self-test finds."""
+"""The result types of a self-test."""
 
 from __future__ import annotations
 
@@ -9,24 +9,26 @@ from msgspec import Struct
 
 
 class Status(StrEnum):
-    """From the one that counts most."""
+    """The status of a finding, listed from the highest precedence to the lowest."""
 
     FAILED = "failed"
     WARNING = "warning"
-    """It holds, but a larger job may suffer."""
+    """The check passed, but a larger job may have problems."""
     PASSED = "passed"
     SKIPPED = "skipped"
-    """The cluster is too small or too busy for it, so nothing is known."""
+    """The cluster is too small or too busy for the check, so its result is unknown."""
 
 
 class Finding(Struct, frozen=True):
-    """One verdict. Its text is ours and names nodes by their aliases; its error is anybody's."""
+    """One result of a check. ``text`` names nodes only by alias; ``error`` is external text that may contain private
+    names.
+    """
 
     status: Status
     text: str
     error: str = ""
     jobs: tuple[str, ...] = ()
-    """The jobs that are kept to look into."""
+    """The jobs that are retained for investigation."""
 
 
 class Check(Struct, frozen=True):
@@ -38,5 +40,5 @@ class Check(Struct, frozen=True):
 
 
 def worst(statuses: Iterable[Status]) -> Status:
-    """Skipped only if there is nothing else."""
+    """Return the most severe status, which is SKIPPED only if there is no other."""
     return min(statuses, key=list(Status).index, default=Status.SKIPPED)

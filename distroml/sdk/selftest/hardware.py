@@ -1,4 +1,4 @@
-"""Which nodes and GPUs a self-test can use, and where its jobs go. Pure."""
+"""Selection of the nodes and GPUs on which a self-test runs its jobs."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 MAX_POOL_NODES: Final = 32
-"""Their names must fit into a selector."""
+"""The maximum number of nodes in a pool, so that their names fit into a node selector."""
 
 
 class Place(Struct, frozen=True, kw_only=True):
-    """A node that takes workers."""
+    """The free capacity of one node for one GPU model, or for CPU workers."""
 
     name: str
     alias: str
     room: int
     """How many workers can start now; with a GPU each, if it has GPUs."""
     model: str = ""
-    """Of these GPUs; empty for a node without any. A node with several models is several places."""
+    """The GPU model, or empty for a node without GPUs. A node with several models has one record per model."""
     is_mig: bool = False
-    """NCCL cannot connect these, so a job gets only one."""
+    """Whether the GPUs are MIG instances. NCCL cannot connect them, so a job gets only one."""
 
     @property
     def device(self) -> str:
@@ -36,17 +36,17 @@ class Place(Struct, frozen=True, kw_only=True):
 
 
 class Pool(Struct, frozen=True):
-    """Places that compute alike, so that a job's bits do not depend on where it runs. The roomiest comes first."""
+    """A set of nodes that compute bitwise identical results, sorted by descending free capacity."""
 
     places: tuple[Place, ...] = ()
 
     @property
     def room(self) -> int:
-        return sum(one.room for one in self.places)
+        return sum(place.room for place in self.places)
 
     def fewest_for(self, ranks: int) -> tuple[Place, ...]:
-        """Places of which a job with so many ranks needs every one."""
-        rooms = itertools.accumulate(one.room for one in self.places)
+        """Return the fewest nodes that can hold ``ranks`` ranks, so that a job needs every one of them."""
+        rooms = itertools.accumulate(place.room for place in self.places)
         return self.places[: 1 + sum(room < ranks for room in rooms)]
 
     @property
@@ -59,26 +59,28 @@ class Pool(Struct, frozen=True):
 
 
 def aliases(nodes: Sequence[types.NodeView]) -> dict[str, str]:
-    """What the report calls each node."""
-    names = sorted(one["name"] for one in nodes)
+    """Return the anonymous alias of each node for the report, by node name."""
+    names = sorted(node["name"] for node in nodes)
     return {name: f"node-{number}" for number, name in enumerate(names, 1)}
 
 
 def places(nodes: Sequence[types.NodeView], gpus: Sequence[types.GpuView]) -> list[Place]:
-    """With or without room."""
-    found, alias = [], aliases(nodes)
-    for node in sorted(nodes, key=lambda one: one["name"]):
+    """Return the free capacity of each live node with slots, per GPU model. Full nodes are included."""
+    capacities, alias = [], aliases(nodes)
+    for node in sorted(nodes, key=lambda node: node["name"]):
         name = node["name"]
         if not node["slots"] or node["status"] != "ALIVE":
             continue
         free = max(0, node["slots"] - node["slots_used"])
-        own = [one for one in gpus if one["node"] == name]
-        for model in sorted({one["model"] for one in own}) or [""]:
-            idle = sum(one["model"] == model and is_free(one) for one in own)
-            is_mig = any(one["model"] == model and one["mig"] for one in own)
+        own = [gpu for gpu in gpus if gpu["node"] == name]
+        for model in sorted({gpu["model"] for gpu in own}) or [""]:
+            idle = sum(gpu["model"] == model and is_free(gpu) for gpu in own)
+            is_mig = any(gpu["model"] == model and gpu["mig"] for gpu in own)
             room = min(free, idle if model else free, 1 if is_mig else free)
-            found.append(Place(name=name, alias=alias[name], room=room, model=model, is_mig=is_mig))
-    return found
+            capacities.append(
+                Place(name=name, alias=alias[name], room=room, model=model, is_mig=is_mig)
+            )
+    return capacities
 
 
 def is_free(gpu: types.GpuView) -> bool:
@@ -86,18 +88,20 @@ def is_free(gpu: types.GpuView) -> bool:
 
 
 def likeness(place: Place, probe: Probe) -> str:
-    """Devices for which this is equal must compute the same bits."""
+    """Return a device's model and torch version as a string. Devices with equal strings must compute identical results."""
     return f"{place.model or probe.processor} with torch {probe.torch}"
 
 
 def largest_pool(now: Sequence[Place], probes: Mapping[Place, Probe]) -> Pool:
-    """Of the probed places as they are ``now``: GPUs if the cluster has any, since CPUs would say nothing about those."""
-    kinds = {(place.name, place.model): likeness(place, one) for place, one in probes.items()}
-    has_gpus = any(one.model for one in now)
-    alike = defaultdict(list)
-    for place in sorted(now, key=lambda one: -one.room):
+    """Return the pool of probed nodes with the most free capacity in ``now``. If the cluster has GPUs, only GPU nodes
+    count.
+    """
+    kinds = {(place.name, place.model): likeness(place, probe) for place, probe in probes.items()}
+    has_gpus = any(place.model for place in now)
+    by_kind = defaultdict(list)
+    for place in sorted(now, key=lambda place: -place.room):
         kind = kinds.get((place.name, place.model))
         if kind and place.room and not place.is_mig and bool(place.model) == has_gpus:
-            alike[kind].append(place)
-    pools = (Pool(tuple(one[:MAX_POOL_NODES])) for one in alike.values())
-    return max(pools, key=lambda one: one.room, default=Pool())
+            by_kind[kind].append(place)
+    pools = (Pool(tuple(members[:MAX_POOL_NODES])) for members in by_kind.values())
+    return max(pools, key=lambda pool: pool.room, default=Pool())

@@ -1,4 +1,4 @@
-"""The jobs of one self-test: submitted, awaited within limits, and removed."""
+"""Submitting, awaiting and removing the jobs of a self-test."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.2
 QUEUE_TIMEOUT_S: Final = 60.0
 RUN_TIMEOUT_S: Final = 420.0
-"""Longer than a generation may take to start, so that the cluster's own reason comes first."""
+"""The timeout of one job. It exceeds a generation's start timeout, so that the cluster reports its own reason first."""
 END_TIMEOUT_S: Final = 30.0
 ORPHAN_LIMIT_S: Final = 1800
-"""After this the cluster ends a job whose client was killed."""
+"""The jobs' time limit, after which the cluster stops them even if the client was killed."""
 LOWEST_PRIORITY: Final = -1000
 MAX_LINES: Final = 10_000
 
@@ -38,7 +38,7 @@ class NoRoom(Exception):
 
 
 class Jobs:
-    """All of them are in one group, by which even one is found whose submission got no response."""
+    """The jobs of one self-test. They share a group, so cleanup finds even a job whose submission got no response."""
 
     def __init__(self, client: AsyncClient, project: str | None) -> None:
         self._client, self._project = client, project
@@ -46,24 +46,27 @@ class Jobs:
         self.group = f"selftest-{secrets.token_hex(4)}"
         self._sending: asyncio.Task[types.JobView] | None = None
         self.names: set[str] = set()
-        """Of the user and the project, once a job was accepted."""
+        """The user and project names, known once a job has been accepted."""
 
     async def submit(self, name: str, on: Sequence[Place], workers: int, fields: Json) -> str:
-        """``fields`` are those of a specification; ``on`` are places of one model."""
+        """Submit a job with the specification ``fields`` to the nodes ``on``, which share a GPU model, and return its
+        id.
+        """
         gpus = {"gpus_per_worker": 1, "gpu_model": on[0].model[:63]} if on[0].model else {}
         document = {
             "name": f"selftest-{name}",
             "group": self.group,
             "priority": LOWEST_PRIORITY,
             "time_limit_s": ORPHAN_LIMIT_S,
-            "node_selector": f"{NAME_LABEL} in ({','.join(one.name for one in on)})",
+            "node_selector": f"{NAME_LABEL} in ({','.join(place.name for place in on)})",
             "max_restarts": 0,
             **({"project": self._project} if self._project else {}),
             **({"standby": False} if "script" in fields else {}),
             **fields,
             "resources": {"workers": workers, **gpus, **fields.get("resources", {})},
         }
-        # If it were interrupted, the cluster could still commit it after ``clear`` has looked.
+        # Shield the request: if it were interrupted, the cluster could still commit it after ``clear`` has listed the
+        # jobs.
         self._sending = asyncio.create_task(Submission(document, self._package).send(self._client))
         job = await asyncio.shield(self._sending)
         self.names |= {job["project"], job["submitted_by"]}
@@ -75,7 +78,8 @@ class Jobs:
     async def outcome(
         self, job_id: str, enough: Callable[[Outcome], bool] | None = None
     ) -> Outcome:
-        """Wait for its end, or until it runs and has recorded ``enough``. One that takes too long is cancelled.
+        """Wait until a job finishes, or is running and satisfies ``enough``, and return its outcome. Cancel it on
+        timeout.
 
         Raises:
             NoRoom: it was queued for too long.
@@ -104,7 +108,7 @@ class Jobs:
 
     async def _read(self, job: types.JobView, problem: str) -> Outcome:
         lines = (await self._client.logs(job["job_id"], tail=MAX_LINES))["lines"]
-        records: list[Record | None] = [record_in(one["line"], one["rank"]) for one in lines]
+        records: list[Record | None] = [record_in(entry["line"], entry["rank"]) for entry in lines]
         return Outcome(
             job_id=job["job_id"],
             problem=problem,
@@ -118,7 +122,7 @@ class Jobs:
             await self._client.cancel(job_id)
 
     async def clear(self, keep: Collection[str]) -> None:
-        """End all of them, and remove those that are not to be kept."""
+        """Cancel all active jobs of the self-test, and remove all except the failed ones and those in ``keep``."""
         if self._sending:
             await asyncio.gather(self._sending, return_exceptions=True)
         jobs, cursor = [], None
@@ -138,5 +142,5 @@ class Jobs:
 
 def _programs() -> Package:
     folder = resources.files(__package__) / "programs"
-    sources = (one for one in folder.iterdir() if one.name.endswith(".py"))
-    return Package().adding({f"selftest/{one.name}": one.read_bytes() for one in sources})
+    sources = (file for file in folder.iterdir() if file.name.endswith(".py"))
+    return Package().adding({f"selftest/{file.name}": file.read_bytes() for file in sources})

@@ -1,4 +1,4 @@
-"""Takes out of an error's text whatever would identify a site. Pure."""
+"""Redaction of site-identifying information from error messages."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ _PATTERNS: Final = {
     "uuid": r"(?i:\b(?:GPU-|MIG-)[0-9a-f]{4,}[0-9a-f-]*|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
     "ip": r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?::\d+)?"
     r"|(?i:(?<![\w:])(?:[0-9a-f]{0,4}:){2,7}[0-9a-f.]{0,15}(?:%\w+)?(?![\w:]))",
-    # As NCCL begins its lines; with a port; with a domain.
+    # Host names as in NCCL's line prefix, with a port, or with a domain.
     "host": r"\b[A-Za-z][\w.-]*(?::\d+){1,2}\b|\b[A-Za-z][\w-]*(?:\.[\w-]+)*\.[a-z]{2,}\b",
     "token": r"(?=[\w-]*\d)[\w-]{24,}",
 }
-_ANY: Final = re.compile("|".join(f"(?P<{name}>{one})" for name, one in _PATTERNS.items()))
+_ANY: Final = re.compile("|".join(f"(?P<{name}>{pattern})" for name, pattern in _PATTERNS.items()))
 
 
 def scrubbed(text: str, aliases: Mapping[str, str], private: Iterable[str]) -> str:
-    """One short line, with ``aliases`` for the names of nodes, and without ``private`` words. In doubt it takes out too much."""
+    """Return ``text`` as one short line, with node names replaced by ``aliases`` and private data redacted.
+
+    It removes the ``private`` words and anything that resembles an address, path or secret, and errs on the side of
+    removing too much.
+    """
     known = {word.lower(): "<name>" for word in private if word}
     known |= {name.lower(): alias for name, alias in aliases.items()}
 
@@ -41,6 +45,8 @@ def scrubbed(text: str, aliases: Mapping[str, str], private: Iterable[str]) -> s
 
 
 def _name_pattern(name: str) -> str:
-    """The ``a`` of local clusters is a word of English too."""
+    """Return a regex for ``name`` as a whole word. A one-letter name such as ``a`` matches only after "node", "on" or
+    "of".
+    """
     before = r"(?:(?<=node )|(?<=on )|(?<=of ))" if len(name) == 1 else r"(?<![^\W_])"
     return rf"{before}{re.escape(name)}(?![^\W_])"

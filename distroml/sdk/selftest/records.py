@@ -1,4 +1,4 @@
-"""What the programs print for the client, one line each, and how a job ended."""
+"""The one-line records that the self-test's programs print for the client, and the outcome of a job."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import msgspec
 from msgspec import Struct
 
 MARK: Final = "selftest-record "
-"""As in ``programs.process``, which needs torch."""
+"""The prefix of a record's line. It duplicates the one in ``programs.process``, which imports torch."""
 SUM_CHOICE: Final = "Sums between hosts are "
-"""Begins a line that the runtime logs."""
+"""The prefix of the runtime's log line that states how gradients are summed between hosts."""
 
 
 class Record(Struct, frozen=True, kw_only=True, tag_field="kind", tag=str.lower):
@@ -18,23 +18,25 @@ class Record(Struct, frozen=True, kw_only=True, tag_field="kind", tag=str.lower)
 
 
 class Probe(Record, frozen=True, kw_only=True):
+    """One rank's description of its host, and the results of the test kernels on its device."""
+
     private: tuple[str, ...] = ()
-    """Names of its host and user, which error texts may have."""
+    """The host and user names, to be redacted from error messages."""
     processor: str = ""
     python: str = ""
     torch: str = ""
     nccl: str = ""
     shared_bytes: int = 0
     locked_bytes: int | None = None
-    """None: no limit."""
+    """The limit on locked memory, or None if it is unlimited."""
     has_rdma: bool = False
     has_accelerate: bool = False
     gpu: str = ""
     digests: dict[str, str] = {}
     unstable: tuple[str, ...] = ()
-    """Kernels that gave other bits the second time."""
+    """The kernels whose result differed between two runs."""
     errors: dict[str, float] = {}
-    """Of each kernel, relative to the host's result in float64."""
+    """The error of each kernel, relative to the CPU's result in float64."""
     error: str = ""
 
 
@@ -50,7 +52,7 @@ class Generation(Record, frozen=True, kw_only=True):
 
 
 class Start(Record, frozen=True, kw_only=True):
-    """A script runs from its top."""
+    """A record that a script's process has started."""
 
 
 class SumChoice(Record, frozen=True, kw_only=True):
@@ -85,27 +87,27 @@ _DECODER: Final = msgspec.json.Decoder(
 
 
 def record_in(line: str, rank: int) -> Record | None:
-    """None for any other line, and for one that was cut off."""
+    """Parse a log line into a record. Return None if the line is not a record or is truncated."""
     if line.startswith(SUM_CHOICE):
         return SumChoice(rank=rank, is_hierarchical=line.startswith(f"{SUM_CHOICE}hierarchical"))
     if not line.startswith(MARK):
         return None
     try:
-        found: Record = _DECODER.decode(line.removeprefix(MARK))
+        record: Record = _DECODER.decode(line.removeprefix(MARK))
     except msgspec.DecodeError:
         return None
-    return msgspec.structs.replace(found, rank=rank)
+    return msgspec.structs.replace(record, rank=rank)
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
-    """A job that has ended, or that was given up."""
+    """The result and records of a self-test job."""
 
     job_id: str
     problem: str = ""
-    """Empty if it completed."""
+    """Why the job did not complete, or empty if nothing went wrong."""
     digest: str = ""
     failures: int = 0
     records: tuple[Record, ...] = ()
 
     def all(self, kind: type[_Kind]) -> list[_Kind]:
-        return [one for one in self.records if isinstance(one, kind)]
+        return [record for record in self.records if isinstance(record, kind)]

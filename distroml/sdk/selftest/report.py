@@ -1,4 +1,4 @@
-"""The result of a self-test, fit to be shared. Pure."""
+"""The shareable report of a self-test."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.sdk.selftest.findings import Check, Status
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """The document of ``--json``."""
+    """The results of a self-test, as ``--json`` prints them."""
 
     held: bool
     summary: str
@@ -21,9 +21,9 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def report_of(checks: list[Check], *, version: str, quick: bool) -> Report:
-    """It held if nothing failed and some job could be judged."""
-    wrong = [one.name for one in checks if one.status is Status.FAILED]
-    counts = Counter(finding.status for one in checks for finding in one.findings)
+    """Summarize the checks in a report, which passes (``held``) if no check failed and at least one finding passed."""
+    wrong = [check.name for check in checks if check.status is Status.FAILED]
+    counts = Counter(finding.status for check in checks for finding in check.findings)
     tally = ", ".join(f"{status}: {counts[status]}" for status in Status)
     held = not wrong and counts[Status.PASSED] > 0
     verdict = f"Failed: {', '.join(wrong)}" if wrong else "Nothing could be tested"
@@ -45,6 +45,6 @@ def _lines(report: Report) -> Iterator[str]:
         yield f"| {check.name} | {check.status} | {check.seconds:.0f} |"
     for check in report.checks:
         yield f"\n## {check.title}\n"
-        for one in check.findings:
-            error = one.error.replace("`", "'")
-            yield f"- **{one.status}** {one.text}" + (f": `{error}`" if error else "")
+        for finding in check.findings:
+            error = finding.error.replace("`", "'")
+            yield f"- **{finding.status}** {finding.text}" + (f": `{error}`" if error else "")

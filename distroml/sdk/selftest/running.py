@@ -1,4 +1,4 @@
-"""Runs the checks in order, and leaves the cluster as it was."""
+"""Running the self-test's checks in order, and cleaning up afterwards."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ async def run(
     only: Collection[str] = (),
     project: str | None = None,
 ) -> Report:
-    """Qualify the cluster. Only what goes to ``tell`` has real names.
+    """Run the self-test and return an anonymized report. Only the progress messages passed to ``tell`` contain real
+    names.
 
     Args:
         only: the checks to run after the first; all by default.
@@ -57,28 +58,31 @@ async def run(
         for number, name in enumerate(names, 1):
             tell(f"[{number}/{len(names)}] {name}: {CHECKS[name][0]}")
             began, findings = time.monotonic(), []
-            async for one in _findings(test, name):
-                kept.update(one.jobs)
-                findings.append(one)
-                tell(f"  {one.status:8}{one.text}" + (f": {one.error}" if one.error else ""))
-            kept.update(job for one in faults(test.devices).values() for job in one.jobs)
+            async for finding in _findings(test, name):
+                kept.update(finding.jobs)
+                findings.append(finding)
+                tell(
+                    f"  {finding.status:8}{finding.text}"
+                    + (f": {finding.error}" if finding.error else "")
+                )
+            kept.update(job for finding in faults(test.devices).values() for job in finding.jobs)
             with contextlib.suppress(DistroMLError):  # tried again at the end
                 await test.jobs.clear(kept)
-            status = worst(one.status for one in findings)
+            status = worst(finding.status for finding in findings)
             seconds = round(time.monotonic() - began, 1)
             checks.append(Check(name, CHECKS[name][0], status, seconds, findings))
     finally:
         await _leave(test.jobs, kept, tell)
     private = _private_words(test)
     shareable = [
-        replace(check, findings=[_shareable(one, test, private) for one in check.findings])
+        replace(check, findings=[_shareable(finding, test, private) for finding in check.findings])
         for check in checks
     ]
     return report_of(shareable, version=__version__, quick=quick)
 
 
 async def _findings(test: Selftest, name: str) -> AsyncIterator[Finding]:
-    """Those of one check, and why it ended early."""
+    """Yield the findings of one check, followed by the reason if it stopped early."""
     try:
         async for finding in CHECKS[name][1](test):
             yield finding
@@ -104,11 +108,14 @@ async def _leave(jobs: Jobs, kept: set[str], tell: Callable[[str], None]) -> Non
 
 
 def _private_words(test: Selftest) -> set[str]:
-    addresses = [*test.client.urls, *(one["http"] for one in test.nodes)]
-    hosts = {urlsplit(one if "//" in one else f"//{one}").hostname or "" for one in addresses}
-    hosts |= {platform.node(), *(word for one in test.devices for word in one.probe.private)}
+    addresses = [*test.client.urls, *(node["http"] for node in test.nodes)]
+    hosts = {
+        urlsplit(address if "//" in address else f"//{address}").hostname or ""
+        for address in addresses
+    }
+    hosts |= {platform.node(), *(word for device in test.devices for word in device.probe.private)}
     words = hosts | test.jobs.names
-    words |= {one.partition(".")[0] for one in hosts if one[:1].isalpha()}
+    words |= {host.partition(".")[0] for host in hosts if host[:1].isalpha()}
     with contextlib.suppress(KeyError, OSError, ImportError):  # this user has no name
         words.add(getpass.getuser())
     return words

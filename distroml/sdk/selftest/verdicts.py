@@ -1,4 +1,4 @@
-"""From what was seen to what it means. Pure."""
+"""Evaluation of the self-test's job outcomes into findings."""
 
 from __future__ import annotations
 
@@ -30,9 +30,13 @@ if TYPE_CHECKING:
 
 MIB: Final = 1024**2
 LEAST_SHARED_BYTES: Final = 512 * MIB
-"""Free in /dev/shm. Docker gives 64 MiB; NCCL's guide suggests 1 GiB."""
+"""The free space in /dev/shm below which a warning is reported. Docker's default is 64 MiB; NCCL's guide suggests 1
+GiB.
+"""
 MAX_RELATIVE_ERROR: Final = 1e-2
-"""Far above rounding, also that of TF32, in which cuDNN convolves."""
+"""The tolerance for kernel results. It is far above rounding error, even that of TF32, which cuDNN uses for
+convolutions.
+"""
 GROWTH_PER_KILL: Final = {
     "host_bytes": ("host memory", 4 * MIB),
     "tensor_bytes": ("tensors on the GPU", MIB // 16),
@@ -40,7 +44,7 @@ GROWTH_PER_KILL: Final = {
     "files": ("open files", 0.9),
     "threads": ("threads", 0.9),
 }
-"""What a survivor may gain on average. A leaked communicator costs more than each of these."""
+"""The allowed average growth of each resource in a survivor per recovery. A leaked communicator exceeds each limit."""
 LEAST_SAMPLES: Final = 4
 
 
@@ -66,15 +70,15 @@ def failed(text: str, error: str = "", *jobs: str) -> Finding:
 
 
 def unfinished(what: str, *outcomes: Outcome) -> Finding | None:
-    """For the first job that did not complete."""
-    for one in outcomes:
-        if one.problem:
-            return failed(f"{what}: the job did not complete", one.problem, one.job_id)
+    """Return a failure for the first job that did not complete, or None if all did."""
+    for outcome in outcomes:
+        if outcome.problem:
+            return failed(f"{what}: the job did not complete", outcome.problem, outcome.job_id)
     return None
 
 
 def inventory(nodes: Sequence[types.NodeView], gpus: types.GpuList) -> Iterator[Finding]:
-    """What the cluster itself knows to be wrong."""
+    """Yield findings for the nodes and GPUs that the cluster already reports as unhealthy or drained."""
     alias = aliases(nodes)
     for node in nodes:
         name = alias[node["name"]]
@@ -97,9 +101,9 @@ def inventory(nodes: Sequence[types.NodeView], gpus: types.GpuList) -> Iterator[
 
 
 def host(place: Place, probe: Probe, gpus: types.GpuList) -> Iterator[Finding]:
-    """Versions, and shared and locked memory."""
-    count = sum((one["node"], one["model"]) == (place.name, place.model) for one in gpus["gpus"])
-    driver = next((one for one in gpus["nodes"] if one["name"] == place.name), None)
+    """Yield a summary of a node's hardware and versions, and warnings about its shared and locked memory."""
+    count = sum((gpu["node"], gpu["model"]) == (place.name, place.model) for gpu in gpus["gpus"])
+    driver = next((node for node in gpus["nodes"] if node["name"] == place.name), None)
     locked = "unlimited" if probe.locked_bytes is None else size(probe.locked_bytes)
     facts = [
         f"{count} x {place.model}" if place.model else "no GPU",
@@ -125,39 +129,41 @@ def host(place: Place, probe: Probe, gpus: types.GpuList) -> Iterator[Finding]:
 
 
 def versions(probes: Iterable[Probe]) -> Iterator[Finding]:
-    if len(found := sorted({one.torch for one in probes})) > 1:
+    if len(torch_versions := sorted({probe.torch for probe in probes})) > 1:
         yield Finding(
             Status.WARNING,
-            f"nodes differ in torch ({', '.join(found)}), so a job's bits can change when it moves",
+            f"nodes differ in torch ({', '.join(torch_versions)}), so a job's bits can change when it moves",
         )
 
 
 def faults(devices: Sequence[Device]) -> dict[str, Finding]:
-    """The devices that are wrong, by label: by themselves, or beside the others of their kind."""
-    found = {one.label: fault for one in devices if (fault := _fault(one))}
-    for kind, alike in _by_kind(one for one in devices if one.label not in found).items():
-        votes = Counter(tuple(one.probe.digests.items()) for one in alike).most_common(2)
+    """Return a failure, by label, for each device that failed its probe or disagrees with the others of its model."""
+    failures = {device.label: fault for device in devices if (fault := _fault(device))}
+    for kind, peers in _by_kind(
+        device for device in devices if device.label not in failures
+    ).items():
+        votes = Counter(tuple(device.probe.digests.items()) for device in peers).most_common(2)
         is_tie = len(votes) > 1 and votes[0][1] == votes[1][1]
-        for one in alike:
-            own = tuple(one.probe.digests.items())
+        for device in peers:
+            own = tuple(device.probe.digests.items())
             if is_tie or own != votes[0][0]:
                 other = dict(next(digests for digests, _ in votes if digests != own))
                 kernels = ", ".join(name for name, digest in own if other.get(name) != digest)
-                text = f"{one.label} computes other bits than {'another' if is_tie else 'most'} of {kind}: {kernels}"
-                found[one.label] = failed(text, "", one.job_id)
-    return found
+                text = f"{device.label} computes other bits than {'another' if is_tie else 'most'} of {kind}: {kernels}"
+                failures[device.label] = failed(text, "", device.job_id)
+    return failures
 
 
 def bits(devices: Sequence[Device]) -> Iterator[Finding]:
     wrong = faults(devices)
     yield from wrong.values()
-    for kind, alike in _by_kind(one for one in devices if one.label not in wrong).items():
-        if len(alike) == 1:
-            yield skipped(f"{alike[0].label} has no other {kind} to be compared with")
+    for kind, peers in _by_kind(device for device in devices if device.label not in wrong).items():
+        if len(peers) == 1:
+            yield skipped(f"{peers[0].label} has no other {kind} to be compared with")
         else:
-            kernels = len(alike[0].probe.digests)
+            kernels = len(peers[0].probe.digests)
             yield passed(
-                f"{len(alike)} x {kind}: the same bits from {kernels} kernels and their gradients"
+                f"{len(peers)} x {kind}: the same bits from {kernels} kernels and their gradients"
             )
 
 
@@ -175,51 +181,55 @@ def _fault(device: Device) -> Finding | None:
 
 def _by_kind(devices: Iterable[Device]) -> dict[str, list[Device]]:
     kinds = defaultdict(list)
-    for one in devices:
-        kinds[likeness(one.place, one.probe)].append(one)
+    for device in devices:
+        kinds[likeness(device.place, device.probe)].append(device)
     return kinds
 
 
 def bandwidth(where: str, outcome: Outcome, ranks: int, size_bytes: int) -> Finding:
-    """Sums must be right. Speed is only reported, as the bus bandwidth of nccl-tests."""
+    """Evaluate a bandwidth job. Only wrong or missing sums fail; speed is reported as the bus bandwidth of nccl-tests."""
     if problem := unfinished(where, outcome):
         return problem
     sums = outcome.all(Sum)
-    if wrong := sorted({one.name for one in sums if not one.is_right}):
+    if wrong := sorted({record.name for record in sums if not record.is_right}):
         return failed(f"{where}: wrong results of {' and '.join(wrong)}", "", outcome.job_id)
     if len(sums) != 2 * ranks:
         return failed(f"{where}: not all ranks have reported", "", outcome.job_id)
-    slowest = {one.name: one.seconds for one in sorted(sums, key=lambda one: one.seconds)}
+    slowest = {
+        record.name: record.seconds for record in sorted(sums, key=lambda record: record.seconds)
+    }
     bus_gb = 2 * (ranks - 1) / ranks * size_bytes / 1e9
     speeds = ", ".join(f"{name} {bus_gb / slowest[name]:.3g} GB/s" for name in sorted(slowest))
     return passed(f"{where}, {ranks} ranks, {size(size_bytes)}: {speeds}")
 
 
 def same_end(what: str, undisturbed: Outcome, others: Mapping[str, Outcome]) -> Finding:
-    """Each of ``others`` must end as the undisturbed job did, and none may have failed unless it was killed."""
-    for name, one in {"undisturbed": undisturbed, **others}.items():
-        if problem := unfinished(f"{what}, {name}", one):
+    """Check that each of ``others`` has the undisturbed job's final digest, and no more failures than planned kills."""
+    for name, outcome in {"undisturbed": undisturbed, **others}.items():
+        if problem := unfinished(f"{what}, {name}", outcome):
             return problem
-        kills = len(one.all(Kill))
+        kills = len(outcome.all(Kill))
         if name == "killed" and not kills:
-            return failed(f"{what}: no rank was killed", "", one.job_id)
-        if one.failures > kills:
-            text = f"{what}, {name}: {one.failures} failures after {kills} kills"
-            return failed(text, "", one.job_id)
-        if len(_digests(one)) != 1 or _digests(one) != _digests(undisturbed):
+            return failed(f"{what}: no rank was killed", "", outcome.job_id)
+        if outcome.failures > kills:
+            text = f"{what}, {name}: {outcome.failures} failures after {kills} kills"
+            return failed(text, "", outcome.job_id)
+        if len(_digests(outcome)) != 1 or _digests(outcome) != _digests(undisturbed):
             text = f"{what}, {name}: it ends with other bits"
-            return failed(text, "", *dict.fromkeys((undisturbed.job_id, one.job_id)))
+            return failed(text, "", *dict.fromkeys((undisturbed.job_id, outcome.job_id)))
     return passed(f"{what}: the same bits {', '.join(['undisturbed', *others])}")
 
 
 def _digests(outcome: Outcome) -> set[str]:
-    """A script's ranks print theirs."""
-    return {one.digest for one in outcome.all(Weights)} or {outcome.digest} - {""}
+    """Return a job's distinct final digests: those that a script's ranks printed, or else its state digest."""
+    return {record.digest for record in outcome.all(Weights)} or {outcome.digest} - {""}
 
 
 def has_shrunk(outcome: Outcome, workers: int) -> bool:
-    """False if other jobs have made room for all its workers."""
-    return bool(outcome.problem) or any(one.ranks < workers for one in outcome.all(Generation))
+    """Return whether a job failed or ran on fewer than ``workers`` ranks, rather than getting all its slots after all."""
+    return bool(outcome.problem) or any(
+        record.ranks < workers for record in outcome.all(Generation)
+    )
 
 
 def kills(undisturbed: Outcome, killed: Outcome, planned: int) -> Iterator[Finding]:
@@ -259,7 +269,10 @@ def _survived(
 
 
 def in_place(where: str, undisturbed: Outcome, killed: Outcome) -> Finding:
-    """The survivors must keep their processes, since a restart of all ranks would end with the same bits too."""
+    """Check that a killed job has the undisturbed result and that its survivors kept their processes.
+
+    The result alone proves nothing, because a restart of all ranks would give the same one.
+    """
     what = f"recovery in place, {where}"
     finding = same_end(what, undisturbed, {"killed": killed})
     victims = {kill.rank for kill in killed.all(Kill)}
@@ -270,10 +283,10 @@ def in_place(where: str, undisturbed: Outcome, killed: Outcome) -> Finding:
 
 
 def _growth(killed: Outcome) -> Finding:
-    """In the later half of the longest life: caches fill in the first recoveries."""
+    """Check the longest-lived process for leaks over the second half of its life, after its caches have filled."""
     lives = defaultdict(list)
-    for one in killed.all(Holdings):
-        lives[one.process].append(one)
+    for record in killed.all(Holdings):
+        lives[record.process].append(record)
     life = max(lives.values(), key=len, default=[])
     if len(life) < LEAST_SAMPLES:
         return skipped("growth: no process lived through enough recoveries")
@@ -294,13 +307,15 @@ def _growth(killed: Outcome) -> Finding:
 
 
 def side_by_side(outcomes: Sequence[Outcome]) -> Finding:
-    """Of scripts that were running at the same time."""
-    what, jobs = "two scripts side by side", [one.job_id for one in outcomes]
+    """Check that two concurrent probe scripts used different GPUs and computed identical results."""
+    what, jobs = "two scripts side by side", [outcome.job_id for outcome in outcomes]
     if problem := unfinished(what, *outcomes):
         return problem
-    probes = [probe for one in outcomes for probe in one.all(Probe)]
-    if len(probes) != len(outcomes) or any(one.error for one in probes):
-        return failed(f"{what}: one cannot compute", "".join(one.error for one in probes), *jobs)
+    probes = [probe for outcome in outcomes for probe in outcome.all(Probe)]
+    if len(probes) != len(outcomes) or any(probe.error for probe in probes):
+        return failed(
+            f"{what}: one cannot compute", "".join(probe.error for probe in probes), *jobs
+        )
     first, second = probes
     if first.gpu and first.gpu == second.gpu:
         return failed(f"{what}: both have the same GPU", "", *jobs)
@@ -310,16 +325,16 @@ def side_by_side(outcomes: Sequence[Outcome]) -> Finding:
 
 
 def speed(ours: Outcome, ddp: Outcome, ranks: int, memory: str) -> Finding:
-    """Only reported: what is fast enough depends on the model."""
+    """Report step time and peak memory next to DDP's. There is no threshold, because that would depend on the model."""
     measured = []
     for name, outcome in (("data_parallel", ours), ("DDP", ddp)):
         if problem := unfinished(name, outcome):
             return problem
-        if not (found := outcome.all(Speed)):
+        if not (records := outcome.all(Speed)):
             return failed(f"{name}: rank 0 has not reported", "", outcome.job_id)
-        measured.append(found[-1])
-    own, theirs = measured
+        measured.append(records[-1])
+    own, baseline = measured
     return passed(
-        f"{ranks} ranks: a step takes {own.step_s * 1000:.1f} ms, with DDP {theirs.step_s * 1000:.1f} ms "
-        f"({own.step_s / theirs.step_s:.2f} times); peak {memory} {size(own.peak_bytes)}, with DDP {size(theirs.peak_bytes)}"
+        f"{ranks} ranks: a step takes {own.step_s * 1000:.1f} ms, with DDP {baseline.step_s * 1000:.1f} ms "
+        f"({own.step_s / baseline.step_s:.2f} times); peak {memory} {size(own.peak_bytes)}, with DDP {size(baseline.peak_bytes)}"
     )

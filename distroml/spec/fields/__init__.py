@@ -1,6 +1,8 @@
-"""What a field of a specification declares beside its type: the level that introduced it, and the jobs that may set it.
+"""The field declarations of a job specification (``job`` and ``sections``), and the markers that they use.
 
-Both stand in the field's outermost ``Annotated``, where msgspec ignores them::
+``Since`` gives the level that introduced a field, and ``Scope`` the jobs that may set it.
+
+Both go in the field's outermost ``Annotated``, where msgspec ignores them::
 
     standby: Annotated[bool, Meta(description="..."), Since(4), Scope.SCRIPTS] = True
 """
@@ -43,12 +45,12 @@ class Declaration(NamedTuple):
 
 @functools.cache
 def declarations(kind: type[Struct]) -> tuple[Declaration, ...]:
-    """All fields of ``kind`` and of its sections, in the order of their definition."""
+    """Return all fields of ``kind`` and of its sections, in definition order."""
     return tuple(_declarations(kind, "", Scope.ADAPTERS))
 
 
 def structs_in(annotation: Any) -> Iterator[type[Struct]]:
-    """The structs that a type names, without looking into them."""
+    """Yield the Struct classes in a type annotation, without descending into their fields."""
     if isinstance(annotation, type) and issubclass(annotation, Struct):
         yield annotation
     for part in get_args(annotation):
@@ -63,8 +65,8 @@ def _declarations(kind: type[Struct], parent: str, inherited: Scope) -> Iterator
             raise TypeError(
                 f"{path}: Since and Scope belong in the outermost Annotated, as in Annotated[int | None, Since(2)]."
             )
-        level = next((one.level for one in marks if isinstance(one, Since)), None)
-        scope = next((one for one in marks if isinstance(one, Scope)), inherited)
+        level = next((mark.level for mark in marks if isinstance(mark, Since)), None)
+        scope = next((mark for mark in marks if isinstance(mark, Scope)), inherited)
         yield Declaration(path, kind, field.name, level, scope)
         for section in structs_in(inner):
             yield from _declarations(section, f"{path}.", scope)

@@ -369,12 +369,12 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
 
     @property
     def backend(self) -> str:
-        """What connects an adapter's workers. A GPU per worker and ``nccl`` are two ways to say the same."""
+        """The effective communication backend. A GPU per worker implies ``nccl``, and vice versa."""
         return "nccl" if self.resources.gpus_per_worker else self.distributed.backend
 
     @property
     def names_gpus(self) -> bool:
-        """Whether it sets the variable that chooses GPUs, so that the cluster leaves the choice to it."""
+        """Whether the job sets ``CUDA_VISIBLE_DEVICES`` itself, so that the cluster does not choose its GPUs."""
         return VISIBLE_GPUS in self.env or VISIBLE_GPUS in self.secrets
 
     @property
@@ -384,10 +384,10 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
 
     @property
     def has_own_stack(self) -> bool:
-        """Whether it brings a Python or packages, so that those of the nodes do not tell what it has."""
+        """Whether the job has its own Python, environment or image, so that the nodes' packages do not describe it."""
         return bool(self.environment or self.python or self.image)
 
     @property
     def saves(self) -> bool:
-        """Whether its workers save checkpoints; what a script saves is its own."""
+        """Whether the runtime saves checkpoints for this job. Scripts save their own."""
         return self.checkpointing.enabled and self.script is None

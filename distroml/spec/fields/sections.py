@@ -15,7 +15,9 @@ MAX_WORKERS: Final = 1024
 MAX_COPIES: Final = 4
 MAX_INTERVAL_STEPS: Final = 1_000_000
 MAX_ROUND_STEPS: Final = 2000
-"""Local steps between two meetings. Their metrics are reported at once, and must fit what a worker keeps of them."""
+"""The maximum number of local steps between synchronizations. Their metrics are reported together and must fit a
+worker's buffer.
+"""
 
 STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "data_parallel": ("reduction",),
@@ -29,7 +31,7 @@ STRATEGIES: Final[dict[str, tuple[str, ...]]] = {
     "diloco": ("copies", "sync_every_n_steps", "copy_every_n_syncs", "outer_lr", "outer_momentum"),
     "parameter_server": ("copies", "servers", "max_staleness"),
 }
-"""Each strategy, with those fields of ``distributed`` that it reads and others do not."""
+"""Map from each strategy to the strategy-specific fields of ``distributed`` that it reads."""
 ALIASES: Final = {"pipeline_parallel": "pipeline", "tensor_parallel": "tensor"}
 SCHEDULES: Final = ("1f1b", "gpipe", "interleaved", "zero_bubble")
 
@@ -40,7 +42,7 @@ METHODS: Final[dict[str, tuple[str, ...]]] = {
     "topk": ("ratio", "copy_every_n_steps"),
     "onebit": ("copy_every_n_steps",),
 }
-"""Each method of compression, with those fields of ``compression`` that it reads and others do not."""
+"""Map from each compression method to the method-specific fields of ``compression`` that it reads."""
 DEFAULT_METHOD: Final = "bf16"
 
 MAX_MIXED: Final = 32
@@ -52,11 +54,13 @@ _Count = Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
 _Steps = Annotated[int, Meta(ge=1, le=MAX_INTERVAL_STEPS)]
 _Step = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 _Range = Annotated[tuple[_Step, ...], Meta(min_length=2, max_length=2)]
-"""No tuple of fixed length: in a union with a number that has limits, msgspec crashes the garbage collector."""
+"""An inclusive step range. A fixed-length tuple in a union with a bounded number would make msgspec crash the garbage
+collector.
+"""
 
 
 class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """What one run occupies."""
+    """The workers, GPUs, memory and CPUs of a job."""
 
     __module__ = "distroml.spec"
 
@@ -160,12 +164,12 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
     @property
     def fewest(self) -> int:
-        """Ranks that the run must have at least."""
+        """The minimum number of ranks with which the job can run."""
         return self.workers if self.min_workers is None else self.min_workers
 
 
 class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The knobs of the optimisation itself."""
+    """Batch size, epochs and optimizer settings."""
 
     __module__ = "distroml.spec"
 
@@ -207,7 +211,7 @@ class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True)
 
 
 class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """When the state is saved and where."""
+    """When and where checkpoints are saved, and which are retained."""
 
     __module__ = "distroml.spec"
 
@@ -294,7 +298,7 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """When a run has learnt what it can: it then ends COMPLETED."""
+    """A rule that completes the job when an evaluation metric stops improving."""
 
     __module__ = "distroml.spec"
 
@@ -311,7 +315,7 @@ class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """What a new job begins with: another job's committed checkpoint, or a file of weights."""
+    """The initial state of a new job: another job's checkpoint, or a file of weights."""
 
     __module__ = "distroml.spec"
 
@@ -349,7 +353,7 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class Mix(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Several registered datasets as one."""
+    """A weighted mix of registered datasets."""
 
     __module__ = "distroml.spec.datasets"
 
@@ -375,7 +379,7 @@ DatasetChoice = (
 
 
 class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How the workers are arranged; the product of the four sizes is resources.workers."""
+    """The sizes of the four parallelism axes, whose product must equal resources.workers."""
 
     __module__ = "distroml.spec.strategies"
 
@@ -386,7 +390,7 @@ class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How the ranks work together."""
+    """The parallelism strategy and its settings."""
 
     __module__ = "distroml.spec.strategies"
 
@@ -486,12 +490,12 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
     @property
     def kind(self) -> str:
-        """The strategy under its usual name."""
+        """The strategy's canonical name, with aliases resolved."""
         return ALIASES.get(self.strategy, self.strategy)
 
 
 class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """How gradients are made smaller before they are sent."""
+    """Compression of the gradients that workers exchange."""
 
     __module__ = "distroml.spec.strategies"
 
@@ -524,12 +528,12 @@ class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
     @property
     def codec(self) -> str | None:
-        """The method in use; None: gradients are sent as they are."""
+        """The compression method in effect, or None if gradients are sent uncompressed."""
         return (self.method or DEFAULT_METHOD) if self.enabled else None
 
     @property
     def has_error_feedback(self) -> bool:
-        """Whether each logical shard keeps what compression has left out of its gradients."""
+        """Whether the method uses error feedback, so that each logical shard stores its compression residual."""
         return self.codec in ("powersgd", "topk", "onebit")
 
 

@@ -1,1 +1,1 @@
-"""What a job may ask for that comes from other frameworks and tools: their options, exports, launchers and containers."""
+"""Specification support for other frameworks and tools: their options, exports, launchers and containers."""

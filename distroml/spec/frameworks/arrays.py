@@ -1,4 +1,4 @@
-"""What a job of JAX or TensorFlow may ask for."""
+"""Validation of the specifications of JAX and TensorFlow jobs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _LOWER_PRECISION: Final = {
 
 
 def check_array_framework(spec: JobSpec) -> None:
-    """Refuse what these frameworks cannot do, or would ignore.
+    """Reject settings that a JAX or TensorFlow job does not support or would ignore.
 
     Raises:
         InvalidSpec: names the first field that is wrong.

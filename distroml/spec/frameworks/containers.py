@@ -35,32 +35,32 @@ class Mount(NamedTuple):
 
 
 def parse_reference(text: str) -> Reference:
-    """Split an image's name, or raise ``InvalidSpec`` if it is none."""
-    if not (found := re.fullmatch(_REFERENCE, text, re.ASCII)):
+    """Split an image name into its parts, or raise ``InvalidSpec`` if it is malformed."""
+    if not (match := re.fullmatch(_REFERENCE, text, re.ASCII)):
         # The text is not repeated, since people try to put a registry's password into it.
         raise InvalidSpec(
             "image is not the name of an image. Write REGISTRY/REPOSITORY:TAG or REGISTRY/REPOSITORY@sha256:DIGEST, "
             "with the repository in lower case, and without credentials or a prefix such as docker://.",
             field="image",
         )
-    return Reference(*found.groups(""))
+    return Reference(*match.groups(""))
 
 
 def parse_mount(text: str) -> Mount:
     """Read ``SOURCE[:TARGET][:ro]``, or raise ``InvalidSpec``."""
-    if not (found := re.fullmatch(r"/+([^:\0]*)(?::/+([^:\0]*))?(?::(ro|rw))?", text)):
+    if not (match := re.fullmatch(r"/+([^:\0]*)(?::/+([^:\0]*))?(?::(ro|rw))?", text)):
         raise InvalidSpec(
             f"mounts: {text!r} is not SOURCE[:TARGET][:ro] with absolute paths, such as /data or /nfs/corpus:/data:ro.",
             field="mounts",
         )
-    source = posixpath.normpath(f"/{found[1]}")
-    target = source if found[2] is None else posixpath.normpath(f"/{found[2]}")
+    source = posixpath.normpath(f"/{match[1]}")
+    target = source if match[2] is None else posixpath.normpath(f"/{match[2]}")
     if target == "/":
         raise InvalidSpec(
             f"mounts: {text!r} would hide the whole image; give another target, as in {source}:/host.",
             field="mounts",
         )
-    return Mount(source, target, found[3] == "ro")
+    return Mount(source, target, match[3] == "ro")
 
 
 def check_container(spec: JobSpec) -> None:
@@ -74,7 +74,7 @@ def check_container(spec: JobSpec) -> None:
         return
     parse_reference(spec.image)
     targets = [parse_mount(text).target for text in spec.mounts]
-    if repeated := next((one for one in targets if targets.count(one) > 1), None):
+    if repeated := next((target for target in targets if targets.count(target) > 1), None):
         raise InvalidSpec(f"mounts: two have the target {repeated}; keep one.", field="mounts")
     if spec.environment is not None:
         raise InvalidSpec(

@@ -1,4 +1,4 @@
-"""What ``distroml checkpoint export`` can write besides plain weights: a model in its framework's own form."""
+"""The framework-native model formats that ``distroml checkpoint export`` can write besides plain weights."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ if TYPE_CHECKING:
     from distroml.spec.fields.job import JobSpec
 
 FOLDER: Final = ""
-"""Among suffixes: the output is a folder, of any name."""
+"""The entry of ``Exporter.suffixes`` that means the output is a folder with any name."""
 
 
 class Exporter(NamedTuple):
-    """How one framework's models are written."""
+    """A description of the exporter for one framework's models."""
 
     module: str
-    """Has ``export(request: Export) -> None``. It is imported on the user's machine, and only when it is needed."""
+    """The module that defines ``export(request: Export) -> None``. It is imported on demand, on the user's machine."""
     suffixes: tuple[str, ...]
-    """Of the outputs that it writes."""
+    """The file suffixes of the supported outputs."""
     options: tuple[str, ...] = ()
     """The optional fields of ``Export`` that it reads; the others are refused."""
     needs_optimizer: bool = False
@@ -33,14 +33,14 @@ class Exporter(NamedTuple):
 
 
 class Export(NamedTuple):
-    """One call of an exporter."""
+    """The arguments of one call to an exporter."""
 
     spec: JobSpec
     weights: Path
     """A safetensors file: the model's tensors under their own names, and under ``values/`` those of the adapter's attributes.
     Its metadata ``values`` has the checkpoint's plain values, as JSON."""
     output: Path
-    """Does not exist yet. It is a draft, which gets the user's path once the exporter has returned."""
+    """A temporary path that does not exist yet. It is renamed to the user's path after the exporter returns."""
     dtype: str | None = None
     merge: bool = False
 

@@ -1,6 +1,7 @@
-"""The section ``huggingface`` of a specification. Arguments have the names and defaults that Transformers, TRL and PEFT give them.
+"""The ``huggingface`` section of a specification, with the argument names and defaults of Transformers, TRL and PEFT.
 
-One that has a field of the job as its counterpart is None unless it is written; ``trainer_arguments`` sets that field from it.
+An argument that corresponds to another field of the job defaults to None. The module ``trainer_arguments`` sets that
+field from it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def _about(text: str) -> Meta:
 
 
 class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """As in TrainingArguments and SFTConfig."""
+    """Training arguments, named as in TrainingArguments and SFTConfig."""
 
     per_device_train_batch_size: Annotated[
         _Count | None, _about("samples that a worker computes at a time; null: 8")
@@ -165,7 +166,7 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
 
     @property
     def keeps_best(self) -> bool:
-        """Whether they ask to keep the checkpoint that evaluates best."""
+        """Whether these arguments request retaining the checkpoint with the best evaluation."""
         return bool(
             self.load_best_model_at_end
             or self.metric_for_best_model
@@ -174,7 +175,7 @@ class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_on
 
 
 class Lora(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """As in LoraConfig."""
+    """Settings of a LoRA adapter, named as in LoraConfig."""
 
     r: Annotated[_Count, _about("rank")] = 8
     lora_alpha: Annotated[
@@ -215,7 +216,7 @@ class Lora(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=Tr
 
 
 class Quantization(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """As in BitsAndBytesConfig."""
+    """Quantization of the base model, named as in BitsAndBytesConfig."""
 
     load_in_4bit: Annotated[bool, _about("keep the frozen linear layers in 4 bits")] = False
     load_in_8bit: Annotated[bool, _about("keep them in 8 bits")] = False
@@ -229,7 +230,7 @@ class Quantization(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw
 
 
 class HuggingFace(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
-    """What a job of the framework huggingface fine-tunes, and how."""
+    """The model, task and settings of a Hugging Face fine-tune."""
 
     model: Annotated[
         _Text, _about("its name on the hub, or the absolute path of its folder on the nodes")

@@ -1,4 +1,4 @@
-"""Lists the launchers that ``submit`` knows, and what becomes of each of their options in a job."""
+"""Tables of the launchers that ``submit`` recognizes, and of how each of their options translates to a job."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.spec.frameworks.python_command import python_command
 
 
 class Effect(Enum):
-    """What an option becomes."""
+    """How a launcher's option is translated: to a setting, to an environment variable, dropped or rejected."""
 
     SETTING = auto()
     VARIABLE = auto()
@@ -22,12 +22,12 @@ class Effect(Enum):
 class _Option(NamedTuple):
     effect: Effect
     text: str
-    """The name of the setting or variable, or what the user is told."""
+    """The name of the setting or variable or, for a dropped or rejected option, the explanation for the user."""
     takes_value: bool
 
 
 def _options(*rows: tuple[str, Effect, str]) -> dict[str, _Option]:
-    """A table from rows that begin with names of options; ``=`` after a name says that it takes a value."""
+    """Build an option table from ``(names, effect, text)`` rows. A name that ends with ``=`` takes a value."""
     return {
         name.rstrip("="): _Option(effect, text, name.endswith("="))
         for names, effect, text in rows
@@ -40,7 +40,9 @@ _STARTING: Final = "the nodes start, watch and end the ranks"
 _OUTPUT: Final = "the output of each rank is kept; see 'distroml logs --rank'"
 _DEVICES: Final = "ask for GPUs with --workers and --gpus-per-worker 1, or name them with --env CUDA_VISIBLE_DEVICES=..."
 HOSTFILE: Final = frozenset({"-H", "--hostfile"})
-"""With one, DeepSpeed's default is all of its hosts. Every other default of a launcher is one machine."""
+"""DeepSpeed's hostfile options, with which it defaults to all listed hosts. Otherwise every launcher defaults to one
+machine.
+"""
 _BINDING: Final = "bind the node's process instead, with numactl or taskset"
 
 _COMMON: Final = _options(
@@ -140,7 +142,7 @@ class Launcher(NamedTuple):
     takes_all_devices: bool = False
     """Whether it uses all devices if no number of ranks is given."""
     beyond_torchrun: Sequence[torchrun.Option] | None = None
-    """Its further options, if it has torchrun's parser and variables."""
+    """The launcher's additional options if it uses torchrun's parser and variables, otherwise None."""
 
 
 _LAUNCHERS: Final = {
@@ -171,11 +173,11 @@ _LAUNCHERS: Final = {
     )
     for name in (launcher.name, *others)
 }
-"""By the names of their programs and modules."""
+"""The launchers by program name and module name."""
 
 
 def launcher_of(words: list[str]) -> tuple[Launcher, list[str], list[str]] | None:
-    """The launcher that a command begins with, the interpreter that it would use, and its arguments."""
+    """Return the launcher that a command starts with, the interpreter it would use and its arguments, or None."""
     if python := python_command(words):
         is_launcher = python.mode == "m" and python.words and python.words[0] in _LAUNCHERS
         return (

@@ -1,7 +1,7 @@
-"""Commands that begin with a launcher, such as ``torchrun --nproc-per-node 4 train.py``, as fields of a job. Pure.
+"""Translation of launcher commands, such as ``torchrun --nproc-per-node 4 train.py``, into the fields of a job.
 
-The cluster starts the ranks itself, so no launcher is run. Each of its options becomes a field or a variable, or the user is
-told why it is not needed, or it is refused.
+The cluster starts the ranks itself, so no launcher is run. Each option becomes a field or an environment variable, is
+dropped with an explanation, or is rejected.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from distroml.spec.frameworks.wrappers import ASSIGNMENT, Wrapped, unwrapped
 from distroml.spec.scripts import command_of, is_filled_in, is_set_by_cluster, variables_of
 
 LOCAL_RANK: Final = "${local_rank}"
-"""In an argument of a script each worker puts its local rank in place of this, as under torchrun."""
+"""The placeholder in a script's arguments that each worker replaces with its local rank, as torchrun does."""
 
 _COUNT: Final = re.compile(r"[0-9]{1,9}\Z")
 _REFERENCE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?-([^${}]*))?\})")
@@ -41,18 +41,20 @@ def without_launcher(
     *,
     validate: Callable[[dict[str, Any]], object] = lambda document: None,
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return a job's document whose ``script`` is what each rank runs, and what the user is to be told about that.
+    """Translate the launcher in a document's ``script`` into job fields. Return the new document and notes for the
+    user.
 
-    ``NAME=value`` before the command becomes a variable, as in a shell. A launcher behind wrappers is never refused: if it cannot
-    be translated, the workers run the command as it is.
+    ``NAME=value`` before the command becomes an environment variable, as in a shell. A launcher behind wrappers is
+    never rejected: if it cannot be translated, the workers run the command unchanged.
 
     Args:
-        document: a valid specification. The result has to be validated again, since it has the launcher's numbers.
-        environ: the submitter's variables. The job's own count more.
-        validate: raises InvalidSpec for a translation that is no valid job; a wrapped launcher then stays.
+        document: a valid specification. The result must be validated again, because it includes the launcher's numbers.
+        environ: the submitter's environment variables. The job's own variables take precedence.
+        validate: a callback that raises InvalidSpec if a translation is not a valid job. A wrapped launcher is then
+            left as it is.
 
     Raises:
-        InvalidSpec: an option is unknown, cannot be followed, or contradicts a field.
+        InvalidSpec: an option is unknown, is unsupported, or contradicts a field.
     """
     changed = dict(document)
     words = command_of(document.get("script") or "")
@@ -138,7 +140,7 @@ def _note_on_untranslated(name: str, error: InvalidSpec) -> str:
 
 
 def _check_same_for_all(script: str) -> None:
-    """Raise InvalidSpec if a shell reads its worker's place in the job, which a translation would change."""
+    """Raise InvalidSpec if a shell command reads a rank or world size variable, which translation would change."""
     for name in filter(is_set_by_cluster, _PLACE.findall(script)):
         raise _wrong(f"its shell reads {name}, which the cluster sets for each worker.")
 
@@ -172,8 +174,8 @@ def _with_defaults(
         problem = error
     for dropped in (defaults.keys() - _LAYOUT, defaults.keys() & _LAYOUT, defaults.keys()):
         with contextlib.suppress(InvalidSpec):
-            kept = {name: value for name, value in defaults.items() if name not in dropped}
-            changed, notes = _translated(document, wrapped, kept, values)
+            remaining = {name: value for name, value in defaults.items() if name not in dropped}
+            changed, notes = _translated(document, wrapped, remaining, values)
             why = problem.detail.removeprefix("script: ")
             return changed, [*notes, f"Ignored {', '.join(sorted(dropped))}: {why}"]
     raise problem
@@ -211,23 +213,23 @@ def _parse(
     """Return the launcher's options by their full names, and the script with its own arguments."""
     try:
         if launcher.beyond_torchrun is None:
-            takes_value = {name: one.takes_value for name, one in launcher.options.items()}
+            takes_value = {name: option.takes_value for name, option in launcher.options.items()}
             options, rest = split_options(arguments, takes_value, launcher.name)
         else:
             found, rest = torchrun.read(
                 arguments, defaults, extra=launcher.beyond_torchrun, program=launcher.name
             )
             options = [
-                (f"--{option.name}", one)
-                for option, one in found.items()
-                if option.convert or option.value_of(one)
+                (f"--{option.name}", argument)
+                for option, argument in found.items()
+                if option.convert or option.value_of(argument)
             ]
     except InvalidSpec as error:
         raise _wrong(error.detail) from None
-    for name, one in options:
+    for name, argument in options:
         if (option := launcher.options[name]).effect is Effect.REFUSED:
             raise _wrong(
-                f"{one.source} of {launcher.name} is not supported here. Leave it out and {option.text}."
+                f"{argument.source} of {launcher.name} is not supported here. Leave it out and {option.text}."
             )
     if not rest:
         raise _wrong(
@@ -240,8 +242,8 @@ def _values(
     launcher: Launcher, given: Mapping[str, Given], effect: Effect, values: Mapping[str, str]
 ) -> dict[str, str]:
     return {
-        option.text: _expanded(one, values) if option.takes_value else "true"
-        for name, one in given.items()
+        option.text: _expanded(argument, values) if option.takes_value else "true"
+        for name, argument in given.items()
         if (option := launcher.options[name]).effect is effect
     }
 
@@ -259,10 +261,11 @@ def _expanded(given: Given, values: Mapping[str, str]) -> str:
 
 
 def _needless(launcher: Launcher, given: Mapping[str, Given]) -> list[str]:
+    """Return notes that explain which of the launcher's options were dropped, and why."""
     by_reason: dict[str, list[str]] = {}
-    for name, one in given.items():
+    for name, argument in given.items():
         if (option := launcher.options[name]).effect is Effect.NEEDLESS:
-            shown = name if one.source.startswith("--") else one.source
+            shown = name if argument.source.startswith("--") else argument.source
             by_reason.setdefault(option.text, []).append(shown)
     return [
         f"Dropped {', '.join(names)} of {launcher.name}: {reason}."
@@ -273,16 +276,16 @@ def _needless(launcher: Launcher, given: Mapping[str, Given]) -> list[str]:
 def _notes_on_defaults(
     launcher: Launcher, given: Mapping[str, Given], defaults: Mapping[str, str]
 ) -> list[str]:
-    """Name the variables that were followed, and those that are probably misspelled."""
+    """Return notes on the ``PET_*`` variables that were applied, and on those that are probably misspelled."""
     if launcher.beyond_torchrun is None:
         return []
     followed = [
-        f"{one.source}={one.text}"
-        for name, one in given.items()
-        if one.source in defaults and launcher.options[name].effect is Effect.SETTING
+        f"{argument.source}={argument.text}"
+        for name, argument in given.items()
+        if argument.source in defaults and launcher.options[name].effect is Effect.SETTING
     ]
     notes = [f"Followed {', '.join(followed)}, as {launcher.name} would."] if followed else []
-    known = [one.variable for one in (*torchrun.OPTIONS, *launcher.beyond_torchrun)]
+    known = [option.variable for option in (*torchrun.OPTIONS, *launcher.beyond_torchrun)]
     return notes + [
         f"{launcher.name} does not read {name}{perhaps}."
         for name in defaults
@@ -291,7 +294,7 @@ def _notes_on_defaults(
 
 
 def _set_variables(document: dict[str, Any], variables: Mapping[str, str]) -> list[str]:
-    """Set them for the job, except those that a launcher would overwrite for its ranks; returns notes."""
+    """Add ``variables`` to the job's ``env``, except those that the cluster sets for each rank. Return notes."""
     dropped = list(filter(is_set_by_cluster, variables))
     for name, value in variables.items():
         if name in document.get("secrets", ()):
@@ -344,13 +347,14 @@ def _set_workers(
 def _set_one_node(
     document: dict[str, Any], launcher: Launcher, settings: Mapping[str, str], *, has_hosts: bool
 ) -> list[str]:
-    """Keep the ranks of a command for one machine together: they may tell themselves apart by LOCAL_RANK, or share a disk.
+    """Request one node if the command is meant for one machine, and return notes.
 
-    The job's fields count more than the launcher. Returns notes.
+    Its ranks may identify themselves by LOCAL_RANK or share a disk. The job's own fields take precedence over the
+    launcher.
     """
     resources = dict(document.get("resources", {}))
     nodes, filled_in = resources.get("nodes", 1), is_filled_in(resources)
-    is_said = "standalone" in settings or (
+    is_explicit = "standalone" in settings or (
         "nodes" in settings and _count(settings["nodes"].rpartition(":")[2], "nodes") == 1
     )
     if nodes != 1 or (resources.get("one_node") is False and not filled_in):
@@ -359,8 +363,8 @@ def _set_one_node(
             f"The options of {launcher.name} mean one node, but the ranks may run on several, since resources.{field} is "
             f"{value}. Leave that out to keep them together."
         )
-        return [note] if is_said else []
-    if is_said or not has_hosts:
+        return [note] if is_explicit else []
+    if is_explicit or not has_hosts:
         # Nodes of all versions take ``nodes: 1``, whereas earlier ones refuse ``one_node``.
         document["resources"] = resources | ({"one_node": True} if filled_in else {"nodes": 1})
     return []

@@ -1,4 +1,4 @@
-"""Splits a launcher's arguments into its own options and the command that follows them, as argparse does. Pure."""
+"""Splits a launcher's arguments into its own options and the command that follows them, as argparse does."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from distroml.errors import InvalidSpec
 
 
 class Given(NamedTuple):
-    """The value that an option was given."""
+    """The raw value of a launcher's option, and its source."""
 
     text: str
-    """``1`` for a flag on the command line."""
+    """The value as a string, which is ``1`` for a flag on the command line."""
     source: str
     """The option as it was typed, or the name of the variable that has set it."""
 
@@ -61,12 +61,14 @@ def _full_name(
     name = typed.replace("_", "-")
     if name in known:
         return name
-    begun = [one for one in known if one.startswith(name) and one not in unabbreviated]
-    if len(begun) > 1:
-        raise InvalidSpec(f"{typed} of {program} could be {' or '.join(begun)}; spell it out.")
-    if not begun:
+    matches = [
+        option for option in known if option.startswith(name) and option not in unabbreviated
+    ]
+    if len(matches) > 1:
+        raise InvalidSpec(f"{typed} of {program} could be {' or '.join(matches)}; spell it out.")
+    if not matches:
         raise InvalidSpec(
             f"{typed} is not an option of {program} that is known here{meant(name, known)}. Leave it out, or set the variable "
             "that it stands for; options of the script go after its name."
         )
-    return begun[0]
+    return matches[0]

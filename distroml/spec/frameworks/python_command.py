@@ -1,4 +1,4 @@
-"""Splits a command that starts Python into the interpreter and what it runs. Pure."""
+"""Splits a command that starts Python into the interpreter and what it runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class PythonCommand(NamedTuple):
     """A command that starts Python, in its parts."""
 
     interpreter: list[str]
-    """With its own options."""
+    """The interpreter and its own options."""
     mode: str
     """``m`` for a module, ``c`` for code, empty for a file."""
     words: list[str]
@@ -22,13 +22,13 @@ class PythonCommand(NamedTuple):
 
 
 def python_command(words: Sequence[str]) -> PythonCommand | None:
-    """The parts of a command such as ``python -u -m train --lr 0.1``; None where it starts another program."""
+    """Split a command such as ``python -u -m train --lr 0.1`` into its parts. Return None if it does not start Python."""
     if not words or not _PYTHON.match(words[0]):
         return None
     interpreter, rest = [words[0]], list(words[1:])
-    while rest and (found := _PYTHON_OPTION.match(rest[0])):
+    while rest and (match := _PYTHON_OPTION.match(rest[0])):
         word = rest.pop(0)
-        switches, letter, value = found.groups()
+        switches, letter, value = match.groups()
         if letter in ("c", "m"):
             interpreter += [f"-{switches}"] if switches else []
             return PythonCommand(interpreter, letter, [value, *rest] if value else rest)

@@ -1,4 +1,4 @@
-"""Parses torchrun's command line and its ``PET_*`` variables, without importing torch. Pure.
+"""Parses torchrun's command line and its ``PET_*`` variables, without importing torch.
 
 ``distroml-run`` and ``distroml submit`` both use it. It accepts the options of all supported releases of torch.
 """
@@ -22,7 +22,7 @@ class Option(NamedTuple):
     """An option of torchrun, or of a launcher that extends it."""
 
     name: str
-    """Without the leading dashes, such as ``nproc-per-node``."""
+    """The option's name without leading dashes, such as ``nproc-per-node``."""
     convert: Callable[[str], Any] | None = None
     """Turns the text into the value, or raises ValueError. None makes the option a flag."""
     expected: str = "a valid value"
@@ -68,7 +68,7 @@ class Line:
     """A parsed command line. The fields have the names and defaults of torchrun's options."""
 
     nnodes: tuple[int, int] = (1, 1)
-    """The fewest and the most hosts."""
+    """The minimum and maximum number of hosts."""
     nproc_per_node: int | str = 1
     """A number, ``auto``, or the kind of device to count, such as ``gpu``."""
     rdzv_backend: str = "static"
@@ -89,7 +89,7 @@ class Line:
     tee: Streams = Streams()
     log_line_prefix_template: str = ""
     local_ranks_filter: frozenset[int] = frozenset()
-    """Empty means all ranks."""
+    """The local ranks whose output is shown. Empty means all."""
     duplicate_stdout_filters: tuple[str, ...] = ()
     duplicate_stderr_filters: tuple[str, ...] = ()
     node_rank: int = 0
@@ -104,7 +104,7 @@ class Line:
     print_completion: str | None = None
     help: bool = False
     script: str = ""
-    """Empty only with ``help`` or ``print_completion``."""
+    """The script or module to run. It is empty only with ``help`` or ``print_completion``."""
     script_args: tuple[str, ...] = ()
     python_exec: str = ""
     """The interpreter that the variable ``PYTHON_EXEC`` names."""
@@ -243,7 +243,7 @@ _OTHER_VARIABLES: Final = {
     "log_line_prefix_template": "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE",
     "shutdown_timeout": "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
 }
-"""torchrun reads these where it has neither the option nor its ``PET_*`` variable."""
+"""The fallback variables that torchrun reads if neither the option nor its ``PET_*`` variable is set."""
 
 
 def read(
@@ -262,21 +262,24 @@ def read(
         InvalidSpec: an option is unknown or lacks its value.
     """
     known = {
-        name: one for one in (*OPTIONS, *extra) for name in (f"--{one.name}", one.short) if name
+        name: option
+        for option in (*OPTIONS, *extra)
+        for name in (f"--{option.name}", option.short)
+        if name
     }
     typed, rest = split_options(
         arguments,
-        {name: one.convert is not None for name, one in known.items()},
+        {name: option.convert is not None for name, option in known.items()},
         program,
-        unabbreviated={f"--{one.name}" for one in extra},
+        unabbreviated={f"--{option.name}" for option in extra},
     )
     if rest[1:2] == ["--"] and "--" not in arguments[: -len(rest)]:
         del rest[1]  # argparse also drops the separator directly after the script
     defaults = {
-        one: Given(environ[name], name)
-        for one in known.values()
-        for name in (_OTHER_VARIABLES.get(one.dest, ""), one.variable)
-        if one.has_variable and name in environ
+        option: Given(environ[name], name)
+        for option in known.values()
+        for name in (_OTHER_VARIABLES.get(option.dest, ""), option.variable)
+        if option.has_variable and name in environ
     }
     return defaults | {known[name]: given for name, given in typed}, rest
 
@@ -288,7 +291,7 @@ def parse(
     extra: Sequence[Option] = (),
     program: str = "torchrun",
 ) -> Line:
-    """Parse the arguments that follow the launcher's name. An option counts more than its variable.
+    """Parse the arguments that follow the launcher's name. An option takes precedence over its variable.
 
     Raises:
         InvalidSpec: names the option or variable that is wrong.
@@ -296,12 +299,12 @@ def parse(
     given, rest = read(arguments, environ, extra=extra, program=program)
     if any(option.name == "help" for option in given):
         return Line(help=True)
-    values = {option: option.value_of(one) for option, one in given.items()}
+    values = {option: option.value_of(argument) for option, argument in given.items()}
     line = Line(
         script=rest[0] if rest else "",
         script_args=tuple(rest[1:]),
         python_exec=environ.get("PYTHON_EXEC", ""),
-        given={option.dest: one.source for option, one in given.items()},
+        given={option.dest: argument.source for option, argument in given.items()},
         extra={option.dest: value for option, value in values.items() if option in extra},
         **{option.dest: value for option, value in values.items() if option not in extra},
     )

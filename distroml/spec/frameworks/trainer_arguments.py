@@ -34,13 +34,13 @@ class _Counterpart(NamedTuple):
     field: str
     argument: str
     value: Any
-    """What the argument makes of the field; ``UNSET``: it is not written."""
+    """The field's value according to the argument, or ``UNSET`` if the argument is not set."""
     default: Any = msgspec.UNSET
-    """The value where neither is written; ``UNSET``: the field's own default."""
+    """The value if neither the argument nor the field is set, or ``UNSET`` for the field's own default."""
 
 
 def with_arguments_applied(spec: JobSpec, document: Mapping[str, Any]) -> JobSpec:
-    """``spec`` with the fields that its arguments, or their defaults, stand for.
+    """Return ``spec`` with the job fields set that correspond to its ``huggingface.args`` or their defaults.
 
     Args:
         document: what ``spec`` was decoded from; only that tells whether a field with its default value was chosen.
@@ -127,8 +127,10 @@ def _whole_steps(interval: float) -> int | msgspec.UnsetType:
 
 def _with_whole_intervals(section: HuggingFace) -> HuggingFace:
     """Turn intervals such as 500.0 into integers, which is all that nodes of earlier releases can decode."""
-    given = {name: getattr(section.args, name) for name in ("eval_steps", "save_steps")}
-    whole = {name: int(steps) for name, steps in given.items() if steps and not is_fraction(steps)}
+    intervals = {name: getattr(section.args, name) for name in ("eval_steps", "save_steps")}
+    whole = {
+        name: int(steps) for name, steps in intervals.items() if steps and not is_fraction(steps)
+    }
     return msgspec.structs.replace(section, args=msgspec.structs.replace(section.args, **whole))
 
 
@@ -142,7 +144,11 @@ def _precision(args: Arguments, own: str) -> tuple[str, Any]:
 
 
 def _is_chosen(spec: JobSpec, document: Mapping[str, Any], field: str) -> bool:
-    """A client may write all fields of a section. Then defaults are no choice, unless they are beside other hyperparameters."""
+    """Return whether the user set ``field`` deliberately.
+
+    A client may write out all fields of a section. Default values then do not count, except in a ``hyperparameters``
+    section that has other changes.
+    """
     parent, _, name = field.rpartition(".")
     section, written = value_at(spec, parent), written_at(document, parent) or {}
     if name not in written:

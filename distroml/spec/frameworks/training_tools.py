@@ -1,4 +1,4 @@
-"""Recognizes the commands of training tools that start a launcher themselves, such as ``trl dpo``. Pure.
+"""Recognizes the commands of training tools that start a launcher themselves, such as ``trl dpo``.
 
 On each worker of a job, such a command would start a rank for every GPU that it sees. So it is rewritten as the line that it
 stands for, which ``launchers`` then translates like any other.
@@ -23,7 +23,7 @@ _LLAMA_FACTORY_DEFAULTS: Final = {
     "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True",
     "TORCH_NCCL_AVOID_RECORD_STREAMS": "1",
 }
-"""What it sets for its ranks, unless OPTIM_TORCH is off."""
+"""The variables that LLaMA-Factory sets for its ranks, unless OPTIM_TORCH is off."""
 
 
 class Tool(NamedTuple):
@@ -31,7 +31,9 @@ class Tool(NamedTuple):
 
     name: str
     line: Wrapped
-    """It begins with a launcher if the command has options for one, and otherwise with Python."""
+    """The equivalent command. It starts with a launcher if the original has launcher options, and otherwise with
+    Python.
+    """
     can_be_rank: bool = False
     """Whether the command as it is written also works as one rank, if it sees at most one GPU."""
 

@@ -1,4 +1,6 @@
-"""Finds the command behind variables and wrappers, as in ``A=1 nice uv run torchrun ...``, and puts them back on. Pure."""
+"""Stripping variable assignments and wrappers from a command, as in ``A=1 nice uv run torchrun ...``, and reapplying
+them.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ ASSIGNMENT: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 _SHELL_WORD: Final = re.compile(r"""(?:[^\s'"\\;&|<>()`#]|\\.|'[^']*'|"[^"\\`]*")++""")
 _EXPANDS: Final = re.compile(r"[$*?~{\[]")
 _VARIES: Final = re.compile(r"\$([($]|\{?(RANDOM|BASHPID|EPOCH))")
-"""A shell for each rank would give each another value."""
+"""Pattern for shell expansions that would have a different value on each rank."""
 
 
 class _Wrapper(NamedTuple):
@@ -58,11 +60,11 @@ _WRAPPERS: Final = {
 
 @dataclass
 class Wrapped:
-    """A command, and what was written before it."""
+    """A command, separated from the variable assignments and wrapper programs that preceded it."""
 
     command: list[str]
     variables: dict[str, str] = field(default_factory=dict)
-    """Those that ``env`` or a shell sets."""
+    """The variables that ``env`` or a shell assignment sets."""
     prefix: list[str] = field(default_factory=list)
     """The wrappers that each rank is to be started with."""
     srun: list[str] = field(default_factory=list)
@@ -89,44 +91,44 @@ class Wrapped:
 
 
 def unwrapped(words: Sequence[str]) -> Wrapped:
-    """Take off the wrappers whose effect is known. The first other program begins the command."""
-    found = Wrapped(list(words))
+    """Strip the known wrappers from a command, stopping at the first unknown program."""
+    wrapped = Wrapped(list(words))
     for _ in range(MAX_WRAPPERS):
-        if not (_take_shell(found) or _take_wrapper(found)):
+        if not (_take_shell(wrapped) or _take_wrapper(wrapped)):
             break
-    return found
+    return wrapped
 
 
-def _take_shell(found: Wrapped) -> bool:
-    """Take off ``bash -c`` if its text is a single command without redirections."""
-    match found.command:
-        case [shell, options, text] if posixpath.basename(shell) in SHELLS and not found.shell:
+def _take_shell(wrapped: Wrapped) -> bool:
+    """Strip ``bash -c`` if its argument is a single command without redirections, and return whether it was stripped."""
+    match wrapped.command:
+        case [shell, options, text] if posixpath.basename(shell) in SHELLS and not wrapped.shell:
             text = re.sub(r"(?<=\s)\\\n", "", text).strip()
             if not re.fullmatch("-[eux]*c", options) or _SHELL_WORD.sub("", text).strip(" \t"):
                 return False
             if _VARIES.search(text):
                 return False
-            found.shell, found.sources = shell, _SHELL_WORD.findall(text)
-            found.command = shlex.split(text)
-            _take_variables(found)
+            wrapped.shell, wrapped.sources = shell, _SHELL_WORD.findall(text)
+            wrapped.command = shlex.split(text)
+            _take_variables(wrapped)
             return True
     return False
 
 
-def _take_variables(found: Wrapped) -> None:
-    while found.command and ASSIGNMENT.match(word := found.command[0]):
+def _take_variables(wrapped: Wrapped) -> None:
+    while wrapped.command and ASSIGNMENT.match(word := wrapped.command[0]):
         name, _, value = word.partition("=")
         if name == "PATH":  # it chooses the launcher, and with that the interpreter
             return
         # A shell expands a command's words before its assignments take effect.
-        if found.expands(word) or re.search(rf"\${{?{name}\b", " ".join(found.sources)):
+        if wrapped.expands(word) or re.search(rf"\${{?{name}\b", " ".join(wrapped.sources)):
             return
-        found.variables[name] = value
-        del found.command[0]
+        wrapped.variables[name] = value
+        del wrapped.command[0]
 
 
-def _take_wrapper(found: Wrapped) -> bool:
-    words = found.command
+def _take_wrapper(wrapped: Wrapped) -> bool:
+    words = wrapped.command
     program = posixpath.basename(words[0]) if words else ""
     name = program if program in _WRAPPERS else " ".join([program, *words[1:2]])
     if (wrapper := _WRAPPERS.get(name)) is None:
@@ -141,13 +143,13 @@ def _take_wrapper(found: Wrapped) -> bool:
         has_value = "=" in word if word.startswith("--") else len(word) > 2
         at += not (has_value or re.fullmatch(wrapper.flags, word))
     own, rest = words[: at + wrapper.operands], words[at + wrapper.operands :]
-    if any(map(found.expands, own)):
+    if any(map(wrapped.expands, own)):
         return False
-    found.command = rest
+    wrapped.command = rest
     if name == "env":
-        _take_variables(found)
+        _take_variables(wrapped)
     elif name == "srun":
-        found.srun = own
+        wrapped.srun = own
     elif name != "exec":
-        found.prefix += own
+        wrapped.prefix += own
     return True

@@ -1,4 +1,4 @@
-"""The directory at which the scripts of one user find their run, on every node and for every job."""
+"""The fixed path at which a user's scripts see their run directory, on every node and in every job."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import stat
 from pathlib import Path
 
 PARENT = Path("/var/tmp")
-"""Every host has it, and any user may make a directory there."""
+"""The parent of all mount points. It exists on every host and is writable by any user."""
 _READ_ONLY = 0o500
-"""Outside of the namespace, a path that a script has stored should fail, not take files that nobody keeps."""
+"""The mount point's mode. Outside the namespace, writes to a stored path should fail, since nothing would preserve the
+files.
+"""
 
 
 def mount_point_of(uid: int) -> Path:
-    """Each user has their own: whoever owns a mount point can remove it, and the mount with it."""
+    """Return a user's mount point. Users do not share one, because its owner can remove it and with it the mount."""
     try:
         name = pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -25,34 +27,34 @@ def mount_point_of(uid: int) -> Path:
 
 
 class MountPoint:
-    """Makes the directory, and holds it until ``close``.
+    """A mount point directory, created on construction and held open until ``close``.
 
     Args:
-        expected: the one name that may be in it; anything else is somebody's data, which a mount would hide.
+        expected: the only entry that the directory may contain. Any other is data that a mount would hide.
 
     Raises:
-        OSError: it cannot be made, or something else is in its place.
+        OSError: the directory cannot be created, or something else exists at its path.
     """
 
     def __init__(self, path: Path, expected: str) -> None:
         self.path = path
         with contextlib.suppress(FileExistsError):
             path.mkdir(_READ_ONLY)
-        found = path.lstat()
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid not in (0, os.geteuid()):
+        status = path.lstat()
+        if not stat.S_ISDIR(status.st_mode) or status.st_uid not in (0, os.geteuid()):
             raise OSError(f"{path} is not a directory of this user or of root; remove it")
         if set(os.listdir(path)) - {expected}:
             raise OSError(f"{path} is not empty; move what is in it")
         self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         self.inode = os.fstat(self._descriptor).st_ino
-        # systemd-tmpfiles spares what is locked; other cleaners spare what is recent.
+        # systemd-tmpfiles skips locked directories; other cleaners skip recently modified ones.
         with contextlib.suppress(OSError):
             fcntl.flock(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         with contextlib.suppress(OSError):
             os.utime(self._descriptor)
 
     def is_there(self) -> bool:
-        """False once somebody has removed it, which undoes the mounts on it in all namespaces."""
+        """Return whether the directory still exists. Removing it detaches the mounts on it in all namespaces."""
         try:
             return os.path.samestat(self.path.lstat(), os.fstat(self._descriptor))
         except OSError:

@@ -27,10 +27,10 @@ MAX_RESPONSE_BYTES = 4096
 
 
 class Namespace:
-    """It exists for as long as a process is in it or has its descriptors.
+    """A handle to a mount namespace, which exists while a process is in it or holds its descriptors.
 
     Args:
-        descriptors: of the user namespace, if there is one, and then of the mount namespace.
+        descriptors: the open user namespace, if there is one, followed by the mount namespace.
     """
 
     def __init__(self, descriptors: Sequence[int]) -> None:
@@ -38,20 +38,20 @@ class Namespace:
 
     @classmethod
     def make(cls, source: Path, target: Path) -> Namespace:
-        """One in which the directory ``source`` appears at ``target``.
+        """Create a namespace in which the directory ``source`` is mounted at ``target``.
 
         Raises:
             OSError: this host does not allow that.
         """
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with ours:
-            with theirs:
-                # A process with threads cannot make a user namespace, and none can leave one.
+        parent_end, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with parent_end:
+            with child_end:
+                # Fork, because a multithreaded process cannot create a user namespace and no process can leave one.
                 if not (pid := os.fork()):
-                    _make_and_send(source, target, theirs)
+                    _make_and_send(source, target, child_end)
             try:
-                ours.settimeout(MAKE_TIMEOUT_S)
-                said, descriptors, _, _ = socket.recv_fds(ours, MAX_RESPONSE_BYTES, 2)
+                parent_end.settimeout(MAKE_TIMEOUT_S)
+                response, descriptors, _, _ = socket.recv_fds(parent_end, MAX_RESPONSE_BYTES, 2)
             except TimeoutError:
                 os.kill(pid, signal.SIGKILL)  # it may hang in a file system, so it is not awaited
                 raise OSError(
@@ -59,14 +59,16 @@ class Namespace:
                 ) from None
         os.waitpid(pid, 0)
         if not descriptors:
-            raise OSError(os.fsdecode(said) or "the process that creates a namespace was killed")
+            raise OSError(
+                os.fsdecode(response) or "the process that creates a namespace was killed"
+            )
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         return cls(descriptors)
 
     @classmethod
     def held_by(cls, pid: int, descriptors: Sequence[int]) -> Namespace:
-        """The one that another process of this user has these descriptors of.
+        """Open the namespace that another process of this user holds through the given descriptor numbers.
 
         Raises:
             OSError: that process has ended.
@@ -81,7 +83,9 @@ class Namespace:
         return namespace
 
     def enter(self) -> None:
-        """In a new process, before ``exec``. Its working directory is then ``/``."""
+        """Move this process into the namespace, which changes its working directory to ``/``. Call it between fork and
+        exec.
+        """
         for descriptor in self.descriptors:
             call("setns", descriptor, 0)
 
@@ -108,7 +112,7 @@ def _make(source: Path, target: Path) -> list[int]:
     unshare_mounts()
     mount(source, target, MS_BIND | MS_REC)
     descriptors = [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in kinds]
-    # Entering takes other rights than making, and leads out of a chroot.
+    # Test entering, which needs different privileges than creating and would escape a chroot.
     Namespace(descriptors[-1:]).enter()
     if not os.path.samestat(root, os.stat("/")):
         raise OSError("the node runs in a chroot")
@@ -116,7 +120,7 @@ def _make(source: Path, target: Path) -> list[int]:
 
 
 def _is_privileged() -> bool:
-    """Whether it has rights that its children would lose in a user namespace."""
+    """Return whether this process has privileges that its children would lose in a user namespace."""
     ambient = re.search(rb"^CapAmb:\s*0*[1-9a-f]", Path("/proc/self/status").read_bytes(), re.M)
     return os.geteuid() == 0 or ambient is not None
 

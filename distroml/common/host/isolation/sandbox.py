@@ -1,7 +1,7 @@
-"""Turns a process of root into one of another user, with its own view of the file system (mount_namespaces(7)).
+"""Sandboxes that switch a root process to another user with a private view of the file system (mount_namespaces(7)).
 
-The view is the host's, except for what is hidden, replaced or shown. Nothing changes for other processes.
-``python -m distroml.common.host.isolation.sandbox`` tries the sandbox on its standard input.
+The view is the host's, except for the paths that the ``Sandbox`` hides, replaces or shows. Other processes are not
+affected. ``python -m distroml.common.host.isolation.sandbox`` tests the sandbox described on its standard input.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
 
 
 def enter(sandbox: Sandbox) -> None:
-    """Confine this process, which must have one thread, and all that it starts. There is no way back.
+    """Irreversibly confine this process, which must be single-threaded, and its future children.
 
     Raises:
         OSError: the process may still be privileged, and must end.
@@ -51,7 +51,7 @@ def enter(sandbox: Sandbox) -> None:
     _arrange(sandbox)
     _hide_processes()
     os.setresuid(user.uid, user.uid, user.uid)
-    # Under SECBIT_NO_SETUID_FIXUP they outlast the change of user (capabilities(7)).
+    # Drop all capabilities: under SECBIT_NO_SETUID_FIXUP they survive the change of user (capabilities(7)).
     call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
     call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     # Ranks share memory through /proc, which a change of user closes to them.
@@ -62,7 +62,7 @@ def enter(sandbox: Sandbox) -> None:
 
 
 def problem_with(sandbox: Sandbox, environ: dict[str, str]) -> str:
-    """Why this Python cannot be run in a sandbox; empty if it can."""
+    """Test this Python interpreter in a sandbox, and return the error message, or "" on success."""
     try:
         trial = subprocess.run(
             [sys.executable, "-m", __name__],
@@ -74,17 +74,18 @@ def problem_with(sandbox: Sandbox, environ: dict[str, str]) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error)
-    said = trial.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-    return (said or f"exit code {trial.returncode}") if trial.returncode else ""
+    last_line = trial.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return (last_line or f"exit code {trial.returncode}") if trial.returncode else ""
 
 
 def _arrange(sandbox: Sandbox) -> None:
+    """Set up the mounts that ``sandbox`` describes."""
     for device, copy in sandbox.devices.items():
         mount(copy, device, MS_BIND)
         mount("none", device, MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NOEXEC)  # without its nodev
     wanted = {path: path for path in sandbox.shown if os.path.isdir(path)} | sandbox.replaced
     real = {os.path.realpath(target): source for target, source in wanted.items()}
-    # Parents first, and what a link leads to before the link.
+    # Mount parents before children, and the target of a symlink before the symlink.
     ordered = dict(sorted(real.items()) + sorted(wanted.items()))
     with contextlib.ExitStack() as stack:
         sources = {}
@@ -99,6 +100,7 @@ def _arrange(sandbox: Sandbox) -> None:
 
 
 def _cover(path: Path) -> None:
+    """Hide a directory or file by mounting an empty one over it."""
     if path.is_dir():
         mount("tmpfs", path, _INERT, "tmpfs", "mode=755,size=1m")
     elif path.exists():
@@ -106,12 +108,13 @@ def _cover(path: Path) -> None:
 
 
 def _show(source: str, target: Path) -> None:
+    """Bind-mount ``source`` at ``target``, and make ``target`` reachable for the sandbox's user."""
     if os.access(target, os.F_OK) and target.samefile(source):
         return
     for part in (*reversed(target.parents), target):
         with contextlib.suppress(FileExistsError):
             part.mkdir()
-        if part.lstat().st_uid == os.getuid():  # in its /tmp, say: it could lead root anywhere
+        if part.lstat().st_uid == os.getuid():  # the user could swap it for a symlink
             raise PermissionError(errno.EPERM, "Must not belong to the sandbox's user", str(part))
         if part != target and not os.access(part, os.X_OK):
             _cover(part)  # the user could see nothing in it anyway

@@ -1,4 +1,4 @@
-"""What a sandbox is to be, as data that messages can carry; ``sandbox`` makes it. Pure."""
+"""The serializable description of a sandbox, which the module ``sandbox`` applies."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class User(Struct, frozen=True, kw_only=True):
-    """Whom a process runs as."""
+    """The Unix user and groups that a process runs as."""
 
     name: str
     uid: int
@@ -15,16 +15,15 @@ class User(Struct, frozen=True, kw_only=True):
 
 
 class Sandbox(Struct, frozen=True, kw_only=True):
-    """All paths are absolute."""
+    """The user and file system view of a confined process. All paths are absolute."""
 
     user: User
     home: str
     hidden: tuple[str, ...] = ()
     """Files and directories that look empty."""
     replaced: dict[str, str] = {}
-    """By path: the host's directory that appears there."""
+    """Map from a path in the sandbox to the host directory that is mounted there."""
     shown: tuple[str, ...] = ()
-    """Directories that can be reached even below one that is hidden, replaced or closed to the user. Their own modes
-    still apply."""
+    """Directories that stay reachable below a hidden, replaced or inaccessible parent. Their own modes still apply."""
     devices: dict[str, str] = {}
-    """By path: the device file that appears there."""
+    """Map from a path in the sandbox to the device file that is mounted there."""

@@ -14,7 +14,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def unshare_mounts() -> None:
-    """Get a mount namespace whose changes nobody else sees. What the host mounts later below a shared mount still appears."""
+    """Move this process into a new mount namespace whose changes are invisible to other processes.
+
+    Later mounts by the host below a shared mount still propagate into it.
+    """
     call("unshare", CLONE_NEWNS)
     mount("none", "/", MS_REC | MS_SLAVE)
 
@@ -30,7 +33,11 @@ def mount(
 
 
 def call(name: str, *arguments: int | bytes) -> None:
-    words = (ctypes.c_ulong(one) if isinstance(one, int) else one for one in arguments)
+    """Call the libc function ``name``, and raise ``OSError`` if it returns nonzero."""
+    words = (
+        ctypes.c_ulong(argument) if isinstance(argument, int) else argument
+        for argument in arguments
+    )
     if getattr(_LIBC, name)(*words):
         number = ctypes.get_errno()
         raise OSError(number, f"{name}: {os.strerror(number)}")

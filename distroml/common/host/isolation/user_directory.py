@@ -1,6 +1,7 @@
-"""Root's way into a directory of another user, who may swap anything in it for a link or a pipe at any moment.
+"""Safe file access by root inside a directory of an untrusted user.
 
-Every step is relative to a descriptor, follows no link, and never waits for the user.
+The user may replace any entry with a symlink or a pipe at any moment. Every operation is therefore relative to a
+descriptor, follows no symlink, and never blocks on the user.
 """
 
 from __future__ import annotations
@@ -19,65 +20,69 @@ from distroml.common.host.isolation.sandbox_plan import User
 
 MAX_LISTED = 200_000
 MAX_REMOVED = 1_000_000
-"""Entries that one removal handles: the user may be making new ones meanwhile."""
+"""The maximum number of entries that one removal handles, since the user may keep creating new ones."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class UserDirectory:
-    """Paths are relative, with ``/``. Methods block, and raise ``OSError``.
+    """An untrusted user's directory, which root can read and write safely.
+
+    Paths are relative and separated by ``/``. Methods block and can raise ``OSError``.
 
     Args:
-        root: in a directory that the user cannot write.
+        root: the directory. Its parent must not be writable by the user.
     """
 
     def __init__(self, root: Path, user: User) -> None:
         self._root, self._user = root, user
 
     def open(self, path: str) -> BinaryIO:
-        """Read a regular file that belongs to the user."""
+        """Open a file for reading. It must be a regular file that belongs to the user."""
         *parents, name = _parts(path)
         with self._entered(parents) as parent:
             descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode) or found.st_uid != self._user.uid:
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode) or status.st_uid != self._user.uid:
             os.close(descriptor)
             raise PermissionError(errno.EPERM, "Not a regular file of the job", path)
         return os.fdopen(descriptor, "rb")
 
     def stat(self, path: str) -> os.stat_result | None:
-        """None if nothing is there."""
+        """Return the ``lstat`` result of ``path``, or None if it does not exist."""
         *parents, name = _parts(path)
         with contextlib.suppress(FileNotFoundError), self._entered(parents) as parent:
             return os.lstat(name, dir_fd=parent)
         return None
 
     def has(self, path: str, size_bytes: int) -> bool:
-        found = self.stat(path)
-        return found is not None and found.st_size == size_bytes
+        status = self.stat(path)
+        return status is not None and status.st_size == size_bytes
 
     def write(self, path: str, chunks: Iterable[bytes]) -> None:
         """Write a file for the user atomically. It is not synced."""
         *parents, name = _parts(path)
         temporary = _unused_name()
         with self._entered(parents, make=True) as parent:
-            made = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
+            descriptor = os.open(
+                temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent
+            )
             try:
-                with os.fdopen(made, "wb") as file:
+                with os.fdopen(descriptor, "wb") as file:
                     file.writelines(chunks)
-                    os.fchown(made, self._user.uid, self._user.gid)
+                    os.fchown(descriptor, self._user.uid, self._user.gid)
                 os.rename(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
             except BaseException:
                 os.unlink(temporary, dir_fd=parent)
                 raise
 
     def names(self, path: str) -> list[str]:
-        """What is in a directory, if that exists."""
+        """List up to ``MAX_LISTED`` entries of a directory. A missing directory counts as empty."""
         with contextlib.suppress(FileNotFoundError), self._entered(_parts(path)) as directory:
             return _names(directory)
         return []
 
     def remove(self, path: str) -> None:
-        """Remove whatever is there."""
+        """Remove the file or directory tree at ``path``, if it exists."""
         *parents, name = _parts(path)
         with contextlib.suppress(FileNotFoundError), self._entered(parents) as parent:
             _remove(name, parent)
@@ -97,13 +102,16 @@ class UserDirectory:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove what another user has filled, however deep. That user must not be able to write the parent."""
+    """Remove an untrusted user's directory tree, however deep. Its parent must not be writable by that user."""
     with contextlib.suppress(FileNotFoundError):
         _remove(str(path), None)
 
 
 def _remove(name: str, parent: int | None) -> None:
-    """Directories are moved up to the top before they are emptied, so that depth costs neither stack nor descriptors."""
+    """Remove a file or directory tree without recursion.
+
+    Subdirectories are moved to the top before they are emptied, so depth costs neither stack nor descriptors.
+    """
     if _unlink(name, parent):
         return
     budget = MAX_REMOVED
@@ -117,6 +125,7 @@ def _remove(name: str, parent: int | None) -> None:
 
 
 def _dissolve(name: str, top: int) -> int:
+    """Remove a directory after moving its subdirectories to ``top``. Return the number of entries handled."""
     with _opened(name, top) as directory:
         entries = _names(directory)
         for entry in entries:
@@ -128,7 +137,7 @@ def _dissolve(name: str, top: int) -> int:
 
 
 def _unlink(name: str, parent: int | None) -> bool:
-    """False for a directory."""
+    """Unlink a file if it exists. Return False if ``name`` is a directory."""
     try:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=parent)

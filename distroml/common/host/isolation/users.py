@@ -1,4 +1,4 @@
-"""Unix users, by name or number, and the one at the other end of a socket."""
+"""Lookup of Unix users by name or number, and of the peer of a Unix socket."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import NamedTuple
 from distroml.common.host.isolation.sandbox_plan import User
 
 MAX_ID = 2**32 - 2
-"""The next one is -1, with which ``setresuid`` changes nothing."""
+"""The largest valid user or group id. The next value is -1, which ``setresuid`` takes as "no change"."""
 _CREDENTIALS = struct.Struct("iII")
 
 
 class Peer(NamedTuple):
-    """``SO_PEERCRED`` of unix(7)."""
+    """The credentials of a Unix socket's peer (``SO_PEERCRED`` in unix(7))."""
 
     pid: int
     uid: int
@@ -25,13 +25,13 @@ class Peer(NamedTuple):
 
 
 def peer_of(connection: socket.socket) -> Peer:
-    """Who made the other end of a Unix socket, according to the kernel."""
-    told = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return Peer(*_CREDENTIALS.unpack(told))
+    """Return the credentials of the process at the other end of a Unix socket, as the kernel reports them."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return Peer(*_CREDENTIALS.unpack(credentials))
 
 
 def find_user(text: str) -> User:
-    """The user that ``USER[:GROUP]`` means. A number needs no account, and then is its own group.
+    """Resolve a ``USER[:GROUP]`` string. A numeric user needs no account; its group then defaults to the same number.
 
     Raises:
         ValueError: there is no such user or group.

@@ -12,13 +12,13 @@ COLLAPSE: Final = 25
 
 
 def advise(address: int, size_bytes: int, advice: int) -> None:
-    """Advice that the kernel does not know or cannot follow is no error."""
+    """Call ``madvise`` on an address range, ignoring errors such as unsupported advice."""
     libc().madvise(address, size_bytes, advice)
 
 
 @cache
 def libc() -> ctypes.CDLL:
-    """With the types of ``madvise``, ``mmap`` and ``munmap``."""
+    """Return libc with the argument types of ``madvise``, ``mmap`` and ``munmap`` declared."""
     library = ctypes.CDLL(None)
     span = (ctypes.c_void_p, ctypes.c_size_t)
     library.madvise.argtypes = [*span, ctypes.c_int]

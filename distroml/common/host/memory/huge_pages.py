@@ -25,10 +25,12 @@ MALLOC_TUNABLES: Final = ":".join(
         f"glibc.malloc.trim_threshold={64 * 2**20}",
     )
 )
-"""A value of ``GLIBC_TUNABLES`` with which malloc asks for huge pages. The thresholds are those up to which it adapts by itself,
-but only after it has mapped and unmapped blocks of each size."""
+"""The value of ``GLIBC_TUNABLES`` that makes malloc use huge pages.
+
+Malloc would raise its thresholds to these values by itself, but only after mapping and unmapping blocks of each size.
+"""
 MAX_PAGE_BYTES: Final = 2 * 2**20
-"""Larger huge pages, as with base pages of 64 KiB, waste more than they save."""
+"""The largest huge page size to use. Larger ones, as with 64 KiB base pages, waste more than they save."""
 _SETTINGS: Final = Path("/sys/kernel/mm/transparent_hugepage")
 _MAPPING: Final = re.compile(
     r"^([0-9a-f]+)-([0-9a-f]+) rw-p \S+ 00:00 0 *(?:\[heap\])?\n(?:.*\n)*?Anonymous: +(\d+) kB",
@@ -39,7 +41,7 @@ _PROT_NONE, _MAP_FIXED, _MAP_FAILED = 0, 0x10, -1
 
 @cache
 def page_bytes() -> int:
-    """The size of a huge page; 0 where they are not to be used."""
+    """Return the huge page size, or 0 if huge pages are disabled or too large."""
     try:
         if "[never]" in (_SETTINGS / "enabled").read_text():
             return 0
@@ -57,7 +59,10 @@ def collapse_own_memory() -> None:
 
 
 def dense_mappings(smaps: str) -> Iterator[tuple[int, int]]:
-    """Address and size of the private anonymous mappings that are mostly in use. Others, such as stacks, would grow."""
+    """Yield the address and size of each private anonymous mapping that is at least half resident.
+
+    Collapsing sparser mappings, such as stacks, would increase memory use.
+    """
     for begin, end, used_kib in _MAPPING.findall(smaps):
         size_bytes = int(end, 16) - int(begin, 16)
         if 2 * int(used_kib) * 1024 >= size_bytes:
@@ -65,7 +70,7 @@ def dense_mappings(smaps: str) -> Iterator[tuple[int, int]]:
 
 
 def collapse_file(descriptor: int) -> None:
-    """Give a file in memory huge pages, as many as fit into its size.
+    """Back an in-memory file with as many huge pages as fit into its size.
 
     Shared memory gets none by a page fault unless the administrator has asked for that, but it can be collapsed.
     """
@@ -89,6 +94,6 @@ def collapse_file(descriptor: int) -> None:
 
 
 def populate(address: int, size_bytes: int) -> None:
-    """Enter all pages of a shared mapping into the page table at once, and not with a fault for each."""
+    """Map all pages of a shared mapping in one call, to avoid a page fault for each."""
     before = address % mmap.PAGESIZE
     advise(address - before, before + size_bytes, POPULATE_READ)

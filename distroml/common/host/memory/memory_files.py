@@ -1,4 +1,4 @@
-"""Creates anonymous files in memory, also under conda's builds of Python, which lack ``os.memfd_create``."""
+"""Anonymous in-memory files, including for conda's builds of Python, which have no ``os.memfd_create``."""
 
 from __future__ import annotations
 

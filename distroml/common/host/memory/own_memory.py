@@ -1,4 +1,4 @@
-"""How much memory this process has, and giving back what it no longer uses."""
+"""Measuring this process's memory, and releasing unused memory to the system."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from typing import Final
 from distroml.common.host.memory.advice import libc
 
 WORTH_RELEASING_BYTES: Final = 64 * 1024 * 1024
-"""A process with less has too little to give back for the time that it takes."""
+"""The private memory size below which releasing unused memory is not worth the time."""
 
 
 def private_bytes() -> int:
-    """What it has written and shares with no other process, such as the one that forked it; 0 where the system does not report it."""
+    """Return the size of this process's private dirty memory, or 0 if the system does not report it."""
     try:
         counters = Path("/proc/self/smaps_rollup").read_bytes()
     except OSError:
         return 0
-    found = re.search(rb"Private_Dirty:\s+(\d+) kB", counters)
-    return 1024 * int(found[1]) if found else 0
+    match = re.search(rb"Private_Dirty:\s+(\d+) kB", counters)
+    return 1024 * int(match[1]) if match else 0
 
 
 def release_unused() -> None:
-    """Collect garbage, and return the free pages of the heap to the system.
+    """Collect garbage and return free heap pages to the system, unless this process is small.
 
-    Python collects by the number of objects, whatever their tensors weigh. glibc returns only the end of its heap by itself,
-    so what was needed once would stay for good.
+    Python triggers collections by object count, regardless of tensor sizes. By itself glibc releases only the end of
+    its heap, so memory that was needed once would stay allocated.
     """
     if private_bytes() < WORTH_RELEASING_BYTES:
         return

@@ -1,4 +1,4 @@
-"""Takes the page faults of a forked process ahead of time, by the example of a sibling that has already run.
+"""Prefaulting of a forked process's pages, based on the pages that a running sibling has used.
 
 After a fork, the first use of each page is a fault, and the first write a copy. Processes that run the same code use nearly the
 same pages. This is advice to the kernel: contents never change, and nothing happens before Linux 5.14.
@@ -17,7 +17,7 @@ from distroml.common.host.memory.advice import POPULATE_READ, POPULATE_WRITE, ad
 
 _PRIVATE: Final = re.compile(r"^([0-9a-f]+)-([0-9a-f]+) r([w-]).p ", re.MULTILINE)
 _ENTRY_BYTES: Final = 8
-"""Of a page in ``/proc/PID/pagemap``. Its last byte has the flags, on little-endian machines."""
+"""The size of one entry of ``/proc/PID/pagemap``. On little-endian machines its last byte holds the flags."""
 _PRESENT, _FILE, _EXCLUSIVE = 0x80, 0x20, 0x01
 _USES: Final = bytes(
     ord("w") if flags & (_PRESENT | _FILE | _EXCLUSIVE) == _PRESENT | _EXCLUSIVE
@@ -25,11 +25,11 @@ _USES: Final = bytes(
     else ord("-")
     for flags in range(256)
 )  # fmt: skip
-"""By flags: a page that the process has written, one of a file that it has read, or neither."""
+"""Translation table from pagemap flags to ``w`` (a written page), ``r`` (a file page that was read) or ``-``."""
 
 
 class Span(NamedTuple):
-    """Pages that were all written, or all read."""
+    """A range of consecutive pages that were all written, or all read."""
 
     address: int
     size_bytes: int
@@ -37,7 +37,7 @@ class Span(NamedTuple):
 
 
 def used_by(sibling: int) -> Generator[Span, None, None]:
-    """What a process has used of the memory that this one has too. Both were forked from the same parent.
+    """Yield the ranges of this process's private mappings that ``sibling``, a fork of the same parent, has used.
 
     Raises:
         OSError: it has ended, or may not be inspected.
@@ -55,5 +55,5 @@ def used_by(sibling: int) -> Generator[Span, None, None]:
 
 
 def touch(span: Span) -> None:
-    """Take the faults of these pages now."""
+    """Fault in the pages of ``span`` now."""
     advise(span.address, span.size_bytes, POPULATE_WRITE if span.is_written else POPULATE_READ)

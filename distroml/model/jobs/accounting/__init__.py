@@ -1,1 +1,1 @@
-"""What a job did when, and where its time went."""
+"""Records of a job's history and of how its time was spent."""

@@ -1,4 +1,4 @@
-"""What a job did when, and on which nodes. ``accounting.timelines`` does the recording."""
+"""Records of what a job did when, and on which nodes. ``consensus.accounting.timelines`` updates them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class RankRange(Struct, frozen=True, gc=False, array_like=True):
 
 
 class FailureMark(Struct, frozen=True, gc=False, array_like=True):
-    """The little of an incident that outlasts it."""
+    """The summary of an incident that stays in the timeline after the incident itself is dropped."""
 
     number: int
     kind: FailureKind
@@ -27,48 +27,53 @@ class FailureMark(Struct, frozen=True, gc=False, array_like=True):
     node: str | None
     observed_at: float
     lost_before_s: float
-    """What all earlier failures had cost; the next mark's value thus gives the cost of this one."""
+    """The time lost to all earlier failures. The difference to the next mark is the cost of this failure."""
 
 
 class Period(Struct, frozen=True, gc=False, array_like=True):
-    """A time in which a job did one thing with one generation. It lasts until the next one begins."""
+    """An interval in which a job did one activity with one generation. It lasts until the next period starts."""
 
     since: float
     part: TimePart | None
-    """None: the job has ended."""
+    """The activity, or None once the job has finished."""
     generation: int = 0
-    """0 while it has no ranks."""
+    """The generation's number, or 0 while the job has no ranks."""
     reason: str = ""
     world_size: int = 0
     before: tuple[RankRange, ...] = ()
-    """Where the ranks were until then that it has moved or removed."""
+    """The previous nodes of the ranks that were moved or removed when this period started."""
     failure: FailureMark | None = None
-    """The one with which it began."""
+    """The failure that started this period, if any."""
 
 
 class Timeline(Struct, frozen=True, gc=False, kw_only=True):
-    """The newest periods of a job. Earlier places follow backwards from ``places``, so old periods can simply go."""
+    """The newest periods of a job.
+
+    Earlier rank placements are derived backwards from ``places``, so old periods can be dropped freely.
+    """
 
     periods: tuple[Period, ...] = ()
     places: tuple[RankRange, ...] = ()
-    """Of the newest generation in ``periods``."""
+    """The rank placement of the newest generation in ``periods``."""
     dropped: int = 0
-    """Older periods that are no longer kept."""
+    """The number of older periods that were dropped."""
     commits: tuple[tuple[float, int], ...] = ()
     """Time and step of the newest checkpoints, also of those that were deleted since."""
 
 
 def as_ranges(places: Iterable[tuple[int, str]]) -> tuple[RankRange, ...]:
-    """Ascending ranks with their nodes, in short."""
-    found: list[tuple[int, int, str]] = []
+    """Compress ascending ``(rank, node)`` pairs into ranges of consecutive ranks on one node."""
+    ranges: list[tuple[int, int, str]] = []
     for rank, node in places:
-        if found and found[-1][1] == rank and found[-1][2] == node:
-            found[-1] = (found[-1][0], rank + 1, node)
+        if ranges and ranges[-1][1] == rank and ranges[-1][2] == node:
+            ranges[-1] = (ranges[-1][0], rank + 1, node)
         else:
-            found.append((rank, rank + 1, node))
-    return tuple(RankRange(first, end - first, node) for first, end, node in found)
+            ranges.append((rank, rank + 1, node))
+    return tuple(RankRange(first, end - first, node) for first, end, node in ranges)
 
 
 def nodes_by_rank(ranges: Sequence[RankRange]) -> dict[int, str]:
-    """The reverse of ``as_ranges``."""
-    return {rank: one.node for one in ranges for rank in range(one.first, one.first + one.count)}
+    """Expand rank ranges into a map from rank to node."""
+    return {
+        rank: span.node for span in ranges for rank in range(span.first, span.first + span.count)
+    }

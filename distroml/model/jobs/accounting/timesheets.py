@@ -1,4 +1,4 @@
-"""Where the time of jobs went, and what failures cost them. ``accounting.timesheets`` does the counting."""
+"""Records of how jobs spent their time and what failures cost them. ``consensus.accounting.timesheets`` updates them."""
 
 from __future__ import annotations
 
@@ -9,29 +9,34 @@ from msgspec import Struct
 from distroml.model.jobs.incidents import FailureKind
 
 QUEUE_BUCKETS_S = (1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 43_200.0, 86_400.0)
-"""Upper bounds. The replicated state has a count for each, so they never change."""
+"""Upper bounds of the queue time histogram. They must never change, because the replicated state stores a count for
+each.
+"""
 
 
 class TimePart(StrEnum):
-    """What a job spends time on. An active job is in exactly one part."""
+    """An activity that a job spends time on. An active job is always in exactly one."""
 
     QUEUED = "queued"
     STARTING = "starting"
     TRAINING = "training"
     WAITING = "waiting"
-    """After a failure, until there is a next generation: for slots, files or the end of a backoff. Also at the end, for a store."""
+    """Waiting for slots, files or a backoff between a failure and the next generation, or for a store at the job's end.
+    """
     RECOVERING = "recovering"
-    """From then until that generation trains."""
+    """The time from forming a generation after a failure until that generation trains."""
     PAUSED = "paused"
 
 
 class Loss(Struct, frozen=True, gc=False):
-    """What failures have cost."""
+    """The number of failures, and the time and steps that they cost."""
 
     failures: int = 0
     seconds: float = 0.0
     steps: float = 0.0
-    """A float, since scripts choose their step numbers and a snapshot's integers end at 64 bits."""
+    """The lost steps. This is a float because scripts choose their step numbers, and integers in a Raft snapshot have
+    64 bits.
+    """
 
     def __add__(self, other: Loss) -> Loss:
         return Loss(
@@ -40,7 +45,7 @@ class Loss(Struct, frozen=True, gc=False):
 
 
 class Totals(Struct, frozen=True, gc=False):
-    """Sums that only grow."""
+    """Monotonic totals of time per activity and of losses per failure type."""
 
     seconds: dict[TimePart, float] = {}
     losses: dict[FailureKind, Loss] = {}
@@ -62,16 +67,16 @@ class Setback(Struct, frozen=True, gc=False):
 
 
 class Timesheet(Struct, frozen=True, gc=False, kw_only=True):
-    """The totals of a job."""
+    """The time accounting of one job."""
 
     since: float
-    """When its current part began. The time from then on is not in the totals yet."""
+    """When the current activity started. The time since then is not in the totals yet."""
     totals: Totals = Totals()
     setback: Setback | None = None
 
 
 class DayOfUse(Struct, frozen=True, gc=False, array_like=True):
-    """What the ranks of a project's jobs held in one day, times how long."""
+    """The slot-seconds and GPU-seconds that a project's ranks used in one day."""
 
     slot_s: float = 0.0
     gpu_s: float = 0.0
@@ -82,7 +87,7 @@ class ProjectTotals(Struct, frozen=True, gc=False, kw_only=True):
 
     totals: Totals = Totals()
     queue_counts: tuple[int, ...] = (0,) * (len(QUEUE_BUCKETS_S) + 1)
-    """Jobs by how long they were queued before their first start; the last count is beyond all buckets."""
+    """Histogram of the jobs' queue times before their first start. The last count is the overflow bucket."""
     queue_sum_s: float = 0.0
     days: dict[int, DayOfUse] = {}
-    """By the number of the day in UTC. A job's time since its last change is not in it yet."""
+    """Usage by UTC day number. A job's time since its last change is not included yet."""

@@ -1,4 +1,4 @@
-"""What the jobs of a self-test run. They are uploaded as the package ``selftest``, and the client never imports them.
+"""The programs that a self-test's jobs run. They print measurements, which the client evaluates.
 
-They measure and print; the client judges.
+They are uploaded as the package ``selftest``, and the client never imports them.
 """

@@ -1,4 +1,6 @@
-"""The adapters. Their options are ``width`` and ``context``; ``Training`` also has ``kills`` and ``kill_every``."""
+"""The self-test's adapters. Their options are ``width`` and ``context``; ``Training`` also has ``kills`` and
+``kill_every``.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +20,13 @@ from . import model, process
 
 BATCHES = 16
 KILL_CYCLE = 4
-"""Of so many kills, one comes before the ranks meet and one while their GPUs connect."""
+"""The period of the kill schedule. In each cycle, one kill precedes the rendezvous and one occurs while the GPUs
+connect.
+"""
 NCCL_MODULE = "distroml.runtime.training.communication.backends.nccl"
 
 _now = SimpleNamespace(generation=0, moment=None)
-"""Of this process. In an attribute of the adapter it would be part of the training state."""
+"""This process's generation and planned kill. As an attribute of the adapter, it would become training state."""
 
 
 class _Base(distroml.FrameworkAdapter):
@@ -38,7 +42,9 @@ class _Base(distroml.FrameworkAdapter):
 
 
 class Training(_Base):
-    """In each of the first ``kills`` generations the last rank kills itself, so no one needs access to its host."""
+    """An adapter whose last rank kills itself in each of the first ``kills`` generations, so no access to its host is
+    needed.
+    """
 
     def init_distributed(self, plan: Any) -> None:
         join = plan.join
@@ -79,7 +85,7 @@ class Training(_Base):
 
 
 class Timed(_Base):
-    """Measures as ``scripts.ddp`` does: from the start of one step to that of the next."""
+    """An adapter that measures the time from the start of one step to the start of the next, as ``scripts.ddp`` does."""
 
     def build_optimizer(self, spec: distroml.JobSpec, model: nn.Module) -> Any:
         return torch.optim.AdamW(model.parameters(), fused=True)

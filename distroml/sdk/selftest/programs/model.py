@@ -1,4 +1,4 @@
-"""A small transformer that every strategy can cut, and its data."""
+"""A small transformer that every strategy can partition, and its data."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ class Block(nn.Module):
 
 
 def transformer(width: int) -> nn.Sequential:
-    """Tokens int64 [n, context] to the scores of the next ones, [n, context, VOCABULARY]."""
+    """Build a model that maps int64 tokens [n, context] to next-token logits [n, context, VOCABULARY]."""
     blocks = (Block(width) for _ in range(LAYERS))
     return nn.Sequential(nn.Embedding(VOCABULARY, width), *blocks, nn.Linear(width, VOCABULARY))
 
 
 def samples(count: int, context: int, seed: int = 0) -> tuple[Tensor, Tensor]:
-    """Tokens int64 [count, context], and the one that follows each."""
+    """Return random int64 tokens [count, context] and their next-token targets."""
     generator = torch.Generator().manual_seed(seed)
     tokens = torch.randint(VOCABULARY, (count, context + 1), generator=generator)
     return tokens[:, :-1], tokens[:, 1:]

@@ -25,7 +25,9 @@ Kernel = tuple[Callable[..., Tensor], list[tuple[int, ...]]]
 
 
 def kernels(size: int) -> dict[str, Kernel]:
-    """Each with the shapes of its inputs. Attention needs long sequences before its backward pass is split."""
+    """Return the kernels to test, each with its input shapes. Attention needs long sequences before its backward pass
+    is split.
+    """
     return {
         "matmul": (torch.matmul, [(size, size)] * 2),
         "convolution": (functional.conv2d, [(4, 16, size // 8, size // 8), (16, 16, 3, 3)]),
@@ -35,17 +37,19 @@ def kernels(size: int) -> dict[str, Kernel]:
 
 
 def inputs(shapes: list[tuple[int, ...]]) -> list[Tensor]:
-    """From integers, since processors differ in how they draw normal numbers."""
+    """Return fixed pseudorandom inputs. They derive from integers, because processors differ in how they sample normal
+    numbers.
+    """
     generator = torch.Generator().manual_seed(0)
-    return [torch.randint(-(2**20), 2**20, one, generator=generator) / 2**20 for one in shapes]
+    return [torch.randint(-(2**20), 2**20, shape, generator=generator) / 2**20 for shape in shapes]
 
 
 def computed(kernel: Kernel, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
-    """Its result and gradients."""
+    """Run a kernel on ``device`` and return its output followed by its input gradients."""
     function, shapes = kernel
-    given = [one.to(device, dtype).requires_grad_() for one in inputs(shapes)]
-    result = function(*given)
-    return [result.detach(), *torch.autograd.grad(result, given, result.detach())]
+    arguments = [tensor.to(device, dtype).requires_grad_() for tensor in inputs(shapes)]
+    result = function(*arguments)
+    return [result.detach(), *torch.autograd.grad(result, arguments, result.detach())]
 
 
 def results(device: torch.device) -> dict[str, object]:
@@ -60,7 +64,7 @@ def results(device: torch.device) -> dict[str, object]:
             if process.digest(computed(kernel, device, dtype)) != digests[label]:
                 unstable.append(label)
             if dtype == torch.float32:
-                exact = kernel[0](*(one.double() for one in inputs(kernel[1])))
+                exact = kernel[0](*(tensor.double() for tensor in inputs(kernel[1])))
                 error = (first[0].cpu() - exact).abs().max() / exact.abs().max()
                 errors[label] = float(error.nan_to_num(1.0, 1.0))
     return {"digests": digests, "unstable": unstable, "errors": errors}
@@ -93,14 +97,14 @@ def gpu(device: torch.device) -> dict[str, object]:
 
 
 def main(wanted: str, hold_s: str = "0") -> None:
-    found = host()
+    facts = host()
     try:
         device = process.script_device(wanted)
-        found |= gpu(device)
-        found |= results(device)
+        facts |= gpu(device)
+        facts |= results(device)
     except RuntimeError as error:  # a rank that failed would end the probes of the other GPUs
-        found["error"] = f"{type(error).__name__}: {error}"[:500]
-    process.record("probe", **found)
+        facts["error"] = f"{type(error).__name__}: {error}"[:500]
+    process.record("probe", **facts)
     time.sleep(float(hold_s))
 
 

@@ -1,4 +1,6 @@
-"""What all programs do with their own process: choose its device, measure it, print a record, and kill it."""
+"""Helpers with which the self-test's programs choose a device, measure their process, print records and kill
+themselves.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,13 @@ CPU = torch.device("cpu")
 
 
 def record(kind: str, **values: object) -> None:
-    """One write, so that the line stays whole."""
+    """Print a record for the client, in a single write so that the line is not interleaved."""
     sys.stdout.write(f"\n{MARK}{json.dumps({'kind': kind, **values})}\n")
     sys.stdout.flush()
 
 
 def read(path: str) -> str:
-    """Empty if a sandbox hides it."""
+    """Return a file's text, or "" if it is unreadable, as in a sandbox."""
     try:
         return Path(path).read_text()
     except OSError:
@@ -37,17 +39,17 @@ def read(path: str) -> str:
 
 
 def machine() -> str:
-    """The same for all containers of a host."""
+    """Return an identifier of this host that is the same in all its containers."""
     return read("/proc/sys/kernel/random/boot_id").strip() or os.uname().nodename
 
 
 def die() -> None:
-    """As the kernel's out-of-memory killer would end it."""
+    """Kill this process with SIGKILL, as the kernel's out-of-memory killer would."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def script_device(wanted: str) -> torch.device:
-    """The device of a script's rank, with the kernels that an adapter gets. ``wanted`` is ``cpu`` or ``gpu``."""
+    """Select and return this rank's ``cpu`` or ``gpu`` device, with the deterministic kernels that an adapter gets."""
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.set_num_threads(1)
     torch.use_deterministic_algorithms(True)
@@ -63,20 +65,20 @@ def script_device(wanted: str) -> torch.device:
 
 
 def connect(device: torch.device) -> None:
-    """Make torch's own process group."""
+    """Initialize torch's default process group."""
     c10d.init_process_group(c10d.get_default_backend_for_device(device))
 
 
 def finish(device: torch.device) -> None:
-    """Wait for what is queued on the device."""
+    """Wait for the work that is queued on the device."""
     if device != CPU:
         torch.accelerator.synchronize()
 
 
 def digest(tensors: Iterable[Tensor]) -> str:
     hashed = hashlib.sha256()
-    for one in tensors:
-        hashed.update(one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy())
+    for tensor in tensors:
+        hashed.update(tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy())
     return hashed.hexdigest()[:16]
 
 
@@ -87,14 +89,14 @@ def _allocator(device: torch.device) -> Any:
 
 
 def peak_bytes(device: torch.device) -> int:
-    """Of torch's tensors on a GPU; on the CPU, of the whole process."""
+    """Return the peak memory of torch's tensors on a GPU or, on the CPU, of the whole process."""
     if device != CPU:
         return int(_allocator(device).max_memory_allocated())
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 def holdings(device: torch.device) -> dict[str, int]:
-    """What would grow if a recovery leaked."""
+    """Measure the resources that would grow if recoveries leaked: memory, open files and threads."""
     resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
     held = {
         "host_bytes": resident_pages * resource.getpagesize(),
@@ -111,7 +113,9 @@ def holdings(device: torch.device) -> dict[str, int]:
 
 
 def stopwatch() -> Callable[[bool, torch.device], None]:
-    """A function for the start of each step. At the last one it records the median of the later half."""
+    """Return a function to call at the start of each step. At the last step it records the median step time of the
+    second half.
+    """
     starts: list[float] = []
 
     def lap(is_last: bool, device: torch.device) -> None:

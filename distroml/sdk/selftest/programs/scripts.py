@@ -22,7 +22,7 @@ REPEATS = 5
 
 
 def bandwidth(device: torch.device, size_bytes: int) -> None:
-    """Times torch's all-reduce and the sum in rank order, and compares each result with what it must be."""
+    """Time torch's all-reduce and DistroML's ordered sum, and verify their results."""
     world = distroml.communicator("gloo" if device == process.CPU else "nccl")
     pattern = (torch.arange(size_bytes // 4) % 251).float().to(device)
     expected = pattern * sum(range(1, world.world_size + 1))  # small integers add up exactly
@@ -46,7 +46,7 @@ def bandwidth(device: torch.device, size_bytes: int) -> None:
 
 
 def elastic(device: torch.device, steps: int, kill_step: int) -> None:
-    """The last rank kills itself once, in ``kill_step``, if the run comes to that."""
+    """Train with ``distroml.elastic``. The last rank kills itself once if the run reaches ``kill_step``."""
     torch.manual_seed(0)
     module = model.transformer(32).to(device)
     optimizer = torch.optim.AdamW(module.parameters())
@@ -64,7 +64,7 @@ def elastic(device: torch.device, steps: int, kill_step: int) -> None:
 
 
 def in_place(device: torch.device, steps: int, kill_step: int) -> None:
-    """A loop of Accelerate whose last rank kills itself once, in ``kill_step``, if the run comes to that."""
+    """Train with Accelerate. The last rank kills itself once if the run reaches ``kill_step``."""
     from accelerate import Accelerator  # the other scripts run without it
 
     process.record("start")
@@ -95,7 +95,7 @@ def _is_first_start() -> bool:
 
 
 def ddp(device: torch.device, steps: int, width: int, context: int, batch: int) -> None:
-    """What ``adapter.Timed`` does, with torch alone and its default kernels. ``batch`` is one rank's."""
+    """Time the workload of ``adapter.Timed`` with plain DDP and torch's default kernels. ``batch`` is per rank."""
     torch.use_deterministic_algorithms(False)
     process.connect(device)
     module = DistributedDataParallel(model.transformer(width).to(device))

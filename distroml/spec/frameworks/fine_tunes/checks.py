@@ -55,7 +55,7 @@ CHOICES: Final[dict[str, Collection[str]]] = {
 
 
 def check_fine_tune(spec: JobSpec) -> None:
-    """Raises InvalidSpec for what the job would ignore or cannot do."""
+    """Raise ``InvalidSpec`` if a fine-tune has settings that are unsupported or would be ignored."""
     section = spec.huggingface
     if section is None:
         refuse("huggingface.model", "is missing: the model's name on the hub, or its folder")

@@ -51,7 +51,7 @@ def check_task(section: HuggingFace) -> None:
 
 
 def takes_template_from_hub(args: Arguments) -> bool:
-    """Whether ``chat_template_path`` names a model on the hub, and no file or folder."""
+    """Return whether ``chat_template_path`` names a model on the hub rather than a file or folder."""
     return not (args.chat_template_path or "/").startswith(("/", "~"))
 
 
@@ -76,9 +76,9 @@ def _check_template(args: Arguments) -> None:
 
 
 def _is_date(text: str) -> bool:
-    if not (found := re.fullmatch(r"([1-9]\d{3})-(0[1-9]|1[0-2])-(\d\d)", text, re.ASCII)):
+    if not (match := re.fullmatch(r"([1-9]\d{3})-(0[1-9]|1[0-2])-(\d\d)", text, re.ASCII)):
         return False
-    year, month, day = map(int, found.groups())
+    year, month, day = map(int, match.groups())
     return 1 <= day <= calendar.monthrange(year, month)[1]
 
 
@@ -114,7 +114,7 @@ def check_data(spec: JobSpec, section: HuggingFace) -> None:
 
 
 def input_fields(spec: JobSpec) -> tuple[str, ...]:
-    """The fields of a sample that the job names as the model's input."""
+    """Return the names of the sample fields that the job specifies as the model's input."""
     assert spec.huggingface is not None
     named = spec.dataset_options.get("inputs") or spec.huggingface.args.dataset_text_field or ""
-    return tuple(one.strip() for one in str(named).split(",") if one.strip())
+    return tuple(name.strip() for name in str(named).split(",") if name.strip())

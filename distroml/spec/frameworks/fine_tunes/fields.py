@@ -12,12 +12,13 @@ ARGS: Final = "huggingface.args"
 
 
 def value_at(owner: Any, path: str) -> Any:
-    """None below a section that is None."""
+    """Return the attribute of ``owner`` at a dotted path, or None if a section on the path is None."""
     names = filter(None, path.split("."))
-    return reduce(lambda one, name: None if one is None else getattr(one, name), names, owner)
+    return reduce(lambda value, name: None if value is None else getattr(value, name), names, owner)
 
 
 def written_at(document: Any, path: str) -> Any:
+    """Return the value at a dotted path of a raw document, or None if it is absent."""
     for name in filter(None, path.split(".")):
         document = document.get(name) if isinstance(document, Mapping) else None
     return document

@@ -69,7 +69,9 @@ def check_model(spec: JobSpec, section: HuggingFace) -> None:
 
 
 def _check_attention(spec: JobSpec, name: str) -> None:
-    """Which names exist is up to the Transformers of the nodes."""
+    """Reject attention implementations that this job cannot train with. The nodes' Transformers validates the name
+    itself.
+    """
     field = "huggingface.attn_implementation"
     if "paged" in name:
         refuse(field, "cannot be paged, which is only for generating")
@@ -123,23 +125,25 @@ def check_quantized_training(spec: JobSpec, section: HuggingFace) -> None:
 
 
 def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
-    """Raises InvalidSpec if a LoRA would be trained on the frozen weights of ``origin``, and exported for other ones."""
-    own, theirs = spec.huggingface, origin.huggingface
-    if own is None or theirs is None or own.lora is None:
+    """Raise ``InvalidSpec`` if a LoRA adapter would be trained on the frozen weights of ``origin`` but exported for
+    other weights.
+    """
+    own, source = spec.huggingface, origin.huggingface
+    if own is None or source is None or own.lora is None:
         return
     advice = (
         "To train a LoRA on a job's result, export that and name the folder in huggingface.model"
     )
-    if theirs.lora is None:
+    if source.lora is None:
         refuse("huggingface.lora", f"cannot be added to the job of init_from. {advice}")
     # One of them may pin the commit that the other has found.
-    revisions = {own.revision, theirs.revision} - {None}
-    if own.model != theirs.model or len(revisions) > 1:
-        base = theirs.model + (f" at {theirs.revision}" if theirs.revision else "")
+    revisions = {own.revision, source.revision} - {None}
+    if own.model != source.model or len(revisions) > 1:
+        base = source.model + (f" at {source.revision}" if source.revision else "")
         refuse(
             "huggingface.model", f"must be {base}, whose weights the job of init_from has. {advice}"
         )
-    now, before = (section.quantization_config or Quantization() for section in (own, theirs))
+    now, before = (section.quantization_config or Quantization() for section in (own, source))
     for name in QUANTIZED_FORM:
         if getattr(now, name) != getattr(before, name):
             refuse(

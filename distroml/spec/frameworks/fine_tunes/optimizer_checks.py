@@ -73,16 +73,16 @@ def _check_optimizer(spec: JobSpec, section: HuggingFace) -> None:
 
 
 def _check_options(spec: JobSpec, args: Arguments) -> None:
-    knobs, given = spec.hyperparameters, optim_args_of(args)
+    knobs, optim_args = spec.hyperparameters, optim_args_of(args)
     for name in ADAM_ARGUMENTS:
         if knobs.optimizer == "sgd" and getattr(args, name) != getattr(Arguments(), name):
             refuse(f"{ARGS}.{name}", "has no effect on sgd")
     for name in ("optim_args", "optim_target_modules"):
         if getattr(args, name) and args.optim is None:
             refuse(f"{ARGS}.{name}", f"needs {ARGS}.optim, the optimizer that it is for")
-    if "weight_decay" in given:
+    if "weight_decay" in optim_args:
         refuse(f"{ARGS}.optim_args", f"cannot set weight_decay; use {ARGS}.weight_decay")
     if knobs.momentum and knobs.optimizer != "sgd":
         refuse("hyperparameters.momentum", f"is for sgd; use {ARGS}.adam_beta1")
-    if knobs.momentum and given:
+    if knobs.momentum and optim_args:
         refuse("hyperparameters.momentum", f"belongs in {ARGS}.optim_args, since the job has those")

@@ -1,4 +1,4 @@
-"""How long a job trains, and after which steps it evaluates and saves.
+"""Computation of a job's total steps and of its evaluation and save schedules.
 
 A fine-tune may give these in epochs or as shares of the run, so they become steps only once the length of its data is known.
 """
@@ -17,13 +17,15 @@ _NO_ARGUMENTS: Final = Arguments()
 
 
 class Frequency(NamedTuple):
-    """Something happens ``times`` times in every ``steps`` steps, evenly spaced and always after the last of them."""
+    """A schedule of ``times`` evenly spaced events per ``steps`` steps, the last of which follows the final step of
+    each period.
+    """
 
     times: int
     steps: int
 
     def is_due(self, previous_step: int, step: int) -> bool:
-        """Return whether it falls after ``previous_step`` and no later than ``step``."""
+        """Return whether an event falls after ``previous_step`` and no later than ``step``."""
         return step * self.times // self.steps > previous_step * self.times // self.steps
 
 
