@@ -53,8 +53,8 @@ class Topology(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     required: Annotated[
         bool,
         Meta(
-            description="the job waits rather than be packed into more than one, or spread with more than half of its "
-            "workers in one"
+            description="whether the job waits until all workers fit in one domain (pack), or no domain has more than half of "
+            "them (spread)"
         ),
     ] = False
 

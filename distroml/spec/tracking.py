@@ -31,9 +31,15 @@ _RULES: Final = {
 class Mlflow(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
     """A run on an MLflow tracking server."""
 
-    url: Annotated[str, _URL, Meta(description="of the server, such as http://127.0.0.1:5000")]
+    url: Annotated[
+        str, _URL, Meta(description="URL of the tracking server, such as http://127.0.0.1:5000")
+    ]
     experiment: Annotated[
-        str, Meta(max_length=250, description="made if it is missing; default: the job's project")
+        str,
+        Meta(
+            max_length=250,
+            description="experiment name, created if it is missing; default: the job's project",
+        ),
     ] = ""
     secret: (
         Annotated[
@@ -44,19 +50,21 @@ class Mlflow(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
         | None
     ) = None
     username: Annotated[
-        str, Meta(max_length=255, description="the user whose password the secret is")
+        str, Meta(max_length=255, description="user name, if the secret holds a password")
     ] = ""
 
 
 class Wandb(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
     """A run in Weights & Biases."""
 
-    project: Annotated[str, _WANDB_NAME, Meta(description="that the run belongs to")]
+    project: Annotated[str, _WANDB_NAME, Meta(description="the W&B project of the run")]
     entity: (
-        Annotated[str, _WANDB_NAME, Meta(description="a team or user; default: that of the key")]
+        Annotated[
+            str, _WANDB_NAME, Meta(description="a team or user; default: the API key's entity")
+        ]
         | None
     ) = None
-    url: Annotated[str, _URL, Meta(description="of the API")] = "https://api.wandb.ai"
+    url: Annotated[str, _URL, Meta(description="URL of the W&B API")] = "https://api.wandb.ai"
     secret: Annotated[
         str, _SECRET, Meta(description="upper-case name of the secret that holds the API key")
     ] = "WANDB_API_KEY"

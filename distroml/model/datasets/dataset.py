@@ -59,21 +59,34 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     include: Annotated[
         _Patterns, Meta(description="only these files, as .gitignore-style patterns")
     ] = ()
-    exclude: Annotated[_Patterns, Meta(description="not these files")] = ()
+    exclude: Annotated[
+        _Patterns, Meta(description="files to skip, as .gitignore-style patterns")
+    ] = ()
     on_error: Annotated[
         Literal["refuse", "skip"],
-        Meta(description="what a broken line or sample does: end the registration, or be left out"),
+        Meta(description="whether a malformed line or sample fails the registration or is skipped"),
     ] = "refuse"
     encoding: (
-        Annotated[str, Meta(max_length=32, description="of text, such as utf-16 or latin-1")] | None
+        Annotated[str, Meta(max_length=32, description="text encoding, such as utf-16 or latin-1")]
+        | None
     ) = None
-    delimiter: Annotated[str, Meta(min_length=1, max_length=1, description="of CSV")] | None = None
-    decimal: Annotated[Literal[".", ","], Meta(description="of numbers in CSV")] | None = None
+    delimiter: (
+        Annotated[str, Meta(min_length=1, max_length=1, description="CSV field delimiter")] | None
+    ) = None
+    decimal: Annotated[Literal[".", ","], Meta(description="decimal separator in CSV")] | None = (
+        None
+    )
     header_line: (
-        Annotated[int, Meta(ge=0, le=10_000, description="of CSV, from 1; 0: there is none")] | None
+        Annotated[
+            int,
+            Meta(
+                ge=0, le=10_000, description="line of the CSV header, counted from 1; 0: no header"
+            ),
+        ]
+        | None
     ) = None
     dtype: (
-        Annotated[str, Meta(max_length=16, description="of tokens in .bin files, such as uint16")]
+        Annotated[str, Meta(max_length=16, description="token type of .bin files, such as uint16")]
         | None
     ) = None
     context: (
@@ -85,9 +98,12 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             ge=256, le=2**28, description="size of the parts in which files are fetched and mixed"
         ),
     ] = 2**20
-    quote: Annotated[Quote, Meta(description="around values of CSV")] | None = None
+    quote: Annotated[Quote, Meta(description="quote character of CSV values")] | None = None
     escape: (
-        Annotated[Escape, Meta(description="in which values of CSV a backslash escapes")] | None
+        Annotated[
+            Escape, Meta(description="the CSV values in which a backslash is an escape character")
+        ]
+        | None
     ) = None
     orient: (
         Annotated[Orient, Meta(description="how a JSON file holds its samples, in pandas' terms")]
@@ -97,13 +113,15 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             str,
             Meta(
-                min_length=1, max_length=255, description="under which a JSON file has its samples"
+                min_length=1,
+                max_length=255,
+                description="key under which a JSON file lists its samples",
             ),
         ]
         | None
     ) = None
     partitions: (
-        Annotated[Partitions, Meta(description="the fields that folders such as year=2024 add")]
+        Annotated[Partitions, Meta(description="how folder names such as year=2024 become fields")]
         | None
     ) = None
     missing_shards: Annotated[
@@ -113,13 +131,16 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     images: (
         Annotated[
             Literal["rgb", "stored", "bytes"],
-            Meta(description="as photographs (default), with their stored values, or as files"),
+            Meta(
+                description="whether images are decoded to RGB (default), keep their stored values, or stay encoded"
+            ),
         ]
         | None
     ) = None
     audio: (
         Annotated[
-            Literal["decoded", "bytes"], Meta(description="as waveforms (default), or as files")
+            Literal["decoded", "bytes"],
+            Meta(description="whether audio is decoded to waveforms (default) or stays encoded"),
         ]
         | None
     ) = None

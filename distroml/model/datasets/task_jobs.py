@@ -80,7 +80,7 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
             str,
             Meta(
                 pattern=trees.NAME_PATTERN,
-                description="holds tokenizer and transform; the name that POST /api/code gave it",
+                description="the code with the tokenizer and transform, as named by POST /api/code",
             ),
         ]
         | None
@@ -88,7 +88,7 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     transform: (
         Annotated[
             _Text,
-            Meta(description="module:function that makes none, one or several samples of each"),
+            Meta(description="module:function that maps each sample to zero or more samples"),
         ]
         | None
     ) = None
@@ -107,7 +107,12 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
         | None
     ) = None
     field: (
-        Annotated[_Text, Meta(description="that has the text or the messages; null: the usual one")]
+        Annotated[
+            _Text,
+            Meta(
+                description="the field with the text or messages; null: detected from the samples"
+            ),
+        ]
         | None
     ) = None
     eos: (
@@ -143,7 +148,9 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     too_long: (
         Annotated[
             TooLong,
-            Meta(description="for what exceeds the context; null: refuse a chat, split a text"),
+            Meta(
+                description="action for documents longer than the context; null: refuse for chats, split for texts"
+            ),
         ]
         | None
     ) = None

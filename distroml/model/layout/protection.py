@@ -41,12 +41,14 @@ class Protection(Struct, frozen=True, kw_only=True):
     save_step: Annotated[
         int | None,
         Meta(
-            description="of the save that it would go back to, with no_step only if all ranks were lost; null: there is "
-            "none, or its step is not known"
+            description="step of the save that the job would resume from (with no_step, only if all ranks were lost); null: "
+            "there is no save, or its step is unknown"
         ),
     ]
-    reason: Annotated[str, Meta(description="why, for people")]
-    advice: Annotated[str, Meta(description="what to change, for people; may be empty")]
+    reason: Annotated[str, Meta(description="human-readable explanation")]
+    advice: Annotated[
+        str, Meta(description="human-readable advice on what to change; may be empty")
+    ]
     may_change_result: Annotated[
         bool,
         Meta(

@@ -103,19 +103,31 @@ class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fiel
 
     min_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
     max_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
-    slots: Annotated[int, Meta(ge=1, le=1024, description="of each host")] | UnsetType = UNSET
-    gpus: Annotated[int, Meta(ge=0, le=MAX_GPUS, description="of each host")] | UnsetType = UNSET
+    slots: Annotated[int, Meta(ge=1, le=1024, description="slots per host")] | UnsetType = UNSET
+    gpus: Annotated[int, Meta(ge=0, le=MAX_GPUS, description="GPUs per host")] | UnsetType = UNSET
     gpu_model: Annotated[str, Meta(max_length=100)] | UnsetType = UNSET
     labels: dict[str, str] | UnsetType = UNSET
     priority: (
         Annotated[int, Meta(ge=-1000, le=1000, description="higher pools grow first")] | UnsetType
     ) = UNSET
     grow_after_s: (
-        Annotated[float, Meta(ge=0, le=86_400, description="how long slots must be missing")]
+        Annotated[
+            float,
+            Meta(
+                ge=0, le=86_400, description="how long slots must be missing before the pool grows"
+            ),
+        ]
         | UnsetType
     ) = UNSET
     idle_after_s: (
-        Annotated[float, Meta(ge=1, le=30 * 86_400, description="how long a host must be idle")]
+        Annotated[
+            float,
+            Meta(
+                ge=1,
+                le=30 * 86_400,
+                description="how long a host must be idle before it is removed",
+            ),
+        ]
         | UnsetType
     ) = UNSET
     join_timeout_s: (

@@ -67,8 +67,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     framework: Annotated[
         str,
         Meta(
-            description="pytorch; huggingface: a fine-tune that needs no Python; jax or tensorflow: the entrypoint is a "
-            "JaxAdapter or a KerasAdapter"
+            description="pytorch, huggingface (a fine-tune that needs no code), or jax or tensorflow (the entrypoint is a "
+            "JaxAdapter or KerasAdapter)"
         ),
     ] = "pytorch"
     model: Annotated[str, Meta(max_length=63, description="mlp, cnn or transformer")] = "mlp"
@@ -88,7 +88,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     precision: Annotated[
         str,
         Meta(
-            description="fp32, bf16 or fp16: what forward passes compute in (autocast); weights keep their type"
+            description="autocast type of forward passes: fp32, bf16 or fp16; weights keep their type"
         ),
         Since(2),
     ] = "fp32"
@@ -111,7 +111,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             Meta(
                 ge=1,
                 le=1_000_000_000,
-                description="seconds from the first start, failures included and pauses not, after which the run saves its state and ends",
+                description="running time in seconds after which the job saves its state and finishes; it includes recoveries but "
+                "not pauses",
             ),
         ]
         | None,
@@ -122,7 +123,14 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         int, Meta(ge=0, le=2**63 - 1, description="seed of everything random in the run")
     ] = 0
     steps: (
-        Annotated[int, Meta(ge=1, le=1_000_000_000, description="total steps; null: epochs decide")]
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="total number of steps; null: determined by hyperparameters.epochs",
+            ),
+        ]
         | None
     ) = None
     max_restarts: Annotated[
@@ -152,8 +160,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             str,
             Meta(
                 max_length=MAX_COMMAND_CHARACTERS,
-                description="command of a script of your own, such as 'python train.py --lr 0.1', which each worker runs as "
-                "under torchrun; replaces entrypoint and model, and dataset is for a registered one",
+                description="command that each worker runs as under torchrun, such as 'python train.py --lr 0.1'; replaces "
+                "entrypoint and model, and dataset may name only a registered dataset",
             ),
         ]
         | None,
@@ -164,8 +172,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         str,
         Meta(
             max_length=MAX_COMMAND_CHARACTERS,
-            description="what is added to the script's command when it starts again after it has saved something, such as "
-            "'--init_from=resume'; a word with * becomes its match with the highest number",
+            description="arguments appended to the script's command when it restarts after a save, such as "
+            "'--init_from=resume'; an argument with * is replaced by the matching path with the highest number",
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -173,8 +181,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     standby: Annotated[
         bool,
         Meta(
-            description="whether each worker of a script keeps a second process ready, stopped before it does anything, which "
-            "takes over after a failure; it costs memory"
+            description="whether each worker of a script starts a standby process in advance, which takes over after a "
+            "failure; this uses extra memory"
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -190,8 +198,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             str,
             Meta(
                 max_length=MAX_PATH_CHARACTERS,
-                description="the code that is uploaded: in a file a directory, which 'distroml submit' sends; in the API the "
-                "name that POST /api/code gave it",
+                description="the job's code: in a specification file, a directory that 'distroml submit' uploads; in the API, the "
+                "name that POST /api/code returned",
             ),
         ]
         | None,
@@ -202,7 +210,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         tuple[Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARACTERS)], ...],
         Meta(
             max_length=MAX_PATTERNS,
-            description="which of the files that a script writes survive their node, as .gitignore-style patterns",
+            description=".gitignore-style patterns of the script's output files that are stored, and so survive the loss of "
+            "their node",
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -240,7 +249,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     preemptible: Annotated[
         bool,
         Meta(
-            description="false: it is never preempted for another job, if its project lets jobs opt out"
+            description="whether the job may be preempted for another job; false requires a project that lets jobs opt out"
         ),
         Since(5),
         Scope.BOTH,
@@ -257,8 +266,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             Meta(
                 ge=1,
                 le=7 * 86_400,
-                description="seconds without progress after which the job hangs and restarts, also in its first step and in "
-                "evaluations; null: its step times and the nodes' settings decide",
+                description="seconds without progress after which the job counts as hung and restarts, even in its first step or "
+                "an evaluation; null: derived from its step times and the nodes' settings",
             ),
         ]
         | None,
@@ -269,7 +278,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             Name,
             Meta(
-                description="id of a job that must have completed before this one starts; a script begins with its files"
+                description="id of a job that must complete before this one starts; a script inherits that job's files"
             ),
         ]
         | None,
@@ -280,8 +289,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             Name,
             Meta(
-                description="id of an ended job whose files the script begins with and resumes from, as if it had saved them "
-                "itself; 'distroml resubmit' sets it"
+                description="id of a finished job whose files the script inherits and resumes from; 'distroml resubmit' sets it"
             ),
         ]
         | None,
@@ -304,8 +312,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             bool,
             Meta(
-                description="whether it may start out of turn if time_limit_s ends it before the jobs ahead can start; "
-                "null: in a cluster whose nodes have the label zone, rack or switch"
+                description="whether the job may start out of turn if time_limit_s guarantees that it finishes before the jobs "
+                "ahead can start; null: true if nodes have the label zone, rack or switch"
             ),
         ]
         | None,
@@ -316,8 +324,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     strict: Annotated[
         bool,
         Meta(
-            description="whether the job fails, instead of warning, where the runtime cannot tell how to merge, weight or "
-            "restore something of the adapter's"
+            description="whether the job fails, instead of warning, when the runtime cannot determine how to merge, weight or "
+            "restore one of the adapter's values"
         ),
         Since(17),
     ] = False
@@ -337,7 +345,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         tuple[Annotated[str, Meta(max_length=MAX_PATH_CHARACTERS)], ...],
         Meta(
             max_length=32,
-            description="paths of the nodes that a job with an image sees, each as SOURCE[:TARGET][:ro]",
+            description="paths on the nodes to mount into the job's container, each as SOURCE[:TARGET][:ro]",
         ),
         Since(17),
         Scope.BOTH,
@@ -359,8 +367,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[
             str,
             Meta(
-                description="fsdp and hsdp: the type in which weight matrices are gathered, bf16 or fp16 as in precision; "
-                "null: their own"
+                description="fsdp and hsdp: the type in which weight matrices are gathered, bf16 or fp16, which must equal "
+                "precision; null: the weights' own type"
             ),
         ]
         | None,

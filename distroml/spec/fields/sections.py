@@ -79,7 +79,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             Meta(
                 ge=1,
                 le=MAX_WORKERS,
-                description="fewest workers to run with while slots are missing; null: all of them",
+                description="minimum number of workers to run with when too few slots are free; null: the value of workers",
             ),
         ]
         | None,
@@ -107,9 +107,9 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(
             ge=1,
             le=MAX_WORKERS,
-            description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
-            "more are used if these lack capacity. Writing 1 sets one_node, unless all fields of resources are written "
-            "or no node could hold the job",
+            description="number of nodes to spread a script's workers over, if that many have free slots; more are used if "
+            "needed. An explicit 1 sets one_node, unless all fields of resources are written out or no node could "
+            "hold the job",
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -131,7 +131,12 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     cpus: Annotated[
         Annotated[
             float,
-            Meta(ge=0.01, le=4096, description="the same for CPU time, in CPUs"),
+            Meta(
+                ge=0.01,
+                le=4096,
+                description="CPU limit of one worker and its child processes, in CPUs; the project's limit applies if it is "
+                "lower, or if this is null",
+            ),
         ]
         | None,
         Since(5),
@@ -149,7 +154,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         str,
         Meta(
             max_length=63,
-            description="words that the model of its GPUs must have, such as 'A100' or 'A100 80GB'; empty: any model",
+            description="words that the GPUs' model name must contain, such as 'A100' or 'A100 80GB'; empty: any model",
         ),
         Since(11),
         Scope.BOTH,
@@ -157,7 +162,8 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     deterministic_kernels: Annotated[
         bool,
         Meta(
-            description="false lets a GPU use kernels that are not deterministic; a failure may then change the result's bits"
+            description="whether GPUs use only deterministic kernels; if false, results may not be bitwise identical after a "
+            "failure"
         ),
         Since(11),
     ] = True
@@ -174,22 +180,22 @@ class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True)
     __module__ = "distroml.spec"
 
     batch_size: Annotated[
-        int, Meta(ge=1, le=1_048_576, description="samples in a batch, all workers together")
+        int, Meta(ge=1, le=1_048_576, description="global batch size, summed over all workers")
     ] = 64
     lr: Annotated[float, Meta(gt=0.0, le=1000.0, description="learning rate")] = 1e-3
     epochs: Annotated[int, Meta(ge=1, le=1_000_000, description="passes over the dataset")] = 1
     optimizer: Annotated[str, Meta(description="adam, adamw or sgd")] = "adam"
     weight_decay: Annotated[
-        float, Meta(ge=0.0, le=10.0, description="how strongly weights are drawn towards 0")
+        float, Meta(ge=0.0, le=10.0, description="weight decay coefficient of the optimizer")
     ] = 0.0
-    momentum: Annotated[float, Meta(ge=0.0, lt=1.0, description="sgd only")] = 0.0
+    momentum: Annotated[float, Meta(ge=0.0, lt=1.0, description="momentum factor; sgd only")] = 0.0
     accumulate: Annotated[
         int,
         Meta(
             ge=1,
             le=65_536,
-            description="parts in which each worker computes its share of a batch, one after the other; their gradients "
-            "are added up, so memory shrinks and the batch stays",
+            description="gradient accumulation: number of micro-batches into which each worker splits its share of a batch; "
+            "saves memory without changing the batch size",
         ),
         Since(2),
     ] = 1
@@ -273,7 +279,9 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             min_length=1, max_length=63, description="metric by which keep_best ranks checkpoints"
         ),
     ] = "loss"
-    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    best_is: Annotated[
+        str, Meta(description="whether the best value of best_metric is its min or max")
+    ] = "min"
     delta: Annotated[
         bool,
         Meta(description="write only tensors that have changed since an earlier checkpoint"),
@@ -303,12 +311,19 @@ class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     __module__ = "distroml.spec"
 
     metric: Annotated[
-        str, Meta(min_length=1, max_length=128, description="metric of the evaluation")
+        str, Meta(min_length=1, max_length=128, description="evaluation metric to monitor")
     ] = "eval_loss"
     patience: Annotated[
-        int, Meta(ge=1, le=1_000_000, description="evaluations in a row without improvement")
+        int,
+        Meta(
+            ge=1,
+            le=1_000_000,
+            description="number of consecutive evaluations without improvement before the job stops",
+        ),
     ] = 3
-    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    best_is: Annotated[
+        str, Meta(description="whether the best value of the metric is its min or max")
+    ] = "min"
     min_delta: Annotated[
         float, Meta(ge=0.0, description="an improvement must be larger than this")
     ] = 0.0
@@ -325,7 +340,7 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             Meta(
                 min_length=1,
                 max_length=64,
-                description="id of the job to begin with, or its name where no other has that",
+                description="id or unique name of the job whose checkpoint to start from",
             ),
         ]
         | None
@@ -336,7 +351,9 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     ) = None
     weights_only: Annotated[
         bool,
-        Meta(description="take the model alone and start at step 0; else resume from its step"),
+        Meta(
+            description="whether to load only the weights and start at step 0, instead of resuming from the checkpoint's step"
+        ),
     ] = False
     file: Annotated[
         Annotated[
@@ -384,9 +401,13 @@ class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     __module__ = "distroml.spec.strategies"
 
     replica: Annotated[_Count, Meta(description="replicas of the whole model")] = 1
-    shard: Annotated[_Count, Meta(description="parts in which each parameter is stored")] = 1
-    pipeline: Annotated[_Count, Meta(description="stages, each with some of the layers")] = 1
-    tensor: Annotated[_Count, Meta(description="slices in which a layer is computed")] = 1
+    shard: Annotated[
+        _Count, Meta(description="number of shards into which each parameter is split")
+    ] = 1
+    pipeline: Annotated[_Count, Meta(description="number of pipeline stages")] = 1
+    tensor: Annotated[
+        _Count, Meta(description="number of tensor-parallel slices of each layer")
+    ] = 1
 
 
 class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -415,8 +436,8 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(
             ge=1,
             le=MAX_COPIES,
-            description="workers, on different nodes, that hold each piece of a sharded state; 1: a lost worker costs the "
-            "steps since the last checkpoint",
+            description="number of workers, on different nodes, that hold each piece of a sharded state; with 1, losing a "
+            "worker loses the steps since the last checkpoint",
         ),
         Since(6),
         Scope.BOTH,
@@ -437,7 +458,8 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     gather_after_update: Annotated[
         bool,
         Meta(
-            description="zero: train_step has unsharded weights after optimizer.step(), and each step copies the worker's pieces"
+            description="zero: whether train_step sees unsharded weights after optimizer.step(), at the cost of copying the "
+            "worker's pieces in each step"
         ),
         Since(6),
     ] = False
@@ -451,7 +473,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Meta(
             ge=1,
             le=MAX_ROUND_STEPS,
-            description="local_sgd and diloco: steps that each worker takes by itself",
+            description="local_sgd and diloco: local steps between synchronizations",
         ),
         Since(6),
     ] = 20
@@ -548,8 +570,8 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             Meta(
                 ge=0,
                 le=MAX_INTERVAL_STEPS,
-                description="steps between comparisons of the workers' copies of weights and optimizer state, beside those "
-                "before checkpoints; 0: none at all; null: as often as 1 % of the steps' time allows",
+                description="steps between comparisons of the workers' copies of weights and optimizer state, in addition to "
+                "those before checkpoints; 0: no comparisons at all; null: as often as 1 % of the step time allows",
             ),
         ]
         | None
@@ -560,7 +582,7 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             Meta(
                 ge=0,
                 le=MAX_INTERVAL_STEPS,
-                description="one step in so many is also computed on other nodes, and compared; 1: all, 0: none; "
+                description="steps per audit, which recomputes a step on other nodes and compares; 1: every step, 0: none; "
                 f"null: {AUDIT_EVERY_N_STEPS}, or none if the adapter has its own train_step",
             ),
         ]
@@ -576,8 +598,7 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
         Annotated[
             str,
             Meta(
-                description="what follows a loss that is not finite, or far above the recent ones: stop, skip or rollback; "
-                "null: training goes on"
+                description="action when the loss spikes or is not finite: stop, skip or rollback; null: continue training"
             ),
         ]
         | None
@@ -588,8 +609,8 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             Meta(
                 ge=1,
                 le=1e9,
-                description="a spike exceeds the usual loss by so many times the largest recent deviation; null: only what "
-                "is not finite counts",
+                description="a loss is a spike if it exceeds the typical loss by this multiple of the largest recent deviation; "
+                "null: only non-finite losses count",
             ),
         ]
         | None
@@ -600,21 +621,26 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             Meta(
                 ge=0,
                 le=1e30,
-                description="and by at least so much; null: a tenth of the usual loss or of how far it has fallen",
+                description="minimum amount by which a spike exceeds the typical loss; null: a tenth of the typical loss or of "
+                "its decrease so far",
             ),
         ]
         | None
     ) = None
     spike_window: Annotated[
         int,
-        Meta(ge=MIN_SPIKE_WINDOW, le=1000, description="how many trained steps count as recent"),
+        Meta(
+            ge=MIN_SPIKE_WINDOW,
+            le=1000,
+            description="number of recent trained steps that spike detection considers",
+        ),
     ] = 100
     max_skips: Annotated[
         int,
         Meta(
             ge=1,
             le=1000,
-            description="skip: after so many recent skips the next spike fails the job",
+            description="skip: number of recent skips after which the next spike fails the job",
         ),
     ] = 10
     rollback_before_steps: Annotated[
@@ -638,7 +664,7 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
         Meta(
             ge=1,
             le=7,
-            description="rollback: after so many recent rollbacks the next spike fails the job",
+            description="rollback: number of recent rollbacks after which the next spike fails the job",
         ),
     ] = 3
     slow_ranks: (
@@ -655,6 +681,6 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
         tuple[_Step | _Range, ...],
         Meta(
             max_length=MAX_SKIP_RANGES,
-            description="steps whose batches are left out, counted from 1: single ones, or [first, last]",
+            description="steps whose batches are skipped, counted from 1; each entry is a step or a range [first, last]",
         ),
     ] = ()
