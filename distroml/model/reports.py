@@ -249,7 +249,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     silent_s: float = 0.0
     """How long its control thread has been silent."""
     stopped_s: float = 0.0
-    """For how long its process has been stopped (SIGSTOP, a debugger), as its agent sees it."""
+    """How long the process has been stopped (SIGSTOP, a debugger), as its agent sees it."""
     ended_at: float | None = None
     program_pid: int | None = None
     """Process id of the script that the worker runs."""

@@ -14,7 +14,7 @@ from msgspec import Struct
 ANSWER_TIMEOUT_S: Final = 10.0
 """The timeout for a receiver's response to one notification."""
 LEASE_S: Final = ANSWER_TIMEOUT_S + 10.0
-"""After this time an attempt without a result is taken to have died with its node."""
+"""The time after which an attempt without a result is assumed to have died with its node."""
 RETRY_AFTER_S: Final = (1, 5, 30, 120, 600, 1800, 3600, 7200, 14_400, 28_800, 28_800)
 """The pause after each attempt that failed; about a day in all."""
 MAX_ATTEMPTS: Final = len(RETRY_AFTER_S) + 1

@@ -48,7 +48,7 @@ class MoveHosts(Command, frozen=True, gc=False, kw_only=True):
     """Whether the hosts failed to come up, in which case the pool backs off."""
     provider_ids: dict[str, str] = {}
     only_copy: str = ""
-    """See ``PoolHost.only_copy``."""
+    """The new value of ``PoolHost.only_copy``."""
 
 
 class AdoptHosts(Command, frozen=True, gc=False, kw_only=True):

@@ -28,7 +28,7 @@ each time.
 FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 4
 """Versions of how the runtime computes an adapter's steps."""
 DETERMINISTIC_ARITHMETIC = 3
-"""From this version on, a GPU refuses kernels that are not deterministic."""
+"""The first version of the arithmetic in which GPUs reject nondeterministic kernels."""
 _HEALTHY = JobHealth()
 
 
@@ -146,7 +146,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     committed_step: int = -1
     """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
     committed_generation: int = 0
-    """That checkpoint's generation. Files below that step from it or an earlier generation may have
+    """The generation of ``committed_step``. Files below that step from it or an earlier generation may have
     been deleted."""
     removed: tuple[str, ...] = ()
     """The directories of checkpoints that were removed on request. Their files are deleted as soon as possible."""

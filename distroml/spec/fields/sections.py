@@ -330,7 +330,7 @@ class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The initial state of a new job: another job's checkpoint, or a file of weights."""
+    """The initial state of a new job: another job's committed checkpoint, or a file of weights."""
 
     __module__ = "distroml.spec"
 
