@@ -9,7 +9,7 @@ import torch
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter.ddp_hints import explaining_ddp_leftovers
-from distroml.runtime.training.loop import eval_outcome
+from distroml.runtime.training.loop.evaluation import outcome
 from tests.runtime.worker.loops import Plain, ranks_of, train
 
 
@@ -37,7 +37,7 @@ def test_a_best_metric_that_is_not_reported_is_named_early_and_at_the_end(
     monkeypatch: pytest.MonkeyPatch, metric: str, steps: list[int]
 ) -> None:
     said: list[str] = []
-    monkeypatch.setattr(eval_outcome, "say", said.append)
+    monkeypatch.setattr(outcome, "say", said.append)
     train(ranks_of(Plain, 2, checkpointing={"keep_best": 1, "best_metric": metric}), 20)
     for line, step in zip(said, steps, strict=True):
         assert f"is 'acuracy', which the job has not reported by step {step}," in line

@@ -27,8 +27,8 @@ from distroml.runtime.control.worker_side.user_code import run_values
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
 from distroml.runtime.training.health.divergence.record import SpikeRecord
 from distroml.runtime.training.health.holders.record import HolderRecord
-from distroml.runtime.training.loop.best_checkpoints import Score
-from distroml.runtime.training.loop.early_stopping import Progress
+from distroml.runtime.training.loop.evaluation.best_checkpoints import Score
+from distroml.runtime.training.loop.evaluation.early_stopping import Progress
 from distroml.runtime.training.loop.finiteness import LossRecord
 from distroml.runtime.training.state.changes.observed.record import Variables
 from distroml.runtime.training.state.modules import modes

@@ -33,9 +33,9 @@ from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.health.fingerprint import verifying
 from distroml.runtime.training.health.way_back import has_own_step
 from distroml.runtime.training.loop import lr_scheduling
-from distroml.runtime.training.loop.best_checkpoints import saves_best
-from distroml.runtime.training.loop.eval_isolation import measuring
-from distroml.runtime.training.loop.eval_outcome import (
+from distroml.runtime.training.loop.evaluation.best_checkpoints import saves_best
+from distroml.runtime.training.loop.evaluation.isolation import measuring
+from distroml.runtime.training.loop.evaluation.outcome import (
     best_after,
     judge,
     stop_reason,

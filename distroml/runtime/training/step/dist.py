@@ -38,17 +38,17 @@ from distroml.runtime.training.state.modules.precision import LossScale, at_full
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import checks
-from distroml.runtime.training.step.accumulation import KeptGradients
+from distroml.runtime.training.step.backward.accumulation import KeptGradients
+from distroml.runtime.training.step.backward.scaled_loss import Scaling, remember_scaling, unscaled
 from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.notes import BUSY as BUSY
 from distroml.runtime.training.step.notes import Pace, ShardNote, StepTotals
 from distroml.runtime.training.step.open_step import CALLED, SKIPPED, NoteRows, OpenStep
 from distroml.runtime.training.step.optimizer_watch import OptimizerWatch
-from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.rules import GradientExchange, StepRules
 from distroml.runtime.training.step.running_stats import Peers, RunningStatistics
-from distroml.runtime.training.step.scaled_loss import Scaling, remember_scaling, unscaled
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn
+from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.choice import Weighting
 from distroml.runtime.training.step.weighting.evidence import Evidence
 from distroml.runtime.training.step.weighting.queued import QueuedShare, queue_share, zeroed_if

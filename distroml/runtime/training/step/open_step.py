@@ -15,8 +15,8 @@ from distroml.runtime.training.gradients.reduction import ALIGNMENT
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import notes as step_notes
 from distroml.runtime.training.step.notes import BUSY, Pace, ShardNote, StepTotals
-from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.running_stats import RunningStatistics
+from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.evidence import Evidence
 from distroml.runtime.training.step.weighting.shares import Share
 

@@ -11,13 +11,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
-
-from distroml.runtime.training.step.fused_momentum import add_late_momenta
 
 _in_thread = threading.local()
 """Its ``watch`` is the one that sees this thread's optimizers; for ``is_within`` see ``as_one_step``."""
@@ -197,3 +195,20 @@ def parameters_of(*optimizers: Optimizer) -> list[nn.Parameter]:
     """Return the parameters of all groups of these optimizers."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     return [parameter for group in groups for parameter in group["params"]]
+
+
+def add_late_momenta(optimizer: Optimizer) -> None:
+    """Give fused SGD a momentum for each parameter whose first gradient comes later than the others'.
+
+    The fused kernel takes all momenta or none. Its next step updates those parameters exactly as a first step would.
+    """
+    if type(optimizer) is not SGD:
+        return
+    state = optimizer.state
+    for group in optimizer.param_groups:
+        if group["fused"] and group["momentum"] and not group["dampening"]:
+            moving = [one for one in group["params"] if one.grad is not None]
+            late = [one for one in moving if state.get(one, {}).get("momentum_buffer") is None]
+            for parameter in late if len(late) < len(moving) else ():
+                # Adding -0.0 changes no bit, not even the sign of a zero.
+                state[parameter]["momentum_buffer"] = torch.full_like(parameter, -0.0)

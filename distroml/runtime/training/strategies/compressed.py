@@ -30,10 +30,10 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.copies import copy_to_buddies, keep
 from distroml.runtime.training.recovery.transfer import send_pieces
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.step.backward.scaled_loss import scale_of
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.rules import GradientExchange
-from distroml.runtime.training.step.scaled_loss import scale_of
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 
 

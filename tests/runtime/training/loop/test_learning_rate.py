@@ -10,7 +10,7 @@ from torch import nn
 
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.rollback import numbers_of
+from distroml.runtime.training.step.undo.step_start import numbers_of
 
 
 @pytest.mark.parametrize("options", [{}, {"lr": None}, {"lr": torch.ones(2)}, {"lr": max}])

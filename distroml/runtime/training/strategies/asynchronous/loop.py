@@ -24,7 +24,7 @@ from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.health.divergence.skipping import pass_over
 from distroml.runtime.training.loop import lr_scheduling
-from distroml.runtime.training.loop.eval_outcome import stop_reason
+from distroml.runtime.training.loop.evaluation.outcome import stop_reason
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.step_metrics import MAX_METRICS_OF_STEP, loss_in
 from distroml.runtime.training.loop.take_step import take_step

@@ -20,8 +20,8 @@ from distroml.runtime.training.gradients.trained_parameters import TrainedParame
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
-from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.rules import StepRules
+from distroml.runtime.training.step.undo.step_start import StepStart
 
 
 @dataclass(frozen=True)

@@ -27,11 +27,11 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.backward.scaled_loss import unscaled
 from distroml.runtime.training.step.checks import check_loss
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics
-from distroml.runtime.training.step.rollback import StepStart
-from distroml.runtime.training.step.scaled_loss import unscaled
+from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.choice import Weighting
 from distroml.runtime.training.step.weighting.queued import queue_share
 from distroml.runtime.training.step.weighting.shares import Share, declared_by

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from distroml.runtime.training.step.rollback import StepStart
+from distroml.runtime.training.step.undo.step_start import StepStart
 from tests.runtime.training.state.changes import kinds
 from tests.runtime.training.state.changes.test_state import STEPS, assert_as_plain
 from tests.runtime.training.strategies.sharding.generations import train

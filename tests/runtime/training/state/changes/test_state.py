@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state import guesses
-from distroml.runtime.training.step.rollback import StepStart
+from distroml.runtime.training.step.undo.step_start import StepStart
 from tests.runtime.training.state.changes import kinds
 from tests.runtime.training.strategies.sharding.generations import train
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.recovery.transfer import gather_values
-from distroml.runtime.training.step.rollback import numbers_of
+from distroml.runtime.training.step.undo.step_start import numbers_of
 from distroml.runtime.training.step.weighting.weights import announce, judge_together
 from distroml.runtime.training.strategies.asynchronous.parameter_server.pushes import (
     Push,

@@ -29,8 +29,11 @@ from distroml.runtime.training.state.guards import (
 from distroml.runtime.training.state.optimizer_state import FURTHER_STATE
 from distroml.runtime.training.state.values.memory_layout import laid_out
 from distroml.runtime.training.state.values.plain_values import Aside, to_plain
-from distroml.runtime.training.step.fused_momentum import add_late_momenta
-from distroml.runtime.training.step.optimizer_watch import as_one_step, parameters_of
+from distroml.runtime.training.step.optimizer_watch import (
+    add_late_momenta,
+    as_one_step,
+    parameters_of,
+)
 from distroml.runtime.training.strategies.sharding.cutting import Part
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
     is_known,

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from distroml.runtime.training.step.scaled_loss import remember_scaling, unscaled
+from distroml.runtime.training.step.backward.scaled_loss import remember_scaling, unscaled
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from distroml.runtime.checkpoint.commit import metric_of
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.checkpointing import awaited_save
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.loop import eval_outcome
-from distroml.runtime.training.loop.best_checkpoints import advice
+from distroml.runtime.training.loop.evaluation import outcome
+from distroml.runtime.training.loop.evaluation.best_checkpoints import advice
 from distroml.spec import Checkpointing
 from tests.runtime.worker.loops import Plain, Rank, ranks_of, train
 
@@ -78,7 +78,7 @@ def test_a_step_metric_of_the_same_name_does_not_displace_the_best_evaluation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     said: list[str] = []
-    monkeypatch.setattr(eval_outcome, "say", said.append)
+    monkeypatch.setattr(outcome, "say", said.append)
     monkeypatch.setattr(
         Scored, "train_step", lambda *step: (Plain.train_step(*step)[0], {"score": 0.0})
     )

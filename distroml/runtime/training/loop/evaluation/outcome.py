@@ -6,8 +6,8 @@ import math
 
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.training.loop import best_checkpoints, early_stopping
-from distroml.runtime.training.loop.best_checkpoints import Score
+from distroml.runtime.training.loop.evaluation import best_checkpoints, early_stopping
+from distroml.runtime.training.loop.evaluation.best_checkpoints import Score
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec

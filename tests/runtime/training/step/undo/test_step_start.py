@@ -3,7 +3,7 @@
 import torch
 from torch.optim.lr_scheduler import LambdaLR
 
-from distroml.runtime.training.step.rollback import SchedulerSnapshot
+from distroml.runtime.training.step.undo.step_start import SchedulerSnapshot
 
 
 class Counting(LambdaLR):

@@ -1,0 +1,1 @@
+"""Evaluation between steps: undoing its side effects, early stopping and the best checkpoints."""
