@@ -43,7 +43,7 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken,
 from distroml.runtime.training.communication.threads import skip_at_exit
 from distroml.runtime.training.state.initialization.initial_weights import OtherWeights
 from distroml.runtime.training.state.initialization.spilled import spill_to
-from distroml.runtime.training.step.dist import VACATE
+from distroml.runtime.training.step.stop_request import VACATE
 from distroml.runtime.worker import program
 from distroml.runtime.worker.first_checkpoint import first_checkpoint
 from distroml.runtime.worker.membership import Membership

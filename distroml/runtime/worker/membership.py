@@ -38,11 +38,17 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.checks import checks_of
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.strategy import RankContext
-from distroml.runtime.training.loop.training import Training
+from distroml.runtime.training.loop.training import Boundary, Training
 from distroml.runtime.training.recovery.sharded_digest import gathered_digest
 from distroml.runtime.training.state.seeding import seed_build
-from distroml.runtime.training.step.dist import STOP, VACATE, Dist
+from distroml.runtime.training.step.context import StepContext
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.observer import StepObserver
+from distroml.runtime.training.step.stop_request import STOP, VACATE
+from distroml.runtime.training.strategies.asynchronous.checks import DecoupledChecks
+from distroml.runtime.training.strategies.registry import stepper_of
 from distroml.runtime.worker.batch_sources import open_source, resume
 from distroml.runtime.worker.prepared import Prepared
 from distroml.runtime.worker.recovery import StateRecovery
@@ -98,7 +104,8 @@ class Membership:
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
-        self._checks: list[Check] = []
+        self._runner: StepRunner | None = None
+        self._observers: list[StepObserver] = []
         self.damage: Anomaly | None = None
         """What this rank has found, if nobody may go on from the generation's state."""
         nodes = join.nodes or ("",) * join.world_size
@@ -112,9 +119,10 @@ class Membership:
         try:
             self._group.close()  # first, because that aborts operations in flight
         finally:
-            for check in self._checks:
-                check.close()
-            self._dist.close()
+            for observer in self._observers:
+                observer.close()
+            if self._runner is not None:
+                self._runner.close()
             self._prepared.strategy.leave()
             HostLine.forget(self._group)
 
@@ -152,10 +160,10 @@ class Membership:
         self._total_steps = total_steps(self._spec, source.batches_per_epoch)
         run = self._settle(source)
         self._warn_of_ineffective_fields(run)
-        self._attach(run)
+        runner = self._new_runner(run)
         self._tell(WorkerPhase.TRAINING)
-        training = self._training(run, source)
-        flags = training.train()
+        training = self._training(runner, run, source)
+        flags = training.train(stepper_of(training))
         if flags and not flags & (STOP | VACATE):
             self._leave_together()
             return None
@@ -167,18 +175,24 @@ class Membership:
             training.checkpointer = self._checkpointer()
         return self._finish(training, stopped=bool(flags), moves=moves)
 
-    def _attach(self, run: Run) -> None:
-        """Train the run's model from now on, in place of any other."""
-        self._dist.close()
-        also, optimizers = self._prepared.adapter.trained_beside(run.state)
-        self._dist.attach(
-            run.state,
+    def _new_runner(self, run: Run) -> StepRunner:
+        context = StepContext(
+            self._dist,
             self._spec,
+            count_units=run.course.count_units,
             least_samples=self._prepared.least_samples,
-            also=also,
-            optimizers=optimizers,
-            line=self._prepared.strategy.seat.line,
-            strategy=self._prepared.strategy,
+            rounds_alike=not self._settlement.replicas.drift,
+        )
+        self._runner = StepRunner(self._prepared.strategy, context)
+        self._attach(context, run)
+        return self._runner
+
+    def _attach(self, context: StepContext, run: Run) -> None:
+        """Train the run's model from now on, in place of any other."""
+        strategy = self._prepared.strategy
+        also, optimizers = strategy.adapter.trained_beside(run.state)
+        context.attach(
+            run.state, strategy, also=also, optimizers=optimizers, line=strategy.seat.line
         )
 
     # --- the state ---------------------------------------------------------------------------------------------
@@ -206,50 +220,53 @@ class Membership:
 
     # --- training and after ------------------------------------------------------------------------------------
 
-    def _training(self, run: Run, source: BatchSource) -> Training:
-        prepared = self._prepared
-        loop = prepared.strategy.loop or Training
-        self._checks = self._new_checks(run, source)
-        return loop(
-            strategy=prepared.strategy,
+    def _training(self, runner: StepRunner, run: Run, source: BatchSource) -> Training:
+        settlement = self._settlement
+        self._observers = self._new_observers(runner, run, source)
+        return Training(
+            runner=runner,
             run=run,
             source=source,
-            dist=self._dist,
             link=self._link,
             checkpointer=self._checkpointer() if self._spec.checkpointing.enabled else None,
             total_steps=self._total_steps,
             flags=self._flags,
-            wishes=self._settlement.wishes,
-            busy=self._settlement.busy,
-            any_busy=self._settlement.any_busy,
+            first_boundary=Boundary(
+                settlement.wishes, is_busy=settlement.busy, any_busy=settlement.any_busy
+            ),
             save_request=self._save_request,
             on_first_step=self._on_first_step,
             data_waits=WaitMeter(self._link.data_waits.waited_s),
             replicas=replace(
                 self._settlement.replicas,
-                attach=partial(self._attach, run),
-                inspectors=self._checks,
+                attach=partial(self._attach, runner.context, run),
+                inspectors=[
+                    observer for observer in self._observers if isinstance(observer, Check)
+                ],
             ),
-            checks=self._checks,
+            observers=self._observers,
             logged_skips=self._join.health.skips if self._join.health else (),
         )
 
-    def _new_checks(self, run: Run, source: BatchSource) -> list[Check]:
+    def _new_observers(
+        self, runner: StepRunner, run: Run, source: BatchSource
+    ) -> list[StepObserver]:
         if self._join.health is None:
             return []
         context = CheckContext(
-            strategy=self._prepared.strategy,
+            runner=runner,
             run=run,
             source=source,
-            dist=self._dist,
+            effects=self._prepared.side_effects,
             health=self._join.health,
             platforms=self._settlement.replicas.platforms,
             send=self._report,
             handover=self._settlement.handover,
         )
-        can_repeat = context.strategy.repeats_steps
-        usual = [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
-        return [*context.strategy.own_checks(context), *usual]
+        checks = checks_of(context)
+        if runner.strategy.repeats_steps:
+            return [context.backups, *checks]
+        return [DecoupledChecks(context), *(check for check in checks if not check.repeats_steps)]
 
     def _report(self, anomaly: Anomaly) -> None:
         if anomaly.remedy in (Remedy.ROLL_BACK, Remedy.STOP):

@@ -22,7 +22,7 @@ from distroml.runtime.control.messages import (
 )
 from distroml.runtime.control.protocol import generation_in_key
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.step.dist import MOVE, STOP, VACATE
+from distroml.runtime.training.step.stop_request import MOVE, STOP, VACATE
 
 MAX_EARLY_KEYS = 4096
 """Keys of generations that this worker has not been notified of yet."""

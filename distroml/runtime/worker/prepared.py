@@ -34,6 +34,7 @@ from distroml.runtime.training.communication.launched import is_adapter
 from distroml.runtime.training.frameworks.arrays.bridge import Bridge
 from distroml.runtime.training.frameworks.arrays.compiling import compile_ahead
 from distroml.runtime.training.frameworks.loading import adapter_of
+from distroml.runtime.training.health.repeats.effects import SideEffects
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state import arithmetic_flags, guesses
@@ -97,6 +98,8 @@ class Prepared:
     """What ``fresh`` was built with; None before ``set_up``, and for a job of an earlier arithmetic."""
     beginning: Beginning | None = None
     """Set with ``settings`` if the job continues another one."""
+    side_effects: SideEffects = field(default_factory=SideEffects)
+    """What the health checks have seen of the adapter's steps."""
     is_spent: bool = False
     """Whether the run goes back further than this process can undo its training: then the process prepares once more."""
 

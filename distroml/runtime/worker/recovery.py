@@ -71,7 +71,7 @@ from distroml.runtime.training.state.initialization.initial_weights import first
 from distroml.runtime.training.state.serialization import model_sha256, with_model
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
-from distroml.runtime.training.step.dist import BUSY
+from distroml.runtime.training.step.notes import BUSY
 from distroml.runtime.training.strategies.sharding.pieces import saved_names
 from distroml.runtime.worker.first_checkpoint import supplied
 from distroml.runtime.worker.prepared import Prepared

@@ -44,9 +44,9 @@ NOT_FOR_USERS = {
     "Dist": "attach begin_part begin_shard begin_step busy close end_part end_shard end_step has_mixed has_moved "
     "is_concluded is_halfway least_samples roll_back shards waited_s count_units counted describe_part rounds_alike "
     "calls can_go_back has_stepped has_undo on_backward on_drop on_further_shard restored_values scaling trained_names way_back "
-    "balance pace before_update drop_step has_gradients observing_tables on_shard trained units_of_pass",
+    "balance pace before_update drop_step has_gradients observing_tables on_shard posing_as trained units_of_pass",
     "FrameworkAdapter": "keep_first_values trained_beside",
-    "Exchanges": "before_exchange check_generation has_exchanged",
+    "Exchanges": "before_exchange check_generation collective_calls has_exchanged intercepting_collectives runtime_group",
     "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer wait_for",
     "JobSpec": "backend saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close confirm enter "

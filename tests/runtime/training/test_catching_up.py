@@ -10,8 +10,11 @@ from torch import nn
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import RunControl
-from distroml.runtime.training.loop.training import Training
-from distroml.runtime.training.step.dist import MOVE, STOP, VACATE, Dist
+from distroml.runtime.training.loop.step_runner import StepRunner
+from distroml.runtime.training.loop.training import Boundary, Training
+from distroml.runtime.training.step.context import StepContext
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.stop_request import MOVE, STOP, VACATE
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import convert_spec
 
@@ -46,16 +49,16 @@ def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     )
     spec = convert_spec({"checkpointing": {"every_n_steps": 5}})
     adapter = SimpleNamespace(spec=spec)
+    dist = Dist(RankGroup(1, 0, 1, "", lambda key, value: None))
     training = Training(
-        strategy=DataParallel(cast(Any, adapter)),
+        runner=StepRunner(DataParallel(cast(Any, adapter)), StepContext(dist, spec)),
         run=cast(Any, run),
         source=cast(Any, source),
-        dist=Dist(RankGroup(1, 0, 1, "", lambda key, value: None)),
         link=cast(Any, None),
         checkpointer=cast(Any, saver),
         total_steps=100,
         flags=lambda: 0,
-        **facts,
+        first_boundary=Boundary(**facts),
     )
     training._catch_up()
     return saver.told
@@ -68,10 +71,10 @@ def test_a_step_that_may_have_been_cut_short_before_its_checkpoint_is_saved() ->
 @pytest.mark.parametrize("mine", [True, False])
 def test_no_rank_saves_while_one_still_writes_and_that_one_says_so(mine: bool) -> None:
     expected = [("leave out", 10)] if mine else []
-    assert caught_up(Saver(), busy=mine, any_busy=True) == expected
+    assert caught_up(Saver(), is_busy=mine, any_busy=True) == expected
 
 
-@pytest.mark.parametrize("wishes", [STOP, MOVE, VACATE])
-def test_ranks_that_are_about_to_leave_save_then(wishes: int) -> None:
+@pytest.mark.parametrize("flags", [STOP, MOVE, VACATE])
+def test_ranks_that_are_about_to_leave_save_then(flags: int) -> None:
     """Given up here because of a shard that is being written, it would be given up there as well."""
-    assert caught_up(Saver(), wishes=wishes, busy=True, any_busy=True) == []
+    assert caught_up(Saver(), flags=flags, is_busy=True, any_busy=True) == []

@@ -15,8 +15,11 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.step_runner import StepRunner
+from distroml.runtime.training.loop.synchronous import SynchronousStepper
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import JobSpec, convert_spec
@@ -114,21 +117,21 @@ class Rank:
     def live(self, group: RankGroup, total_steps: int | None) -> Training:
         shards = self.adapter.spec.resources.workers
         dist = Dist(group, shards)
-        dist.attach(self.run.state, self.adapter.spec)
+        context = StepContext(dist, self.adapter.spec, count_units=self.run.course.count_units)
+        context.attach(self.run.state)
         self.training = Training(
-            strategy=DataParallel(self.adapter),
+            runner=StepRunner(DataParallel(self.adapter), context),
             run=self.run,
             source=self.source,
-            dist=dist,
             link=cast(Any, self.link),
             checkpointer=self.checkpointer,
             total_steps=total_steps,
             flags=lambda: 0,
         )
         try:
-            assert self.training.train() == 0
+            assert self.training.train(SynchronousStepper(self.training)) == 0
         finally:
-            dist.close()
+            self.training.runner.close()
         return self.training
 
     def weights(self) -> dict[str, Tensor]:

@@ -15,8 +15,9 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import StepAttempt
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks
@@ -90,13 +91,14 @@ class Ranks:
     def _live(self, group: RankGroup, until: int) -> dict[str, Tensor]:
         adapter, state = self.adapters[group.rank], self.states[group.rank]
         dist = Dist(group, self.shards)
-        dist.attach(state, JobSpec())
+        context = StepContext(dist, JobSpec())
+        context.attach(state)
         try:
             while state.step < until:
-                take_step(adapter, state, dist, parts_of(dist, state.step))
+                StepAttempt(context, adapter, state, parts_of(dist, state.step)).run()
                 state.step += 1
         finally:
-            dist.close()
+            context.close()
         return state.model.state_dict()
 
 

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import operator
 from collections import Counter
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.runtime.control.worker_side.barriers import NotMet
+from distroml.runtime.control.worker_side.barriers import NotMet, WorkerBarriers
 from distroml.runtime.training.communication.backends.gloo import COLLECTIVE_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.communicator import Communicator
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-
-if TYPE_CHECKING:
-    from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 
 MAX_BARRIER_NAME_CHARS = 100
 
@@ -42,10 +39,10 @@ class Exchanges(Communicator):
         self.shards = shards
         self._meetings = meetings
         self.before_exchange: Callable[[], None] | None = None
-        """For a strategy that owes other ranks something before this one may wait for them. All must call it."""
+        """The hook that ``intercepting_collectives`` has set."""
         self.has_exchanged = False
         """Whether ``train_step`` has used a collective."""
-        self._collectives: Counter[str] = Counter()
+        self.collective_calls: Counter[str] = Counter()
         """How often it has used each."""
         self._met = 0
         """Barriers that this rank has passed in this generation."""
@@ -65,6 +62,20 @@ class Exchanges(Communicator):
         """For collectives of the adapter's own."""
         self._may_exchange("group")
         return self._group
+
+    @property
+    def runtime_group(self) -> RankGroup:
+        """The group, for the runtime's own collectives, which the rules for ``train_step`` do not restrict."""
+        return self._group
+
+    @contextmanager
+    def intercepting_collectives(self, hook: Callable[[], None]) -> Iterator[None]:
+        """Call ``hook`` before each collective, for a strategy that must serve other ranks before it waits for them."""
+        previous, self.before_exchange = self.before_exchange, hook
+        try:
+            yield
+        finally:
+            self.before_exchange = previous
 
     def check_generation(self) -> None:
         """Raise ``CollectiveBroken`` if a rank is gone. Unlike a use of ``group``, this does not count as an exchange."""
@@ -148,7 +159,7 @@ class Exchanges(Communicator):
         if not self._in_step:
             return
         self.has_exchanged = True
-        self._collectives[call] += 1
+        self.collective_calls[call] += 1
         if self.is_concluded:
             raise DistroMLError(
                 f"dist.{call} cannot be used in train_step after dist.backward: parameters may have moved, and a rank "

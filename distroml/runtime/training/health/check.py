@@ -6,7 +6,7 @@ coordinator, which only hears the outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from torch import Tensor
@@ -14,20 +14,12 @@ from torch import Tensor
 from distroml.model.jobs.health import Anomaly, RunHealth, Suspect
 from distroml.model.nodes.platforms import Platform
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch
-from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.health.rank_view import RankView
+from distroml.runtime.training.health.repeats.effects import SideEffects
 from distroml.runtime.training.recovery.drift.alignment import Shipment
 from distroml.runtime.training.recovery.holdings import Handover, Held
-from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
-from distroml.runtime.training.step.stop_request import StepWithdrawn
-
-
-class StepRepeated(StepWithdrawn):
-    """Raised on all ranks before the update, to compute the step once more."""
+from distroml.runtime.training.step.observer import StepObserver
 
 
 @dataclass
@@ -45,24 +37,17 @@ class Requests:
 
 
 @dataclass(frozen=True)
-class CheckContext:
+class CheckContext(RankView):
     """What the checks of one rank work with, for one generation."""
 
-    strategy: Strategy
-    run: Run
-    source: BatchSource
-    dist: Dist
+    effects: SideEffects
+    """What the checks have seen of the adapter's steps, over all generations of this process."""
     health: RunHealth
     platforms: Sequence[Platform]
     """Of each rank."""
     send: Callable[[Anomaly], None]
     handover: Handover = Handover()
     requests: Requests = field(default_factory=Requests)
-
-    @property
-    def group(self) -> RankGroup:
-        """Unlike ``dist.group`` it may be used before the update."""
-        return self.strategy.seat.group
 
     def suspect(self, rank: int) -> Suspect:
         return Suspect(rank=rank, node=self.strategy.seat.layout.nodes[rank])
@@ -80,54 +65,14 @@ class CheckContext:
             raise CollectiveBroken(anomaly.reason)
 
 
-class Check:
-    """Lives for one generation. Each method may exchange with the other ranks."""
+class Check(StepObserver):
+    """An observer that looks for one kind of silent failure during a generation."""
 
     repeats_steps = True
     """Whether it needs trials, a ``Recorder`` or ``StepRepeated``. It is then left out unless ``Strategy.repeats_steps``."""
 
     def __init__(self, context: CheckContext) -> None:
         self.context = context
-
-    @property
-    def is_auditing(self) -> bool:
-        """Whether it audits one step in ``audit_interval``. Earlier checkpoints then become verified as the run goes on."""
-        return False
-
-    def begin(self) -> None:
-        """The ranks have agreed on the state."""
-
-    def after_reading(self, seconds: float) -> None:
-        """This rank took so long to get its shards of the next step."""
-
-    def before_step(self, shards: Sequence[LocalBatch]) -> None:
-        """This rank is about to compute these shards; again after ``StepRepeated``."""
-
-    def after_trials(self) -> None:
-        """All checks have had ``before_step``, and the pass that counts begins."""
-
-    def before_update(self, totals: StepTotals) -> None:
-        """The step's gradients are summed, and no optimizer has used them.
-
-        Raises:
-            StepRepeated: the step is undone and begins again.
-        """
-
-    def before_skip(self, save: Callable[[], None]) -> None:
-        """``StepSkipped`` has undone the step. ``save`` makes a checkpoint of the state, and waits for it."""
-
-    def count_step(self) -> None:
-        """A step, trained or skipped, has become part of the state. No other rank may be needed."""
-
-    def after_step(self, totals: StepTotals) -> None:
-        """The step is complete, and was not skipped."""
-
-    def wants_meeting(self, step: int) -> bool:
-        """Whether ranks that run ahead of each other are to meet after ``step``, for ``between_steps``."""
-        return False
-
-    def between_steps(self) -> None:
-        """The ranks have met after a step, under any strategy, and have not evaluated yet."""
 
     def before_alignment(self) -> None:
         """This and the next two are those of an ``alignment.Inspector``."""
@@ -137,13 +82,3 @@ class Check:
 
     def after_alignment(self) -> None:
         """May come before ``begin``."""
-
-    def before_handing_on(self) -> None:
-        """The state is about to become a checkpoint, the next generation's, or the result. May be called again."""
-
-    def fingerprints(self) -> Mapping[str, int]:
-        """What ``before_handing_on`` has just found sound, by stored name. A checkpoint's copies must still be that."""
-        return {}
-
-    def close(self) -> None:
-        """The generation is over, maybe within a step. No other rank may be needed."""

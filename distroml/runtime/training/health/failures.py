@@ -17,14 +17,14 @@ from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.check import Check, CheckContext
-from distroml.runtime.training.loop.take_step import StepHalfDone
 from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.step.attempt import StepHalfDone
 
 MAX_ERROR_CHARS = 200
 MAX_WAIT_S, POLL_S = 2.0, 0.01
 """How long the rank waits for the coordinator to end the generation."""
 HOOKS = (
-    *("begin", "after_reading", "before_step", "after_trials", "before_update", "after_step"),
+    *("begin", "after_reading", "before_step", "before_attempt", "before_update", "after_step"),
     *("between_steps", "before_alignment", "on_replacing", "after_alignment", "before_handing_on"),
 )
 """The methods of a check in which a generation can end with a sound state."""

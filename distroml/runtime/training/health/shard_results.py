@@ -14,7 +14,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from distroml.runtime.training.communication.stopwatch import Clock, Mark, Stopwatch
-from distroml.runtime.training.health.check import CheckContext
+from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.fingerprint import on_host, queued
 from distroml.runtime.training.health.stage_results import (
     Staged,
@@ -26,6 +26,7 @@ from distroml.runtime.training.health.stage_results import (
 from distroml.runtime.training.recovery.transfer import gather_short, gather_values
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import AttemptObserver
 
 RESULT_BYTES = 64
 
@@ -60,12 +61,13 @@ class ShardResult(Struct, frozen=True, array_like=True):
         return self.rank if at is None else self.stages[at].rank
 
 
-class Recorder:
-    """Watches one pass over a step, from before it until ``results`` or ``close``. A trial in between is not seen."""
+class Recorder(AttemptObserver):
+    """Records the gradients and the time of each logical shard in one attempt, until ``results`` or ``close``."""
 
     def __init__(self, context: CheckContext, clock: Clock = time.perf_counter) -> None:
         self._dist = dist = context.dist
         self._group, self._probe = context.group, context.strategy.probe
+        self._trained = context.step_context.trained
         self.has_seen_backward = False
         self._error: Exception | None = None
         """Of a hook. It waits for ``results``, since it would look like the user's within the backward pass."""
@@ -80,10 +82,6 @@ class Recorder:
             strategy = context.strategy
             self._hooks.callback(setattr, strategy, "stage_recorder", strategy.stage_recorder)
             strategy.stage_recorder = self._stages
-            return
-        self._hooks.callback(setattr, dist, "on_shard", dist.on_shard)
-        self._hooks.callback(setattr, dist, "on_backward", dist.on_backward)
-        dist.on_shard, dist.on_backward = self._on_shard, self._watch
 
     def results(self, totals: StepTotals, *, goes_on: bool = False) -> list[ShardResult]:
         """Those of all shards, in their order. All ranks call it, once the gradients are summed.
@@ -112,16 +110,19 @@ class Recorder:
     def close(self) -> None:
         self._hooks.close()
 
-    def _watch(self) -> None:
-        """Not before the backward pass: the step may unfreeze or add parameters."""
+    def before_backward(self) -> None:
+        """Hook the trained parameters. Earlier would be too soon, since the step may unfreeze or add some."""
+        if self._stages is not None:
+            return
         self.has_seen_backward = True
-        for parameter, name in self._dist.trained_names.items():
+        for parameter, name in self._trained.names.items():
             if parameter not in self._watched:
                 self._watched.add(parameter)
                 self._hooks.enter_context(parameter.register_hook(partial(self._on_gradient, name)))
 
-    def _on_shard(self) -> None:
-        self._began[self._dist.shard] = self._stopwatch.mark()
+    def before_shard(self, index: int) -> None:
+        if self._stages is None:
+            self._began[self._dist.shard] = self._stopwatch.mark()
 
     def _on_gradient(self, name: str, gradient: Tensor) -> None:
         shard, values = self._dist.shard, gradient.detach()
@@ -143,6 +144,20 @@ class Recorder:
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))
         is_finite &= math.isfinite(loss)
         return ShardResult(shard, self._group.rank, loss, gradients, norm, seconds, (), is_finite)
+
+
+class RecordingCheck(Check):
+    """A check that passes the hooks of an attempt on to its ``recorder``, while it has one."""
+
+    recorder: Recorder | None = None
+
+    def before_shard(self, index: int) -> None:
+        if self.recorder is not None:
+            self.recorder.before_shard(index)
+
+    def before_backward(self) -> None:
+        if self.recorder is not None:
+            self.recorder.before_backward()
 
 
 def unrecorded_results(context: CheckContext, totals: StepTotals) -> list[ShardResult]:

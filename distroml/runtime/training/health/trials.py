@@ -20,7 +20,7 @@ from distroml.model.layout.versions import Move
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.stopwatch import Clock
-from distroml.runtime.training.health.check import CheckContext, StepRepeated
+from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.health.failures import described
 from distroml.runtime.training.health.repeats.permission import (
     effects_of,
@@ -28,14 +28,14 @@ from distroml.runtime.training.health.repeats.permission import (
     tell_shards_stay,
 )
 from distroml.runtime.training.health.shard_results import Recorder, ShardResult
-from distroml.runtime.training.health.way_back import plan_way_back
-from distroml.runtime.training.loop.take_step import StepHalfDone
 from distroml.runtime.training.recovery.state_transfer import allocate, pack
 from distroml.runtime.training.recovery.transfer import gather_if_short, gather_short, send_pieces
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.structures import flatten, unflatten
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+from distroml.runtime.training.step.attempt import StepHalfDone
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import AttemptObserver, StepRepeated
 
 ALIGNMENT_BYTES = 64
 MIN_ROOM_BYTES, MAX_ROOM_BYTES, GATHERED_BYTES = 64, 32 * 1024, 256 * 1024
@@ -95,7 +95,7 @@ def trial(
     Returns:
         No results, on all ranks, if the user's code has raised an error or had side effects that the job does not allow.
     """
-    plan_way_back(context, shards)
+    context.backups.plan(shards)
     effects, health = effects_of(context), context.strategy.spec.health
     if effects is None:
         return _weighted_trial(context, shards, places, clock)
@@ -112,17 +112,17 @@ def trial(
 def _weighted_trial(
     context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
 ) -> list[ShardResult]:
-    dist = context.dist
-    if dist.count_units or not places[0]:
+    count_units, weightings = context.step_context.count_units, context.step_context.weightings
+    if count_units or not places[0]:
         return _trial(context, shards, places, clock)
     # In a run's first step the shard in the first place sets the unit by which all are weighted.
-    if not dist.units_of_pass:
+    if not weightings.of_this_step():
         _trial(context, shards, range(len(places)), clock)
-    dist.count_units[:] = dist.units_of_pass
+    count_units[:] = weightings.of_this_step()
     try:
         return _trial(context, shards, places, clock)
     finally:
-        dist.count_units.clear()
+        count_units.clear()
 
 
 def _trial(
@@ -139,7 +139,7 @@ def _trial(
         if effects is None or may_have_exchanged:
             raise
         effects.failure = f"computing another worker's batch raised {described(error)}"
-    context.dist.drop_step()
+    context.runner.discard()
     if context.group.world_size == 1:
         return []
     # The others wait for this rank's gradients, so it gives them those of its own shards.
@@ -149,21 +149,24 @@ def _trial(
 def _withdrawn_pass(
     context: CheckContext, shards: Sequence[LocalBatch], recorder: Recorder
 ) -> list[ShardResult]:
-    dist, way_back, results = context.dist, context.dist.way_back, list[ShardResult]()
-    assert way_back is not None
+    withdrawal = _Withdrawal(recorder)
+    with closing(recorder), suppress(StepRepeated):
+        observers = context.backups, recorder, withdrawal
+        context.runner.try_once(context.run.state, shards, observers, is_trial=True)
+    context.runner.discard()
+    return withdrawal.results
 
-    def withdraw(totals: StepTotals) -> None:
-        results.extend(recorder.results(totals))
+
+class _Withdrawal(AttemptObserver):
+    """Collects the results of a trial, and withdraws it before its update."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self.results: list[ShardResult] = []
+
+    def before_update(self, totals: StepTotals) -> None:
+        self.results += self._recorder.results(totals)
         raise StepRepeated
-
-    usual, dist.before_update, way_back.undoes_errors = dist.before_update, withdraw, True
-    try:
-        with closing(recorder), suppress(StepRepeated):
-            context.strategy.take_step(context.run.state, dist, shards, 0, lambda: 0)
-    finally:
-        dist.before_update, way_back.undoes_errors = usual, False
-    dist.drop_step()
-    return results
 
 
 def swapped_batches(

@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import torch
@@ -36,6 +36,7 @@ from distroml.runtime.training.state.modules.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 from distroml.runtime.training.step.metrics import first_of
+from distroml.runtime.training.step.undo.state_copy import Serializer
 
 EVALUATED_VALUE = "evaluated"
 """Key, among a blob's values, of when the model was last evaluated. Like the ledger it belongs to the run, not to the
@@ -53,14 +54,6 @@ MAX_KEPT_METRICS = 4 * MAX_METRIC_NAMES
 """Names of which the newest value is kept; it is part of each checkpoint, and user code may make new ones in each step."""
 MAX_KEPT_RECORDS = 2048
 """Records that each rank keeps, since those that rank 0 reported last may have died with its node."""
-
-
-class Serializer(Protocol):
-    """Puts a state to rest and back: an adapter all of it, a strategy its common part."""
-
-    def serialize_state(self, state: TrainState) -> StateBlob: ...
-
-    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState: ...
 
 
 class RunControl(msgspec.Struct, omit_defaults=True):

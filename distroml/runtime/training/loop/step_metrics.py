@@ -78,11 +78,11 @@ class MetricExchange:
         return self.average(*held, loss=None)[1]
 
     def average(
-        self, metrics: dict[str, float], samples: int, loss: float | None
+        self, metrics: dict[str, float], samples: int, loss: float | None, counted: float = 0.0
     ) -> tuple[float | None, dict[str, float]]:
         """Return the mean loss, if all ranks have one, and the mean of each metric over the ranks that have it."""
         dist, order = self.dist, self.dist.shards.ranks_in_order
-        rows = dist.all_gather(_row(metrics, samples, loss, dist.counted))
+        rows = dist.all_gather(_row(metrics, samples, loss, counted))
         mean_loss, values = _means([rows[rank] for rank in order])
         means = dict(zip(sorted(metrics), values, strict=False))
         if len({row[0] for row in rows}) > 1:
@@ -98,14 +98,21 @@ class StepMetrics:
     Args:
         step: steps completed with this one.
         returned: by this rank's last call of ``train_step``.
+        counted: what the loss of that call is a mean over.
         whole: whether that call saw all of this rank's samples.
     """
 
     def __init__(
-        self, totals: StepTotals, step: int, returned: Mapping[str, Any], *, whole: bool
+        self,
+        totals: StepTotals,
+        step: int,
+        returned: Mapping[str, Any],
+        counted: float,
+        *,
+        whole: bool,
     ) -> None:
         self._step, self._whole = step, whole
-        self._returned = returned
+        self._returned, self._counted = returned, counted
         self.values = {"loss": totals.loss, **first_of(totals.metrics, MAX_METRICS_OF_STEP)}
 
     def add_returned(
@@ -137,7 +144,7 @@ class StepMetrics:
             exchange.hold(further, samples)
             return own_loss
         try:
-            loss, means = exchange.average(further, samples, loss)
+            loss, means = exchange.average(further, samples, loss, self._counted)
         except CollectiveBroken:
             if own_loss:
                 del self.values["loss"]  # better to show no loss than a different kind

@@ -19,9 +19,9 @@ as long as its process, which calls::
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -31,25 +31,18 @@ from distroml.model.layout.placement import has_pieces
 from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.checkpointing.checkpointer import model_of
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.health.repeats.effects import SideEffects
 from distroml.runtime.training.health.stage_results import StageRecorder
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.rules import StepRules
 from distroml.runtime.training.torch_compat import Part
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.health.check import Check, CheckContext
-    from distroml.runtime.training.loop.training import Training
 
 
 @dataclass(frozen=True)
@@ -66,8 +59,6 @@ class RankContext:
 class Strategy(StepRules):
     """Base of all strategies. By default there are no pieces, and everything is common."""
 
-    loop: ClassVar[type[Training] | None] = None
-    """A step loop of its own, if its ranks do not meet in each step."""
     torch_parts: ClassVar[tuple[Part, ...]] = (Part.TRAINING,)
     """The private names of torch that it needs."""
     stage_recorder: StageRecorder | None = None
@@ -84,8 +75,6 @@ class Strategy(StepRules):
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter.spec)
         self.adapter = adapter
-        self.effects = SideEffects()
-        """What the health checks have seen of the adapter's steps, over all generations."""
         self.kept: dict[int, dict[int, StateBlob]] = {}
         """Versions beside the present one that a recovery may use, by step and piece. Emptied before ``take``."""
 
@@ -168,9 +157,10 @@ class Strategy(StepRules):
         """Whether all ranks can withdraw a pass over a step together, as trials and ``StepRepeated`` need it."""
         return True
 
-    def own_checks(self, context: CheckContext) -> list[Check]:
-        """In place of those that it leaves out."""
-        return []
+    @property
+    def steps_per_round(self) -> int:
+        """The number of steps between the boundaries at which the ranks can evaluate and save."""
+        return 1
 
     @property
     def teams(self) -> list[list[int]]:
@@ -187,16 +177,9 @@ class Strategy(StepRules):
         """What steps compute with, by piece, as far as all its holders have the same until the update."""
         return {COMMON: list(state.model.parameters())}
 
-    def take_step(
-        self,
-        state: TrainState,
-        dist: Dist,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None],
-    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
-        """One atomic step; see ``step.take_step``."""
-        return take_step(self.adapter, state, dist, shards, flags, ready)
+    def take_step(self, attempt: StepAttempt) -> AttemptResult:
+        """Run an attempt at a step, within whatever this strategy needs around it."""
+        return attempt.run()
 
     def skip_step(self, state: TrainState) -> None:
         """In the place of ``take_step``: the pieces are about to be those of the next step as they are. May wait for other ranks."""

@@ -20,7 +20,9 @@ from distroml.runtime.training.state.changes.observed.tracker import MAX_KEPT_BY
 from distroml.runtime.training.state.changes.observed.unmerged import warn_if_unmerged
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.context import StepContext
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import AttemptObserver
 from distroml.spec.strategies import MESH_AXES
 
 _FIRST_BIT, _CHECKSUM_BITS = 10, 16
@@ -50,12 +52,13 @@ class _Verdicts(NamedTuple):
     unmerged: list[str]
 
 
-class VariableSync:
+class VariableSync(AttemptObserver):
     """Keeps one rank's variables recoverable during one generation. All ranks call the same methods in the same order."""
 
-    def __init__(self, variables: Variables, places: Places, dist: Dist) -> None:
+    def __init__(self, variables: Variables, places: Places, context: StepContext) -> None:
         self._variables, self._tracker = variables, variables.tracker
-        self._places, self._dist, self._group = places, dist, dist.group
+        self._places, self._dist, self._group = places, context.dist, context.group
+        self._rounds_alike = context.rounds_alike
         spec = places.adapter.spec
         kind = spec.distributed.kind
         # A parameter server may resume between two meetings, for which there are no copies.
@@ -94,8 +97,6 @@ class VariableSync:
         """List the variables, and load those of the run."""
         shards = self._dist.shards
         self._tracker.begin(self._places, state)
-        if not self._is_mesh:  # a mesh has made all of its passes before it goes through the shards
-            self._dist.on_further_shard = self._begin_shard
         self._begins_run = state.step == 0
         if self._variables.is_carried:
             # If no rank had any, they can only have come from a checkpoint, which all ranks load.
@@ -105,11 +106,13 @@ class VariableSync:
                 self._compare()
         self._report()
 
-    def _begin_shard(self) -> None:
+    def before_shard(self, index: int) -> None:
         """Let a rank's further shards begin as its first one did, so that a counter still counts steps."""
-        self._tracker.put_back(self._variables.agreed)
+        # A mesh has run all of its passes before it goes through the shards.
+        if index > 0 and not self._is_mesh:
+            self._tracker.put_back(self._variables.agreed)
 
-    def before_update(self) -> None:
+    def before_update(self, totals: StepTotals) -> None:
         """Exchange the mirrors while the step can still be withdrawn."""
         self._tracker.note_early_changes()
         if self._variables.mirrors:
@@ -170,7 +173,7 @@ class VariableSync:
             is_common = all(one.is_common for one in findings)
             # Where ranks round differently, the common state is aligned instead.
             differs = len({one.digest for one in findings}) > 1 and (
-                dist.rounds_alike or not is_common
+                self._rounds_alike or not is_common
             )
             if risk := next((one.risk for one in findings if one.risk), None):
                 variables.uncopied[address] = risk

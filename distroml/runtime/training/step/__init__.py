@@ -1,1 +1,1 @@
-"""Inside one training step: ``Dist``, gradient accumulation, metrics and rollback."""
+"""One training step on one rank. Start with ``attempt.py``, which runs it from top to bottom."""

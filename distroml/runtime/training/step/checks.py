@@ -1,4 +1,4 @@
-"""What ``Dist`` refuses in a model or a step, or warns of, and what it advises."""
+"""What the runtime refuses in a model or a step, or warns of, and what it advises."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.modules.as_built import added
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.notes import StepTotals
-from distroml.runtime.training.step.open_step import CALLED, SKIPPED
+from distroml.runtime.training.step.notes import CALLED, SKIPPED, StepTotals
 
 
 def check_loss(loss: Tensor) -> None:

@@ -21,6 +21,10 @@ from distroml.runtime.training.step.weighting.shares import DIVISORS, FROM_KEYWO
 
 BUSY = 8
 """A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
+CALLED, SKIPPED = 32, 64
+"""Flags that ``train_step`` called ``dist.backward`` for a part of the batch, and that it returned without doing so."""
+ANY_REQUEST = 2**53
+"""The placeholder save request of all but a rank's last shard, which carries the real one."""
 
 
 class Pace(NamedTuple):
@@ -104,7 +108,7 @@ class StepTotals:
     losses: tuple[float, ...] = ()
     """Of each shard, summed over what it counted."""
     balance: int = 0
-    """The sum of all ranks' ``Dist.balance``."""
+    """The sum of all ranks' ``ShardNote.balance``."""
     paces: tuple[Pace, ...] = ()
     """Of each shard's rank, in the previous step."""
     has_finite_gradients: bool = True
@@ -134,7 +138,9 @@ class ShardNote:
     parts: list[Evidence] = field(default_factory=list)
     sums: dict[str, float] = field(default_factory=dict)
     """Each metric's sum over the samples."""
+    pace: Pace = Pace()
     balance: int = 0
+    """A checksum of this rank's weights that cancels out among holders that agree; see ``Holders.balance``."""
     parameters: int = 0
     """A fingerprint of the parameters, where they changed before this exchange."""
 
@@ -152,27 +158,29 @@ class ShardNote:
             self.sums[name] = self.sums.get(name, 0.0) + (mean * samples if samples else 0.0)
 
 
-def write(
-    note: ShardNote,
-    row: Tensor,
-    *,
-    step: int,
-    flags: int,
-    waited_s: float,
-    pace: Pace,
-    save_request: int,
-    options: int,
-) -> None:
+@dataclass
+class RankFacts:
+    """The values that a rank sends with each of its notes."""
+
+    step: int
+    flags: int
+    options: int
+    """A hash of the optimizers' options when the step began."""
+    waited_s: float = 0.0
+    save_request: int = ANY_REQUEST
+
+
+def write(note: ShardNote, facts: RankFacts, row: Tensor) -> None:
     """Pack ``note`` into the bytes of ``row``."""
-    shard = combined(note.parts, is_first_step=step == 0)
+    shard = combined(note.parts, is_first_step=facts.step == 0)
     part = shard.part
     fixed = Fixed(
-        step, note.loss_sum, shard.samples, flags, waited_s, *note.ids, save_request,
-        note.parameters, options, note.balance, note.data_wait_s, shard.counted,
+        facts.step, note.loss_sum, shard.samples, facts.flags, facts.waited_s, *note.ids, facts.save_request,
+        note.parameters, facts.options, note.balance, note.data_wait_s, shard.counted,
         shard.adds_up, part.samples, part.counted, part.factor,
     )  # fmt: skip
     sums = (note.sums[name] for name in sorted(note.sums))
-    values = [*fixed, *part.divisors, *pace, *_more_evidence(shard), *sums]
+    values = [*fixed, *part.divisors, *note.pace, *_more_evidence(shard), *sums]
     row.copy_(torch.tensor(values, dtype=torch.float64).view(torch.uint8))
 
 

@@ -1,4 +1,4 @@
-"""The part of a strategy that ``Dist`` calls within a step. The defaults are those of ranks that each hold everything."""
+"""The part of a strategy that ``StepAttempt`` calls within a step. The defaults are those of ranks that each hold everything."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A run that ends before its last step because its own code requests it.
+"""Requests to leave the training loop before its last step, from the agent or from the user's code.
 
-``evaluate`` requests this on all ranks at once. ``train_step`` may request it on one rank only,
+``evaluate`` requests that on all ranks at once. ``train_step`` may request it on one rank only,
 when the others are already in the next step. So the request travels in that step's note, which all
 ranks have before the parameters change: they abandon the step, and the run ends where it was
 requested. If the rank is lost before it passes the request on, the request is lost too.
@@ -16,8 +16,14 @@ import torch
 
 STOP_NAME = "stop"
 """Key under which ``train_step`` and ``evaluate`` ask for the end of the run."""
+STOP = 1
+"""Flag that ends the run after the current step."""
+MOVE = 2
+"""Flag that ends the generation after the current step, for a planned change of its ranks."""
+VACATE = 4
+"""Flag that stops after the current step with a checkpoint in any case, because the run resumes elsewhere."""
 EARLY_STOP = 16
-"""Flag that tells the other ranks, next to ``dist.STOP`` and the others, that the run was over before the present step."""
+"""Flag that tells the other ranks that the run was over before the present step."""
 
 
 class StepWithdrawn(BaseException):

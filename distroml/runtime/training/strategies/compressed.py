@@ -5,8 +5,7 @@ A buddy cannot repeat that, so it gets a copy every ``copy_every_n_steps``, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
@@ -14,7 +13,6 @@ from distroml.model.layout.pieces import COMMON
 from distroml.model.layout.versions import moves_to
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.compression.feedback import (
@@ -30,9 +28,8 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.copies import copy_to_buddies, keep
 from distroml.runtime.training.recovery.transfer import send_pieces
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.backward.scaled_loss import scale_of
-from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 
@@ -93,16 +90,9 @@ class WithErrorFeedback(Compressed):
 
     # --- steps -------------------------------------------------------------------------------------------------
 
-    def take_step(
-        self,
-        state: TrainState,
-        dist: Dist,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None],
-    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+    def take_step(self, attempt: StepAttempt) -> AttemptResult:
         with self._feedback.step():
-            return super().take_step(state, dist, shards, flags, ready)
+            return super().take_step(attempt)
 
     def before_backward(self, state: TrainState, loss: Tensor) -> None:
         own = 1.0 if state.loss_scale is None else state.loss_scale.scale

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from importlib import import_module
+from typing import Any
 
 from distroml.model.layout.mesh import mesh_of
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.loop.synchronous import SynchronousStepper
+from distroml.runtime.training.loop.training import Stepper, Training
 from distroml.runtime.training.torch_compat import require
 from distroml.spec import JobSpec
 
@@ -26,6 +29,12 @@ _CLASSES = {
     "parameter_server": "asynchronous.parameter_server.strategy.ParameterServer",
 }
 """By name, so that one which the installed torch cannot run does not stop the others."""
+_STEPPERS = {
+    "local_sgd": "asynchronous.local_sgd.stepper.LocalStepper",
+    "diloco": "asynchronous.local_sgd.stepper.LocalStepper",
+    "parameter_server": "asynchronous.parameter_server.stepper.ServerStepper",
+}
+"""The steppers of the strategies whose ranks do not meet in every step."""
 
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:
@@ -34,17 +43,29 @@ def strategy_of(adapter: FrameworkAdapter) -> Strategy:
     Raises:
         DistroMLError: the installed torch is missing private names that the strategy needs.
     """
-    module, name = _class_of(adapter.spec).rsplit(".", 1)
-    kind: type[Strategy] = getattr(import_module(f"{__package__}.{module}"), name)
+    kind: type[Strategy] = _load(_class_of(adapter.spec))
     require(*kind.torch_parts)
     return kind(adapter)
 
 
+def stepper_of(training: Training) -> Stepper:
+    """Create the stepper that the job's strategy needs."""
+    path = _STEPPERS.get(training.strategy.spec.distributed.kind)
+    kind: type[Stepper] = SynchronousStepper if path is None else _load(path)
+    return kind(training)
+
+
 def preload_strategies() -> None:
     """Import them all, so that a recovery does not wait for that."""
-    for module in ("compressed", *(one.rpartition(".")[0] for one in _CLASSES.values())):
+    paths = *_CLASSES.values(), *_STEPPERS.values()
+    for module in ("compressed", *(path.rpartition(".")[0] for path in paths)):
         with suppress(ImportError, AttributeError):  # a job that needs it gets the error
             import_module(f"{__package__}.{module}")
+
+
+def _load(path: str) -> Any:
+    module, name = path.rsplit(".", 1)
+    return getattr(import_module(f"{__package__}.{module}"), name)
 
 
 def _class_of(spec: JobSpec) -> str:

@@ -6,24 +6,20 @@ all sums, as with ``data_parallel``. Either way the holders update their parts, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from collections.abc import Callable, Collection
 
 import torch
 
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.loop.strategy import RankContext
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.recovery.vote import copy_of
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.compressed import Compressed
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
@@ -103,18 +99,11 @@ class Zero(ShardedStrategy):
 
     # --- gather_after_update: a step needs other ranks after pieces have changed, so a copy replaces the vote --
 
-    def take_step(
-        self,
-        state: TrainState,
-        dist: Dist,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None],
-    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+    def take_step(self, attempt: StepAttempt) -> AttemptResult:
         if not self.spec.distributed.gather_after_update:
-            return super().take_step(state, dist, shards, flags, ready)
-        with self.stepping(state, dist):
-            return take_step(self.adapter, state, dist, shards, flags, ready, self._keep(state))
+            return super().take_step(attempt)
+        with self.stepping(attempt):
+            return attempt.run(restore_weights=self._keep(attempt.state))
 
     def _keep(self, state: TrainState) -> Callable[[], None]:
         """Copy the state from which a step begins, and return what goes back to it."""

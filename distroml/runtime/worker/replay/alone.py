@@ -24,12 +24,13 @@ from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.health.check import Check
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.recovery.sharded_digest import gathered_digest
 from distroml.runtime.training.state.train_state import StateBlob
-from distroml.runtime.training.step.dist import STOP
+from distroml.runtime.training.step.observer import StepObserver
+from distroml.runtime.training.step.stop_request import STOP
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.prepared import Prepared
 from distroml.spec import JobSpec
@@ -134,10 +135,10 @@ class Alone(Membership):
         assert self._prepared.run is not None
         return self._prepared.run.state.step
 
-    def _training(self, run: Run, source: BatchSource) -> Training:
+    def _training(self, runner: StepRunner, run: Run, source: BatchSource) -> Training:
         self.was_skipped = bool(step_ranges.range_of(run.course.skips, self._step))
         run.course.skips = step_ranges.without(run.course.skips, ((self._step, self._step),))
-        training = super()._training(run, source)
+        training = super()._training(runner, run, source)
         read = source.at
 
         def at(step: int, ranks: Ranks) -> list[LocalBatch]:
@@ -149,7 +150,9 @@ class Alone(Membership):
         self._is_training = True
         return training
 
-    def _new_checks(self, run: Run, source: BatchSource) -> list[Check]:
+    def _new_observers(
+        self, runner: StepRunner, run: Run, source: BatchSource
+    ) -> list[StepObserver]:
         """What the job's checks have decided is in ``Join.health``."""
         return []
 

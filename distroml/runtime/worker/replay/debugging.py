@@ -10,8 +10,8 @@ from typing import Any
 import torch as torch  # for what is typed at the prompt
 from torch import Tensor, nn
 
-from distroml.runtime.training.loop.take_step import TrainStep
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import TrainStep
 from distroml.runtime.training.step.dist import Dist
 
 

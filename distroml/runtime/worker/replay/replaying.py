@@ -29,10 +29,10 @@ from distroml.runtime.datasets.cache.server.listener import ChunkServer
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import NCCL, usable_gpus
-from distroml.runtime.training.loop.take_step import observe
 from distroml.runtime.training.recovery.rounding import this_platform
 from distroml.runtime.training.state.initialization.spilled import spill_to
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import intercept_train_step
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.worker import program
 from distroml.runtime.worker.first_checkpoint import first_checkpoint
@@ -133,7 +133,7 @@ class Replay:
         watch = Watch(
             order.step, self._debugger, partial(_in_dataset, prepared), partial(_weights, prepared)
         )
-        observe(watch)
+        intercept_train_step(watch)
         rank = Alone(join, group, prepared, link, order.step, Hooks(watch.on_batches, digests))
         try:
             outcome = rank.outcome()

@@ -18,8 +18,8 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.parts import Parts
 from distroml.runtime.training.loop.step_metrics import ROUNDING, loss_in
-from distroml.runtime.training.loop.take_step import TrainStep
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import TrainStep
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.worker.replay import debugging
 from distroml.runtime.worker.replay.debugging import Debugger

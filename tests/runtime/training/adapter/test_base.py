@@ -15,9 +15,10 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import as_tensor, buffer_bytes, copy_into
+from distroml.runtime.training.step.attempt import StepAttempt
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import convert_spec
 from tests.runtime.worker.stub_adapters import Normalised, Regression
@@ -59,12 +60,13 @@ def test_one_rank_alone_has_agreed_with_itself() -> None:
 
 def step(adapter: FrameworkAdapter, state, number: int):  # type: ignore[no-untyped-def]
     dist = alone()
-    dist.attach(state, adapter.spec)
+    context = StepContext(dist, adapter.spec)
+    context.attach(state)
     dataset = adapter.build_dataset(adapter.spec)
     batch = dataset.batch(torch.arange(8 * number, 8 * number + 8).numpy())
     part = LocalBatch(batch, samples=8, batch_samples=8, epoch=0, ends_epoch=False)
     state.step = number
-    return take_step(adapter, state, dist, [part])[0]
+    return StepAttempt(context, adapter, state, [part]).run().state
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -169,11 +171,12 @@ def test_an_optimizer_of_other_parameters_is_refused() -> None:
     adapter = Foreign()
     adapter.spec = convert_spec({"entrypoint": "stub_adapters:Foreign"})
     dist, state = alone(), adapter.new_state()
-    dist.attach(state, adapter.spec)
+    context = StepContext(dist, adapter.spec)
+    context.attach(state)
     inputs, targets = torch.ones(8, 2), torch.ones(8, 1)
     part = LocalBatch((inputs, targets), samples=8, batch_samples=8, epoch=0, ends_epoch=False)
     with pytest.raises(DistroMLError, match="holds no parameter that is in the model"):
-        take_step(adapter, state, dist, [part])
+        StepAttempt(context, adapter, state, [part]).run()
 
 
 @pytest.mark.slow

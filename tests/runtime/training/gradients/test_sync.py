@@ -17,8 +17,10 @@ from distroml.runtime.training.gradients import buckets, host_sum, reduction
 from distroml.runtime.training.gradients import layout as gradient_layout
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.reduction import Line, OrderedSum
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import StepAttempt
+from distroml.runtime.training.step.backward.passes import StepRequests
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks
@@ -100,13 +102,15 @@ def train(
     adapter = adapter or Plain()
     state = adapter.new_state()
     dist = Dist(group, len(counts[0]))
+    context = StepContext(dist, SUMMED[reduction])
     generator = torch.Generator().manual_seed(1)
     loss = 0.0
     for step, shares in enumerate(counts):
         if step in (0, rejoin_at):
-            dist.close()
+            context.close()
             dist = Dist(group, len(counts[0]))
-            dist.attach(state, SUMMED[reduction], line=line)
+            context = StepContext(dist, SUMMED[reduction])
+            context.attach(state, line=line)
         total = sum(shares)
         inputs = torch.randn(total + 2, 6, generator=generator)
         targets = torch.randint(0, 3, (total + 2,), generator=generator)
@@ -117,10 +121,10 @@ def train(
             batch = (inputs[shown].repeat(2, 1), targets[shown].repeat(2))  # BatchNorm needs two
             parts.append(LocalBatch(batch, shares[shard], total, 0, False, (0.0, float(shard))))
         state.step = step
-        state, totals, _ = take_step(adapter, state, dist, parts)
+        totals = StepAttempt(context, adapter, state, parts).run().totals
         loss = totals.loss
         assert totals.ids == tuple((0.0, float(shard)) for shard in range(len(shares)))
-    dist.close()
+    context.close()
     return {"loss": torch.tensor(loss)} | state.model.state_dict()
 
 
@@ -243,10 +247,11 @@ def test_metrics_given_to_backward_are_means_over_the_batch(world_size: int) -> 
         adapter = Measured()
         state = adapter.new_state()
         dist = Dist(group, 3)
-        dist.attach(state, JobSpec())
+        context = StepContext(dist, JobSpec())
+        context.attach(state)
         batch = (torch.ones(2, 6), torch.zeros(2, dtype=torch.int64))
         parts = [LocalBatch(batch, shard, 3, 0, False) for shard in dist.shards.mine]
-        totals = take_step(adapter, state, dist, parts)[1]
+        totals = StepAttempt(context, adapter, state, parts).run().totals
         return totals.metrics
 
     for metrics in run_ranks(world_size, work):
@@ -258,11 +263,11 @@ def test_flags_of_any_rank_reach_all() -> None:
         dist = Dist(group)
         state = Plain().new_state()
         part = LocalBatch(None, 1, 3, 0, False)
-        dist.attach(state, JobSpec())
-        dist.begin_step(state, [part], flags=2 if group.rank == 2 else 0)
-        dist.begin_part(state, 0, 1)
-        dist.end_part(1.0)
-        totals = dist.end_step(state)
+        context = StepContext(dist, JobSpec())
+        context.attach(state)
+        requests = StepRequests(flags=2 if group.rank == 2 else 0)
+        attempt = StepAttempt(context, Plain(), state, [part], requests=requests)
+        totals = attempt.run(lambda *_: (state, {"loss": 1.0})).totals
         assert totals.loss == 1.0
         return totals.flags
 
@@ -287,16 +292,19 @@ def test_a_request_to_save_is_answered_once_every_rank_can(
             asked.append(dist.shard)
             return ready[group.rank]
 
-        dist.attach(state, JobSpec())
-        dist.begin_step(state, parts, 0, own)
-        for place in range(len(parts)):
-            dist.begin_part(state, place, 1)
+        context = StepContext(dist, JobSpec())
+        context.attach(state)
+
+        def train_step(*_) -> None:
             assert asked == [], "asked before the last shard"
-            dist.end_part(1.0)
-        totals = dist.end_step(state)
+
+        result = StepAttempt(context, Plain(), state, parts, requests=StepRequests(0, own)).run(
+            train_step
+        )
+        totals = result.totals
         assert totals.flags == 0
         assert len(asked) == 1
-        return totals.save_request, totals.any_busy, dist.busy
+        return totals.save_request, totals.any_busy, result.is_busy
 
     any_busy = None in ready
     expected = [(agreed, any_busy, one is None) for one in ready]

@@ -3,14 +3,13 @@
 import torch
 
 from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
-from distroml.runtime.training.health import way_back
-from distroml.runtime.training.health.check import Check
-from distroml.runtime.training.health.shard_results import Recorder
+from distroml.runtime.training.health.repeats import backup
+from distroml.runtime.training.health.shard_results import Recorder, RecordingCheck
 from distroml.runtime.training.health.trials import places_elsewhere, trial
 from distroml.runtime.worker import membership
 
 
-class Trying(Check):
+class Trying(RecordingCheck):
     def before_step(self, shards):
         context, layout = self.context, self.context.dist.shards
         self.nodes = context.strategy.seat.layout.nodes
@@ -35,8 +34,8 @@ class OwnStep(Adapter):
 
     def set_up(self, dist):
         super().set_up(dist)
-        copy = way_back.undo_by_copy
-        way_back.undo_by_copy = lambda *given: print("copies its state", flush=True) or copy(*given)
+        copy = backup.copy_state
+        backup.copy_state = lambda *given: print("copies its state", flush=True) or copy(*given)
 
     def train_step(self, state, batch, dist):
         return super().train_step(state, batch, dist)

@@ -135,8 +135,8 @@ class Garbage(BuiltinAdapter):
     def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
         if (dist.rank, dist.step, dist._group.generation) != (1, GARBAGE_STEP, 1):
             return super().train_step(state, batch, dist)
-        wait_for = dist._readback._wait_for
-        dist._readback._wait_for = lambda event: (
+        wait_for = dist._attempt.context.readback._wait_for
+        dist._attempt.context.readback._wait_for = lambda event: (
             wait_for(event),
             os.kill(os.getpid(), signal.SIGKILL),
         )

@@ -17,22 +17,21 @@ from torch import Tensor
 from torch.nn import functional
 
 from distroml.runtime.training.frameworks.arrays.model import ArrayModel
-from distroml.runtime.training.health.check import Check
-from distroml.runtime.training.health.shard_results import Recorder
+from distroml.runtime.training.health.shard_results import Recorder, RecordingCheck
 from distroml.runtime.training.health.trials import places_in, trial
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.worker import membership
 
 _told = json.loads(os.environ["FAULTY"])
 _directory = Path(_told["directory"])
-_batches, _linear, _loss_with = Training._batches, functional.linear, ArrayModel.loss_with
+_batches, _linear, _loss_with = Training.read_batches, functional.linear, ArrayModel.loss_with
 _due: list[dict[str, Any]] = []
 
 
 def _reading(training: Training, ranks: Any) -> Any:
     step, rank = training.state.step + 1, training.dist.rank
     _due[:] = [one for one in _told["faults"] if rank == one["rank"] and step in one["steps"]]
-    if step - 1 not in training._skips:
+    if step - 1 not in training.skips:
         _due[:] = [one for one in _due if not one["after_skip"]]
     return _batches(training, ranks)
 
@@ -77,7 +76,7 @@ def _faulty_gradients(model: ArrayModel, found: Any) -> Tensor:
     return _loss_with(model, found)
 
 
-class Trying(Check):
+class Trying(RecordingCheck):
     """Makes a trial before each step, and writes down how it compares with the step."""
 
     def before_step(self, shards: Any) -> None:
@@ -106,7 +105,7 @@ class Trying(Check):
             self.recorder.close()
 
 
-Training._batches = _reading  # type: ignore[assignment, method-assign]
+Training.read_batches = _reading  # type: ignore[assignment, method-assign]
 functional.linear = _faulty_linear
 ArrayModel.loss_with = _faulty_gradients  # type: ignore[assignment, method-assign]
 if _told["only_trials"]:

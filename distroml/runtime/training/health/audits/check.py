@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
@@ -33,22 +32,22 @@ from distroml.runtime.training.health.audits.verdicts import (
     judge,
     may_blame,
 )
-from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
+from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.health.failures import guarded
 from distroml.runtime.training.health.repeats import permission
-from distroml.runtime.training.health.shard_results import Recorder, ShardResult, unrecorded_results
-from distroml.runtime.training.health.trials import places_in, trial
-from distroml.runtime.training.health.way_back import (
-    WayBack,
-    all_can_go_back,
-    has_own_step,
-    keeps_shards_at_home,
-    plan_way_back,
+from distroml.runtime.training.health.repeats.backup import has_own_step
+from distroml.runtime.training.health.shard_results import (
+    Recorder,
+    RecordingCheck,
+    ShardResult,
+    unrecorded_results,
 )
+from distroml.runtime.training.health.trials import places_in, trial
 from distroml.runtime.training.loop.finiteness import scales_loss
 from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import StepRepeated
 from distroml.spec import JobSpec
 from distroml.spec.health import audit_interval
 
@@ -105,7 +104,7 @@ def _has_exact_kernels(spec: JobSpec) -> bool:
 
 
 @guarded("audits")
-class Audits(Check):
+class Audits(RecordingCheck):
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
         self._adapter, self._spec = context.strategy.adapter, context.strategy.spec
@@ -124,7 +123,6 @@ class Audits(Check):
         self._audit: Audit | None = None
         self._is_given_up = False
         """Whether the present step cannot be withdrawn."""
-        self._recorder: Recorder | None = None
         self._standing: Standing | None = None
         self._marked: set[Suspect] = set()
         self._unexplained = 0
@@ -146,7 +144,7 @@ class Audits(Check):
             self._next_audited = next_audited(first, self._every, self._spec.seed)
 
     def before_step(self, shards: Sequence[LocalBatch]) -> None:
-        dist, step = self.context.dist, self.context.run.state.step + 1
+        step = self.context.run.state.step + 1
         if step != self._step:
             self._forget_step()
             self._step = step
@@ -160,10 +158,10 @@ class Audits(Check):
                 if not self._agree().have_ended:
                     may_try_first = self._effects is None or self._is_asked_for
                     # A trial needs the weights that a run's first pass at home sets. The audit makes that pass, to compare it too.
-                    may_try_first &= bool(dist.count_units)
+                    may_try_first &= bool(self.context.step_context.count_units)
                     self._audit = Audit(is_sampled=self._every > 1, is_due=may_try_first)
             if self._audit is None and self._spec.entrypoint and self._may_repeat:
-                dist.way_back = WayBack(self.context, shards, is_planned=False)
+                self.context.backups.take_precaution(shards)
         if self._audit is not None:
             self._prepare(self._audit, shards)
 
@@ -171,7 +169,7 @@ class Audits(Check):
         self._totals = totals
         if self._effects is not None:
             self._effects.end_pass(self.context)
-        audit, call = self._audit, self.context.dist.calls
+        audit, call = self._audit, self.context.attempt.part.call_index + 1
         is_suspect = not totals.is_finite and self._spec.health.repeat_not_finite
         if is_suspect and self._not_finite_step in (self._step - 1, self._step):
             self._not_finite_step, is_suspect = self._step, False
@@ -180,8 +178,8 @@ class Audits(Check):
         if audit is None:
             self._begin_late(Audit(is_whole=False), totals)
             return
-        assert self._recorder is not None
-        results = self._recorder.results(totals, goes_on=True)
+        assert self.recorder is not None
+        results = self.recorder.results(totals, goes_on=True)
         if is_suspect or call in audit.passes or (audit.is_whole and call <= MAX_CALLS):
             audit.passes[call].append(Pass(results))
             self._decide(audit, call)
@@ -221,24 +219,25 @@ class Audits(Check):
             self._effects.close()
 
     def _stop_recording(self) -> None:
-        if self._recorder is not None:
-            self._recorder.close()
-            self._recorder = None
+        if self.recorder is not None:
+            self.recorder.close()
+            self.recorder = None
 
     # --- passes ------------------------------------------------------------------------------------------------
 
     def _begin_late(self, audit: Audit, totals: StepTotals) -> None:
-        dist, results = self.context.dist, unrecorded_results(self.context, totals)
-        audit.passes[dist.calls].append(Pass(results, is_recorded=False))
-        audit.is_due = dist.calls == 1
+        call = self.context.attempt.part.call_index + 1
+        results = unrecorded_results(self.context, totals)
+        audit.passes[call].append(Pass(results, is_recorded=False))
+        audit.is_due = call == 1
         self._audit = audit
-        self._withdraw(audit, dist.calls)
+        self._withdraw(audit, call)
         if not totals.is_finite:
             self._not_finite_step = self._step
 
     def _withdraw(self, audit: Audit, call: int) -> None:
         """Returns if the step cannot be undone."""
-        if all_can_go_back(self.context) and (
+        if permission.all_can_roll_back(self.context) and (
             audit.repeats[call] or self._is_harmless(audit, call)
         ):
             audit.repeats[call] += 1
@@ -271,9 +270,9 @@ class Audits(Check):
         if not audit.has_compared_holders and self._has_trouble(audit):
             audit.has_compared_holders = True
             context.requests.compare_holders()  # a damaged weight would look like a host that errs in every pass
-        plan_way_back(context, shards)
-        if self._effects is not None and self._is_asked_for and context.dist.way_back is not None:
-            context.dist.way_back.put_back_rest = self._effects.keep_attributes(context)
+        backup = context.backups.plan(shards)
+        if self._effects is not None and self._is_asked_for:
+            backup.restore_variables = self._effects.keep_attributes(context)
         if audit.doubted is not None:
             doubted, audit.doubted = audit.doubted, None
             if self._comes_of_the_code(audit, shards, *doubted):
@@ -283,7 +282,7 @@ class Audits(Check):
             if results := trial(context, shards, turns[trials % len(turns)]):
                 audit.passes[1].append(Pass(results, is_trial=True))
         audit.is_due = False
-        self._recorder = Recorder(context)
+        self.recorder = Recorder(context)
 
     @cached_property
     def _places_elsewhere(self) -> list[list[int]]:
@@ -309,22 +308,11 @@ class Audits(Check):
 
         places = max([at_home, *self._places_elsewhere], key=distance)
         if owner_of(places[shard]) != error.rank and not context.strategy.teams:
-            with self._posing_as(error.rank):
+            with context.dist.posing_as(error.rank, nodes[: error.rank].count(nodes[error.rank])):
                 if not is_sound(places):
                     return True
         is_at_home = owner_of(shard) == error.rank
         return is_at_home and is_sound(at_home) is not False
-
-    @contextmanager
-    def _posing_as(self, rank: int) -> Iterator[None]:
-        """To the user's code only: exchanges go by the group."""
-        nodes, dist = self.context.strategy.seat.layout.nodes, self.context.dist
-        own = dist.rank, dist.local_rank
-        dist.rank, dist.local_rank = rank, nodes[:rank].count(nodes[rank])
-        try:
-            yield
-        finally:
-            dist.rank, dist.local_rank = own
 
     # --- decisions ---------------------------------------------------------------------------------------------
 
@@ -471,14 +459,14 @@ class Audits(Check):
     def _own_standing(self) -> Standing:
         context = self.context
         course, is_own = context.run.course, has_own_step(self._adapter)
-        has_drifted = course.may_have_drifted or not context.dist.rounds_alike
+        has_drifted = course.may_have_drifted or not context.step_context.rounds_alike
         # Ranks that round alike then have other weights or values all the same.
         may_differ = (
             bool(context.strategy.seat.layout.holders)
             or is_own
             or not arithmetic_flags.aligns_replicas()
         )
-        is_bound = (has_drifted and may_differ) or keeps_shards_at_home(context)
+        is_bound = (has_drifted and may_differ) or permission.keeps_shards_at_home(context)
         return Standing(course.audits_ended, context.dist.has_exchanged, is_bound)
 
     @property

@@ -11,12 +11,15 @@ from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.divergence.detector import History, finding_in
 from distroml.runtime.training.health.divergence.responder import Responder
 from distroml.runtime.training.health.divergence.responses import Spike
-from distroml.runtime.training.health.divergence.skipping import StepSkipped
 from distroml.runtime.training.health.failures import guarded
-from distroml.runtime.training.health.repeats.permission import effects_of, is_loss_scaled
-from distroml.runtime.training.health.way_back import all_can_go_back
+from distroml.runtime.training.health.repeats.permission import (
+    all_can_roll_back,
+    effects_of,
+    is_loss_scaled,
+)
 from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import StepSkipped
 
 MAX_WATCHED_CALLS = 8
 """Of ``dist.backward`` in a step. The losses of later ones only have to be finite."""
@@ -41,15 +44,17 @@ class Divergence(Check):
             self.context.strategy.probe.is_on = True
 
     def before_update(self, totals: StepTotals) -> None:
-        dist, call = self.context.dist, len(self._losses)
-        is_left_out = not (dist.has_gradients or dist.is_halfway)  # by train_step itself
+        attempt, call = self.context.attempt, len(self._losses)
+        is_left_out = not (
+            attempt.part.backward_calls or attempt.has_changed_weights
+        )  # by train_step itself
         if is_left_out:
             return
         self._losses.append((totals.loss, totals.samples) if totals.counted else None)
         if self._spike is not None or not (finding := self._finding(totals, call)):
             return
         step = self.context.run.state.step + 1
-        if not all_can_go_back(self.context):
+        if not all_can_roll_back(self.context):
             self._spike = Spike(step, finding, is_applied=True)
             return
         self.context.requests.audit()

@@ -12,14 +12,9 @@ from distroml.common.step_ranges import Ranges, steps_text
 from distroml.runtime.training.batches.indexed import BatchSource, Ranks
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.step.stop_request import StepWithdrawn
 
 SKIPPED_METRIC = "skipped_steps"
 """The only metric of a skipped step: how many there have been."""
-
-
-class StepSkipped(StepWithdrawn):
-    """Raised on all ranks before the update, to undo the step and leave its batch out."""
 
 
 class Passed(NamedTuple):
@@ -84,7 +79,7 @@ def pass_over(source: BatchSource, step: int, ranks: Ranks) -> Passed:
 
 
 def exchange_requests(group: RankGroup, flags: int, ready: int | None) -> Requests:
-    """All ranks call it; the arguments are as for ``Dist.begin_step``."""
+    """Combine the requests of all ranks, which a trained step would send with its gradients."""
     rows = group.all_gather(torch.tensor([flags, ready or 0, ready is None], device="cpu")).tolist()
     for theirs, _, _ in rows:
         flags |= theirs

@@ -18,7 +18,7 @@ from distroml.runtime.checkpoint.format.manifest import (
     STRATEGY_PREFIX,
 )
 from distroml.runtime.training.communication.device import CPU
-from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
+from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.failures import guarded
 from distroml.runtime.training.health.fingerprint import on_host, queued
 from distroml.runtime.training.health.holders.evidence import Evidence, Moment, outvoted
@@ -44,7 +44,8 @@ from distroml.runtime.training.recovery import late_buffers
 from distroml.runtime.training.recovery.drift.alignment import Shipment
 from distroml.runtime.training.recovery.holdings import Held, held_in
 from distroml.runtime.training.state import arithmetic_flags
-from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.notes import ShardNote, StepTotals
+from distroml.runtime.training.step.observer import StepRepeated
 
 WATCHFUL_STEPS = 200
 """After each difference but a run's first."""
@@ -90,6 +91,8 @@ class HoldersCompare(Check):
         """Before this step nothing is due. Asking that in each one would take half of the budget of a short step."""
         self._is_unbalanced = False
         """Whether the notes of a step have shown that traces differ."""
+        self._balance = 0
+        """The checksum that travels with the next step's notes; see ``Holders.balance``."""
         context.requests.compare_holders = self.compare_now
 
     @property
@@ -249,7 +252,7 @@ class HoldersCompare(Check):
         self._agreed_step = self._compared_step = self._step
         self._inquiry.copied = frozenset()
         self.context.run.trace.clear()
-        self.context.dist.balance, self._is_unbalanced = 0, False
+        self._balance, self._is_unbalanced = 0, False
         self._follow_weights()
         if self._is_on:
             self._agreed = named
@@ -283,9 +286,12 @@ class HoldersCompare(Check):
 
     # --- within steps ------------------------------------------------------------------------------------------
 
+    def annotate(self, notes: Sequence[ShardNote]) -> None:
+        notes[0].balance = self._balance
+
     def before_update(self, totals: StepTotals) -> None:
         run, dist, replay = self.context.run, self.context.dist, self._verdicts.replay
-        step, dist.balance = run.state.step + 1, 0
+        step, self._balance = run.state.step + 1, 0
         self._is_unbalanced |= totals.balance % BALANCE_MODULUS != 0
         if self._is_guarding and self._guard(step):
             return
@@ -297,7 +303,7 @@ class HoldersCompare(Check):
             for piece, value in found.items():
                 run.trace.setdefault(piece, {})[name] = value
             if dist.device == CPU:  # elsewhere it would cost a wait
-                dist.balance = self._holders.balance(found)
+                self._balance = self._holders.balance(found)
 
     def _follow_weights(self) -> None:
         strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()
@@ -319,7 +325,7 @@ class HoldersCompare(Check):
             StepRepeated: a copy was corrupt, and is repaired.
         """
         self._guarded_step = None
-        if self.context.dist.is_halfway:
+        if self.context.attempt.has_changed_weights:
             return False
         name, replay = entry_name(self.context.group.generation, step), self._verdicts.replay
         found = self._tracer.take()

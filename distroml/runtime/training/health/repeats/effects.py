@@ -10,13 +10,13 @@ import time
 import zlib
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.health.rank_view import RankView
 from distroml.runtime.training.health.repeats.files import ReadFiles
 from distroml.runtime.training.health.repeats.kept import Kept
 from distroml.runtime.training.health.repeats.marks import Marks, marks_of, sample_of
@@ -28,9 +28,6 @@ from distroml.runtime.training.health.repeats.variables import (
 from distroml.runtime.training.state.changes import contents
 from distroml.runtime.training.state.values.variables import native
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.health.check import CheckContext
 
 FIRST_STEPS = 2
 """A process always watches so many. The first one may set up what later ones use."""
@@ -73,7 +70,7 @@ class SideEffects:
         self._compared: str | None = None
         """What the present pass has changed up to its present ``dist.backward``, once that is known."""
 
-    def begin_step(self, context: CheckContext, *, is_audited: bool) -> None:
+    def begin_step(self, context: RankView, *, is_audited: bool) -> None:
         """Renew the baseline if that is due, and begin to watch the step if it is its turn."""
         self.close()
         self._first_hook = RemovableHandle.next_id
@@ -91,18 +88,18 @@ class SideEffects:
             with self._observing():
                 self._weights, self._files = _sampled_weights(context), ReadFiles()
 
-    def end_pass(self, context: CheckContext) -> None:
+    def end_pass(self, context: RankView) -> None:
         """Take note that a pass has reached the end of a ``dist.backward``."""
         files, weights, self._compared = self._files, self._weights, None
         if files is None:
             return
         self.close()
-        self.carries_over |= context.dist.is_halfway
+        self.carries_over |= context.attempt.has_changed_weights
         with self._observing():
             if self._steps > 1 and (changed := files.changed()):
                 self._lasting = f"steps read and change the file {changed[0]}"
             # Changes that torch has counted are known to the step, which keeps a copy for them.
-            now = None if context.dist.is_halfway else _sampled_weights(context)
+            now = None if context.attempt.has_changed_weights else _sampled_weights(context)
             if weights is not None and now is not None and now.shape == weights.shape:
                 self._moved_weights = (now != weights).sum()
         if self._steps > 1 or self._is_audited:
@@ -114,7 +111,7 @@ class SideEffects:
             self._files.close()
         self._files = self._weights = None
 
-    def of_pass(self, context: CheckContext) -> str:
+    def of_pass(self, context: RankView) -> str:
         """Return why withdrawing the present pass may leave a trace, or an empty string."""
         if self._compared is None and not self.of_any_pass():
             self._compare(context)
@@ -128,7 +125,7 @@ class SideEffects:
             return MOVES_WEIGHTS
         return self._lasting
 
-    def of_reading(self, context: CheckContext) -> str:
+    def of_reading(self, context: RankView) -> str:
         """Return what reading has changed in the dataset since the first call, and a new process would lack."""
         reason = ""
         with self._observing():
@@ -146,7 +143,7 @@ class SideEffects:
         paths = {*marks.data, *self._attributes}
         return sum(zlib.crc32(repr((one, marks.by_path.get(one))).encode()) for one in paths)
 
-    def renew(self, context: CheckContext) -> Found:
+    def renew(self, context: RankView) -> Found:
         """Make the present values the baseline, and return the variables."""
         found = Found()
         self._first_hook = RemovableHandle.next_id
@@ -158,12 +155,12 @@ class SideEffects:
             self._baseline, self._period = marks, period
         return found
 
-    def remove_new_hooks(self, context: CheckContext) -> None:
+    def remove_new_hooks(self, context: RankView) -> None:
         """Remove the hooks of a withdrawn pass, which may not have got as far as removing them itself."""
         remove_hooks(context.run.state.model, self._first_hook)
 
     @contextmanager
-    def undone(self, context: CheckContext) -> Iterator[None]:
+    def undone(self, context: RankView) -> Iterator[None]:
         """Wrap a trial. If it changes variables after all, put them back as far as possible, and set ``seen``."""
         before, kept = self.renew(context), Kept(context.dist.device)
         with self._observing():
@@ -177,7 +174,7 @@ class SideEffects:
                     self.seen = self.seen or _changes(changed[-1])
                     kept.put_back_variables(changed)
 
-    def keep_attributes(self, context: CheckContext) -> Callable[[], None]:
+    def keep_attributes(self, context: RankView) -> Callable[[], None]:
         """Return a function that puts back the data within the adapter and the model, for an audit that was asked for."""
         kept = Kept(context.dist.device)
         with self._observing():
@@ -195,9 +192,9 @@ class SideEffects:
 
         return put_back
 
-    def _compare(self, context: CheckContext) -> None:
-        way_back = context.dist.way_back
-        restored = way_back.attributes if way_back else ()
+    def _compare(self, context: RankView) -> None:
+        backup = context.backups.current
+        restored = backup.attributes if backup else ()
         with self._observing():
             found, marks, changed = self._search(context)
             self._attributes = set(filter(_is_attribute, _innermost(changed, changed)))
@@ -211,11 +208,11 @@ class SideEffects:
                 if sampled := [one for one in left if one in marks.sampled]:
                     self._lasting = _changes(sampled[0])
 
-    def _search(self, context: CheckContext) -> tuple[Found, Marks, list[Path]]:
+    def _search(self, context: RankView) -> tuple[Found, Marks, list[Path]]:
         found = unrestored_variables(
             context.strategy.adapter,
             context.run.state,
-            context.dist.restored_values,
+            context.step_context.statistics.restorable,
             self._first_hook,
         )
         marks = marks_of(found, context.group.wait_for)
@@ -235,7 +232,7 @@ class SideEffects:
             self._spent_s += time.thread_time() - began_s
 
 
-def _period_of(context: CheckContext) -> tuple[int, int]:
+def _period_of(context: RankView) -> tuple[int, int]:
     return context.group.generation, context.run.evaluated
 
 
@@ -259,7 +256,7 @@ def _is_within(path: Path, attributes: Container[tuple[int, object]], found: Fou
     return any((id(owners.get(path[:at])), path[at]) in attributes for at in range(1, len(path)))
 
 
-def _sampled_weights(context: CheckContext) -> Tensor | None:
+def _sampled_weights(context: RankView) -> Tensor | None:
     """Return a few elements of each parameter, to notice writes through ``data``, as to a momentum encoder."""
     if not context.strategy.keeps_whole_model:
         return None

@@ -6,13 +6,13 @@ It may if the job has asked for it, or if no rank has seen a side effect. All ra
 from __future__ import annotations
 
 from distroml.runtime.training.health.check import CheckContext
+from distroml.runtime.training.health.repeats.backup import has_own_step, restores_in_place
 from distroml.runtime.training.health.repeats.effects import MOVES_WEIGHTS, SideEffects
 from distroml.runtime.training.health.repeats.variables import users_adapter
-from distroml.runtime.training.health.way_back import has_own_step, keeps_shards_at_home
 from distroml.runtime.training.loop.finiteness import scales_loss
 from distroml.runtime.training.recovery.transfer import gather_short, gather_values
 from distroml.runtime.training.state import arithmetic_flags, guesses
-from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.changes.places import declared_rules, places_of
 from distroml.spec.health import AUDIT_EVERY_N_STEPS
 
 OVERFLOW = "the loss scale has overflowed"
@@ -26,8 +26,24 @@ MAX_REASON_CHARS = 300
 def effects_of(context: CheckContext) -> SideEffects | None:
     """Return this process's observer, or None if the job has no user code to observe. It needs no other rank."""
     is_observed = users_adapter(context.strategy.adapter) is not None
-    return (
-        context.strategy.effects if is_observed and arithmetic_flags.checks_spare_state() else None
+    return context.effects if is_observed and arithmetic_flags.checks_spare_state() else None
+
+
+def all_can_roll_back(context: CheckContext) -> bool:
+    """Whether the present step can still be withdrawn. All ranks call it."""
+    attempt, adapter = context.attempt, context.strategy.adapter
+    can_roll_back = attempt.can_roll_back and (
+        restores_in_place(adapter) or not attempt.has_changed_weights
+    )
+    return all(gather_short(context.group, can_roll_back, bool))
+
+
+def keeps_shards_at_home(context: CheckContext) -> bool:
+    """Whether the job's code ties this rank's shards to it, or a trial of other shards could not be undone."""
+    adapter = context.strategy.adapter
+    may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
+    return "local" in declared_rules(adapter).values() or (
+        may_move and not restores_in_place(adapter)
     )
 
 
@@ -40,7 +56,7 @@ def why_not_repeatable(context: CheckContext, *, overflowed_shards: int = 0) -> 
     effects, adapter = effects_of(context), context.strategy.adapter
     if effects is None:
         return ""
-    is_asked_for, way_back = adapter.spec.health.audit_every_n_steps, context.dist.way_back
+    is_asked_for, backup = adapter.spec.health.audit_every_n_steps, context.backups.current
     is_overflow = overflowed_shards > 0 and is_loss_scaled(context)
     # Asking for audits is not asking to repeat overflows, and a user's step may scale its loss in a way that cannot be told.
     may_be_overflow = is_overflow or (overflowed_shards > 0 and has_own_step(adapter))
@@ -48,9 +64,9 @@ def why_not_repeatable(context: CheckContext, *, overflowed_shards: int = 0) -> 
         own = OVERFLOW
     elif is_asked_for and not may_be_overflow:
         own = ""
-    elif context.dist.is_halfway and not context.run.state.exchanges_after_moving:
+    elif context.attempt.has_changed_weights and not context.run.state.exchanges_after_moving:
         own = MOVES_WEIGHTS  # only later steps begin with a copy of all of them
-    elif way_back is not None and way_back.is_batch_used_up:
+    elif backup is not None and backup.is_batch_used_up:
         own = "a batch holds an iterator"
     else:
         own = effects.of_pass(context)
@@ -136,7 +152,7 @@ def _differing_attribute(context: CheckContext) -> str:
 def is_loss_scaled(context: CheckContext) -> bool:
     """Return whether this rank's newest loss was scaled, by the runtime or by the user's step. It needs no other rank."""
     adapter = context.strategy.adapter
-    is_by_step = has_own_step(adapter) and context.dist.scaling.is_scaled
+    is_by_step = has_own_step(adapter) and context.step_context.scaling.is_scaled
     return is_by_step or scales_loss(adapter, context.run.state)
 
 

@@ -49,7 +49,7 @@ def unrestored_variables(
     """Search the adapter, the model and its hooks, with the globals, classes and closures to which they lead.
 
     Args:
-        merged: ``Dist.restored_values``.
+        merged: ``RunningStatistics.restorable``.
         first_hook: hooks from this id on belong to the present pass, and are left to ``remove_hooks``.
     """
     user = users_adapter(adapter)
@@ -84,7 +84,7 @@ def _is_seeded(value: object) -> bool:
 
 
 class _Restored:
-    """Knows what ``Dist.roll_back`` puts back, and what is the same at the start of each pass anyway."""
+    """Knows what a step's undo log restores, and what is the same at the start of each pass anyway."""
 
     def __init__(self, state: TrainState, merged: Set[tuple[int, str]]) -> None:
         places = places_of(state.model)

@@ -21,7 +21,8 @@ from distroml.runtime.training.health.slow.suspicion import LATE_S, Seat, Watch,
 from distroml.runtime.training.health.slow.verdicts import Finding, Pair, Reason
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import Pace, StepTotals
+from distroml.runtime.training.step.notes import Pace, ShardNote, StepTotals
+from distroml.runtime.training.step.undo.log import UndoLog
 
 
 def can_examine(context: CheckContext) -> bool:
@@ -52,6 +53,7 @@ class SlowRanks(Check):
         self._queued_s = self._queue.waited_s()
         self._read_s = self._began_s = self._waited_s = self._summed_s = 0.0
         self._step = 0
+        self._last_pace = Pace()
         self._is_telling = False
         """Whether the times in the next notes are of a step in which no rank also wrote a checkpoint."""
         self._examination: Examination | None = None
@@ -69,15 +71,19 @@ class SlowRanks(Check):
             self._has_tried = True
             self._take_round(self._examination, shards)
 
-    def after_trials(self) -> None:
+    def before_attempt(self, undo: UndoLog) -> None:
         self._began_s, self._waited_s = time.perf_counter(), 0.0
+
+    def annotate(self, notes: Sequence[ShardNote]) -> None:
+        for note in notes:
+            note.pace = self._last_pace
 
     def before_update(self, totals: StepTotals) -> None:
         self._summed_s = time.perf_counter()
-        self._waited_s += self.context.dist.waited_s
+        self._waited_s += self.context.step_context.waited_s
 
     def after_step(self, totals: StepTotals) -> None:
-        self.context.dist.pace = self._pace()
+        self._last_pace = self._pace()
         if self._is_telling and not self._has_tried:
             self._watch_step(totals.paces)
         self._is_telling = not totals.any_busy
@@ -157,14 +163,11 @@ class SlowRanks(Check):
     ) -> list[ShardResult]:
         """Make a trial. If shards are swapped, suspects run under their aliases and so leave out their extra work."""
         dist, nodes = self._users_dist, context.strategy.seat.layout.nodes
-        own = dist.rank, dist.local_rank
         alias = next((one.alias for one in pairs if one.suspect.rank == dist.rank), None)
-        if alias is not None and list(places) != sorted(places):
-            dist.rank, dist.local_rank = alias, dist.local_rank or nodes[:alias].count(nodes[alias])
-        try:
+        if alias is None or list(places) == sorted(places):
             return self._trial(context, shards, places, clock)
-        finally:
-            dist.rank, dist.local_rank = own
+        with dist.posing_as(alias, dist.local_rank or nodes[:alias].count(nodes[alias])):
+            return self._trial(context, shards, places, clock)
 
     def _conclude(self, examination: Examination) -> None:
         findings = []

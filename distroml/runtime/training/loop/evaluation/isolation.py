@@ -23,6 +23,7 @@ from distroml.runtime.training.state.changes.snapshot import Snapshot
 from distroml.runtime.training.state.modules import modes
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of, schedulers_of
 from distroml.runtime.training.state.values.plain_values import Aside
+from distroml.runtime.training.step.undo.log import UndoLog
 from distroml.runtime.training.torch_compat import NormBase, buffer_table
 
 _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
@@ -43,27 +44,60 @@ _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
 
 
 @contextmanager
-def measuring(state: TrainState) -> Iterator[None]:
-    """Wrap an evaluation. If it raises it will be repeated, so all its changes are undone."""
-    settings = [read() for read, _ in _SETTINGS]
-    statistics = [_Statistics(module) for module in _moving(state.model)]
-    undo, counted = _undo(state), _counted(state.model)
+def isolated(state: TrainState) -> Iterator[None]:
+    """Undo the side effects of the enclosed evaluation. If it raises, it will be repeated, so all its changes are undone."""
+    side_effects, intended_changes = _log_side_effects(state), _log_intended_changes(state)
     try:
         called = state.module if isinstance(state.module, nn.Module) else state.model
         with modes.kept(state.model, called):
             yield
     except BaseException:
-        undo()
+        intended_changes.rollback()
         raise
     finally:
-        for (read, put), value in zip(_SETTINGS, settings, strict=True):
-            if read() != value:
-                put(value)
-        _release_from_inference(state.model.modules())
-        for one in statistics:
-            one.put_back()
-        for shared, values in counted:
-            shared.put(values)
+        side_effects.rollback()
+
+
+def _log_side_effects(state: TrainState) -> UndoLog:
+    """Return an undo log for the process's settings, and for what forward passes change."""
+    undo = UndoLog()
+    for shared, values in _counted(state.model):
+        undo.push(partial(shared.put, values))
+    for module in _moving(state.model):
+        undo.push(_Statistics(module).restore)
+    undo.push(lambda: _release_from_inference(state.model.modules()))
+    for read, write in _SETTINGS:
+        undo.push(partial(_restore_setting, read, write, read()))
+    return undo
+
+
+def _log_intended_changes(state: TrainState) -> UndoLog:
+    """Return an undo log for what the user's code may change on purpose: schedulers, options, values and attributes."""
+    undo, aside = UndoLog(), Aside()
+    schedules = {
+        name: lr_schedule.dump(scheduler, aside) for name, scheduler in schedulers_of(state).items()
+    }
+    options = [
+        {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}
+        for group in param_groups_of(state)
+    ]
+
+    def restore_optimizers() -> None:
+        for group, former in zip(param_groups_of(state), options, strict=False):
+            group.update(former)
+        for name, scheduler in schedulers_of(state).items():
+            lr_schedule.load(scheduler, schedules[name], aside.tensors)
+
+    undo.push(restore_optimizers)
+    undo.push(partial(setattr, state, "values", copy.deepcopy(state.values)))
+    if (places := places_of(state.model)) is not None:
+        undo.push(Snapshot(places, state.model.modules()).put_back)
+    return undo
+
+
+def _restore_setting(read: Callable[[], Any], write: Callable[[Any], object], value: Any) -> None:
+    if read() != value:
+        write(value)
 
 
 def _counted(model: nn.Module) -> list[tuple[Shared, Tensor]]:
@@ -89,7 +123,7 @@ class _Statistics:
             if buffer is not None
         }
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """Restore them, unless they were recomputed as ``torch.optim.swa_utils.update_bn`` does."""
         counted = self._layer.num_batches_tracked
         if counted is None or not 0 < self._before["num_batches_tracked"] < counted:
@@ -105,30 +139,6 @@ def _moving(model: nn.Module) -> Iterable[nn.Module]:
     for module in model.modules():
         if isinstance(module, NormBase) and module.training and module.track_running_stats:
             yield module
-
-
-def _undo(state: TrainState) -> Callable[[], None]:
-    """Prepare to undo even the changes that the user's code may make on purpose."""
-    values = copy.deepcopy(state.values)
-    options = [
-        {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}
-        for group in param_groups_of(state)
-    ]
-    aside = Aside()
-    schedules = {name: lr_schedule.dump(one, aside) for name, one in schedulers_of(state).items()}
-    places = places_of(state.model)
-    attributes = None if places is None else Snapshot(places, state.model.modules())
-
-    def undo() -> None:
-        if attributes is not None:
-            attributes.put_back()
-        state.values = values
-        for group, former in zip(param_groups_of(state), options, strict=False):
-            group.update(former)
-        for name, one in schedulers_of(state).items():
-            lr_schedule.load(one, schedules[name], aside.tensors)
-
-    return undo
 
 
 def _release_from_inference(modules: Iterable[nn.Module]) -> None:

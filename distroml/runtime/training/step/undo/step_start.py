@@ -55,7 +55,7 @@ class StepStart:
         trained = [module for module, _ in self._modes]
         self._snapshot = None if places is None else Snapshot(places, trained)
 
-    def put_back(self, state: TrainState) -> None:
+    def restore(self, state: TrainState) -> None:
         """Restore them. Called for each part of a batch, so that all parts begin alike."""
         state.values = copy.deepcopy(self._values)
         state.loss_scale = copy.copy(self._scale)
@@ -74,7 +74,7 @@ class StepStart:
     def adding_groups_once(self, state: TrainState) -> Iterator[None]:
         """Meanwhile ``add_param_group`` accepts a group again that this step has added before.
 
-        Removing the group in ``put_back`` would lose it where the user's code remembers having added it.
+        Removing the group in ``restore`` would lose it where the user's code remembers having added it.
         """
         with ExitStack() as stack:
             for name, optimizer in optimizers_of(state).items():

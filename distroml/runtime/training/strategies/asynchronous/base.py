@@ -12,16 +12,14 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state.changes.shared import MAX_CACHE_BYTES
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, param_groups_of
-from distroml.runtime.training.strategies.asynchronous.checks import DecoupledChecks
 
 
 class DecoupledStrategy(Strategy):
-    """Its steps run on a ``SoloDist``, and it restores earlier states while it trains."""
+    """Its steps run on a ``SoloRunner``, and it restores earlier states while it trains."""
 
     def new_state(self) -> TrainState:
         if type(self.adapter).deserialize_state is not FrameworkAdapter.deserialize_state:
@@ -42,9 +40,6 @@ class DecoupledStrategy(Strategy):
     def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
         """Each worker has its own."""
         return {}
-
-    def own_checks(self, context: CheckContext) -> list[Check]:
-        return [DecoupledChecks(context)]
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None

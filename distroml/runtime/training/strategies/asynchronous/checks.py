@@ -9,30 +9,25 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
 
 import msgspec
 
 from distroml.model.jobs.health import Anomaly, Suspect
-from distroml.model.layout.pieces import Layout
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.stopwatch import Clock
 from distroml.runtime.training.health.audits.check import Audits, may_audit
-from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
+from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.failures import guarded
 from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow.check import SlowRanks
 from distroml.runtime.training.health.trials import swapped_batches, trial
-from distroml.runtime.training.health.way_back import plan_way_back
-from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.transfer import gather_values
-from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.notes import Pace, StepTotals
+from distroml.runtime.training.step.notes import Pace
+from distroml.runtime.training.step.observer import StepObserver
 from distroml.runtime.training.strategies.asynchronous.reports import ShardReport
-from distroml.runtime.training.strategies.asynchronous.solo import SoloDist
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRunner
 from distroml.runtime.training.strategies.asynchronous.spikes import TentativeSpikes
 
 
@@ -53,10 +48,10 @@ class _SoloContext(CheckContext):
 
 
 class DecoupledChecks(Check):
-    """Has the hooks of ``DecoupledTraining``."""
+    """Has the hooks of ``DecoupledStepper``."""
 
     repeats_steps = False
-    _solo: SoloDist
+    _solo: SoloRunner
     _alone: _SoloContext
 
     def __init__(self, context: CheckContext) -> None:
@@ -71,29 +66,24 @@ class DecoupledChecks(Check):
             else None
         )
 
-    def attach(self, solo: SoloDist) -> None:
+    def attach(self, solo: SoloRunner) -> None:
         """The rank's steps will run on ``solo``."""
         world = self.context
-        strategy, node = Strategy(world.strategy.adapter), world.suspect(world.group.rank).node
-        strategy.join(RankContext(solo.own_group, solo.shards, Layout((node,))))
-        strategy.probe, strategy.effects = solo.rules.probe, world.strategy.effects
         run = copy.copy(world.run)
         run.course = copy.copy(run.course)  # the run's must stay equal on all ranks
-        self._solo, self._alone = (
-            solo,
-            _SoloContext(
-                strategy, run, world.source, solo, world.health, (), world.send, world=world
-            ),
+        self._solo = solo
+        self._alone = _SoloContext(
+            solo, run, world.source, world.effects, world.health, (), world.send, world=world
         )
         failed = world.health.failed_checks
         if "audits" not in failed:
             self._audits = {shard: Audits(self._alone) for shard in world.dist.shards.mine}
         if (
             world.group.world_size > 1
-            and strategy.spec.health.slow_ranks != "off"
+            and world.strategy.spec.health.slow_ranks != "off"
             and "slow_ranks" not in failed
         ):
-            self._slow = _SlowWorkers(world, self._trial, solo)
+            self._slow = _SlowWorkers(world, self._trial, solo.context.dist)
 
     @property
     def is_auditing(self) -> bool:
@@ -109,23 +99,17 @@ class DecoupledChecks(Check):
     def close(self) -> None:
         for check in (*self._audits.values(), *filter(None, [self._slow])):
             check.close()
+        if self._audits or self._slow:
+            self._alone.backups.clear()
         self._audits, self._slow = {}, None
 
     # --- by itself ---------------------------------------------------------------------------------------------
 
-    def take_step(self, batch: LocalBatch) -> tuple[TrainState, StepTotals, dict[str, Any]]:
-        """Of the shard that the solo ``dist`` is set to, in as many passes as its audits ask for."""
-        solo, alone = self._solo, self._caught_up()
-        audits = self._audits.get(solo.shard) or Check(alone)
-        solo.before_update, solo.way_back = audits.before_update, None
-        while True:
-            with solo.rules.set_aside():
-                audits.before_step([batch])
-            with suppress(StepRepeated):
-                taken = alone.strategy.take_step(alone.run.state, solo, [batch], 0, lambda: 0)
-                audits.after_step(taken[1])
-                return taken
-            solo.drop_step()
+    def observers_of(self, shard: int) -> list[StepObserver]:
+        """Return the observers for the next step of a logical shard."""
+        backups = self._caught_up().backups
+        backups.clear()
+        return [backups, self._audits[shard]] if shard in self._audits else []
 
     def go_back_to(self, step: int) -> None:
         """The tentative steps after it were given up."""
@@ -173,9 +157,10 @@ class DecoupledChecks(Check):
         swapped = swapped_batches(world, shards, places)
         for place, batch in zip(world.dist.shards.mine, swapped, strict=True):
             own = [replace(batch, batch_samples=max(1, batch.samples))]
-            solo.shard, solo.way_back = place if batch.shard is None else batch.shard, None
+            solo.select_shard(place if batch.shard is None else batch.shard)
+            alone.backups.clear()
             with solo.rules.set_aside():
-                plan_way_back(alone, own)
+                alone.backups.plan(own)
             results = trial(alone, own, [0], clock)
             mine += [msgspec.structs.replace(one, rank=world.group.rank) for one in results]
         of_ranks = gather_values(world.group, mine, list[ShardResult])

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.model.layout.pieces import Layout
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
@@ -17,11 +17,14 @@ from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.loop.step_runner import StepRunner
+from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.observer import StepObserver
 from distroml.runtime.training.step.rules import StepRules
-from distroml.runtime.training.step.undo.step_start import StepStart
 
 
 @dataclass(frozen=True)
@@ -90,68 +93,71 @@ class SoloRules(StepRules):
 
 
 class SoloDist(Dist):
-    """The ``dist`` of such a step: it reports the rank's real position, and exchanges nothing."""
+    """The ``dist`` of a step that a rank takes alone. It shows the rank's real number, and refuses collectives."""
 
-    _may_repeat = False  # all workers' options are compared, whichever of them a rank begins with
-
-    def __init__(
-        self, world: Dist, adapter: FrameworkAdapter, state: TrainState, rules: SoloRules
-    ) -> None:
+    def __init__(self, world: Dist, strategy_name: str) -> None:
         group = RankGroup(world.group.generation, 0, 1, "", lambda key, value: None)
         super().__init__(group, local_rank=world.local_rank, device=world.device)
         self.rank, self.world_size = world.rank, world.world_size
-        also, optimizers = adapter.trained_beside(state)
-        self.attach(
-            state,
-            adapter.spec,
-            least_samples=world.least_samples,
-            also=also,
-            optimizers=optimizers,
-            strategy=rules,
-        )
-        self.rules, self.own_group = rules, group
-        self._first_options: int | None = None
-        """Their digest in the step's first pass, if that did not count."""
-        self._may_shrink = False  # on fewer ranks, too, each shard has a whole step of its own
-        self._of_all = world
-        self.options_digest = 0
-        """Of the optimizers' options when the last step began."""
-
-    def begin_step(
-        self,
-        state: TrainState,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None] = lambda: 0,
-    ) -> StepStart:
-        own = [replace(one, shard=self.shard) for one in shards]  # the step loop has set it
-        return super().begin_step(state, own, flags, ready)
-
-    def begin_part(
-        self, state: TrainState, place: int, samples: int, part: int = 0, parts: int = 1
-    ) -> None:
-        super().begin_part(state, place, samples, part, parts)
-        # An adapter may have kept the dist of set_up, or a group of it.
-        self._of_all.before_exchange = lambda: self._may_exchange("group")
-
-    def end_step(self, state: TrainState) -> StepTotals:
-        step, self._of_all.before_exchange = self._step(), None
-        first, self._first_options = self._first_options, None
-        self.options_digest = step.start.options_digest if first is None else first
-        if not step.shards[0].samples:
-            self._statistics.restore()
-        totals = super().end_step(state)
-        self.count_units.clear()  # the next step may be of another shard
-        return totals
-
-    def drop_step(self) -> None:
-        if self._first_options is None:  # other ranks have had no second pass
-            self._first_options = self._step().start.options_digest
-        self._of_all.before_exchange = None
-        super().drop_step()
+        self._strategy_name = strategy_name
 
     def _may_exchange(self, call: str) -> None:
         raise DistroMLError(
-            f"dist.{call} cannot be used in train_step with the strategy '{self._rules.spec.distributed.kind}': the other "
+            f"dist.{call} cannot be used in train_step with the strategy '{self._strategy_name}': the other "
             "workers are in other steps. Use it in set_up or evaluate; give means to dist.backward(loss, name=value)."
         )
+
+
+class SoloRunner(StepRunner):
+    """Runs the step of one logical shard at a time, in a group of this rank alone.
+
+    Args:
+        world: the runner of all ranks together, which takes no steps under these strategies.
+    """
+
+    def __init__(self, world: StepRunner, state: TrainState, rules: SoloRules) -> None:
+        adapter, self._world_dist = world.strategy.adapter, world.context.dist
+        dist = SoloDist(self._world_dist, adapter.spec.distributed.kind)
+        context = StepContext(
+            dist, adapter.spec, least_samples=world.context.least_samples, is_solo=True
+        )
+        also, optimizers = adapter.trained_beside(state)
+        context.attach(state, rules, also=also, optimizers=optimizers)
+        strategy, node = Strategy(adapter), world.strategy.seat.layout.nodes[dist.rank]
+        strategy.join(RankContext(context.group, dist.shards, Layout((node,))))
+        strategy.probe = rules.probe
+        super().__init__(strategy, context)
+        self.rules = rules
+        self.options_digest = 0
+        """A hash of the optimizers' options at the start of the last completed step."""
+        self._shard = 0
+        self._first_digest: int | None = None
+        """The options' hash in the step's first attempt, which is the only one on other ranks."""
+
+    def select_shard(self, shard: int) -> None:
+        """Set the logical shard that the next attempts compute, and are seeded by."""
+        self._shard = shard
+
+    def discard(self) -> None:
+        if self._first_digest is None:
+            self._first_digest = self.attempt.start.options_digest
+        super().discard()
+
+    def _prepare(
+        self, state: TrainState, batches: Sequence[LocalBatch], observers: Sequence[StepObserver]
+    ) -> None:
+        if observers:
+            with self.rules.set_aside():  # an audit may copy the optimizers
+                super()._prepare(state, batches, observers)
+
+    def _execute(self, attempt: StepAttempt) -> AttemptResult:
+        attempt.batches = [replace(batch, shard=self._shard) for batch in attempt.batches]
+        # An adapter may have kept the dist of set_up, or a subgroup of it. Those get the solo dist's refusal too.
+        with self._world_dist.intercepting_collectives(lambda: attempt.dist.group.check()):
+            result = attempt.run()
+        first, self._first_digest = self._first_digest, None
+        self.options_digest = attempt.start.options_digest if first is None else first
+        if not attempt.batches[0].samples:
+            self.context.statistics.restore()
+        self.context.count_units.clear()  # the next step may be that of another shard
+        return result

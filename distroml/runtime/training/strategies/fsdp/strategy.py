@@ -24,6 +24,7 @@ from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.modules.precision import gathered_dtype
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.attempt import StepAttempt
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.fsdp.changes import ChangeCheck
@@ -126,10 +127,10 @@ class Fsdp(ShardedStrategy):
         )
 
     @contextmanager
-    def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
+    def stepping(self, attempt: StepAttempt) -> Iterator[None]:
         if self.transport.on_gpu:  # whose allocator can give that memory to activations meanwhile
             self.pieces.gradient_memory.clear()
-        with super().stepping(state, dist), self._computing(dist, is_step=True):
+        with super().stepping(attempt), self._computing(attempt.dist, is_step=True):
             yield
 
     def wait_for_gpu(self) -> None:
@@ -161,8 +162,7 @@ class Fsdp(ShardedStrategy):
         self._gathering.runs_ahead = is_step and self.transport.on_gpu
         self._changes.clear()
         with self._computation as stack:
-            stack.callback(setattr, dist, "before_exchange", dist.before_exchange)
-            dist.before_exchange = self._gathering.serve_until_paused
+            stack.enter_context(dist.intercepting_collectives(self._gathering.serve_until_paused))
             for unit in self._units:
                 stack.enter_context(unit.computing())
             stack.enter_context(before_autograd_grad(self._prepare_grad))

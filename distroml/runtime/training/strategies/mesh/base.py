@@ -6,23 +6,21 @@ nothing. Then the gradients go to the holders of the pieces, and the step ends a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.health.stage_results import StageRecorder
-from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.meta_parameters import hollow
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.mesh.evaluation import serving
@@ -86,18 +84,11 @@ class MeshStrategy(ShardedStrategy):
     def refresh(self, state: TrainState) -> None:
         self._local.gather()
 
-    def take_step(
-        self,
-        state: TrainState,
-        dist: Dist,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None],
-    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
-        with self.stepping(state, dist):
+    def take_step(self, attempt: StepAttempt) -> AttemptResult:
+        with self.stepping(attempt):
             with self._local.guarded():
-                passes = Passes(self.adapter, state, dist, self._local, self._gradients, shards)
-                if self.spec.entrypoint and dist.rank == 0 and not self._is_checked:
+                passes = Passes(self.adapter, attempt, self._local, self._gradients)
+                if self.spec.entrypoint and attempt.dist.rank == 0 and not self._is_checked:
                     passes.check()
                     self._is_checked = True
                 recorder = self.stage_recorder or (StageRecorder() if self.probe.is_on else None)
@@ -106,7 +97,7 @@ class MeshStrategy(ShardedStrategy):
             self.probe.begin()
             self.probe.add(0, recorder.norms() if recorder else ())
             update = Update(self.adapter, reports, has_own_step=self.has_own_step)
-            return take_step(self.adapter, state, dist, shards, flags, ready, train_step=update)
+            return attempt.run(update)
 
     def commit(self, state: TrainState) -> None:
         for parameter, name in self._trained.names.items():

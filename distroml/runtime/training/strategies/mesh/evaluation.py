@@ -42,13 +42,10 @@ class Call:
 def serving(local: LocalStages, dist: Dist) -> Iterator[None]:
     """Wrap an evaluation, on all ranks."""
     server = _Server(local, dist.device)
-    before, dist.before_exchange = dist.before_exchange, server.serve
-    try:
+    with dist.intercepting_collectives(server.serve):
         with calls.forwarding(local.split.model, server.call):
             yield
         server.serve()
-    finally:
-        dist.before_exchange = before
 
 
 class _Server:

@@ -18,18 +18,15 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.health.stage_results import StageRecorder, total_of
-from distroml.runtime.training.loop.take_step import observed, parts_in, seed_part
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
-from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.attempt import StepAttempt, intercepted, seed_part
 from distroml.runtime.training.step.backward.scaled_loss import unscaled
 from distroml.runtime.training.step.checks import check_loss
-from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.undo.step_start import StepStart
 from distroml.runtime.training.step.weighting.choice import Weighting
@@ -100,12 +97,12 @@ class Passes:
     def __init__(
         self,
         adapter: FrameworkAdapter,
-        state: TrainState,
-        dist: Dist,
+        attempt: StepAttempt,
         local: LocalStages,
         sums: GradientSums,
-        shards: Sequence[LocalBatch],
     ) -> None:
+        state, dist, shards = attempt.state, attempt.dist, attempt.batches
+        count_units, self._parts = attempt.context.count_units, attempt.split
         self._adapter, self._state, self._dist = adapter, state, dist
         self._local, self._sums, self._mail, self._split = local, sums, local.mail, local.split
         self._accumulate = adapter.spec.hyperparameters.accumulate
@@ -122,8 +119,8 @@ class Passes:
         self._weighs = (
             has_parts(adapter.spec, dist.shards) and arithmetic_flags.weights_loss_by_count()
         )
-        is_known = self._weighs and dist.count_units
-        self._weighting = Weighting.from_numbers(dist.count_units[0]) if is_known else None
+        is_known = self._weighs and count_units
+        self._weighting = Weighting.from_numbers(count_units[0]) if is_known else None
         """None: parts are weighted by samples."""
         self._recorder: StageRecorder | None = None
         self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
@@ -182,7 +179,7 @@ class Passes:
                 self._take_turn(turn, list(of_turn))
             self._deliver_reports(self._last_turn + 1)
         finally:
-            self._start.put_back(self._state)
+            self._start.restore(self._state)
         reports = [self._mail.take(("report", shard, part), rank) for shard, part, rank in awaited]
         self._mail.finish()
         self._sums.wait()
@@ -227,9 +224,6 @@ class Passes:
 
     def _team_of(self, shard: int) -> Team:
         return next(team for team in self._local.teams if shard in team.readers)
-
-    def _parts(self, shard: LocalBatch) -> Sequence[tuple[Any, int]]:
-        return parts_in(shard, self._adapter, self._dist)
 
     def _deal(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
         """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
@@ -325,11 +319,11 @@ class Passes:
             samples=one.samples,
             batch_samples=self._batch_samples,
         )
-        self._start.put_back(state)
+        self._start.restore(state)
         seed_part(spec.seed, state.step, one.of_shard, one.part)
         try:
             with computing_in(spec.precision, device.type):
-                observed(self._adapter.train_step, one.part)(state, moved(batch, device), dist)
+                intercepted(self._adapter.train_step, one.part)(state, moved(batch, device), dist)
         except calls.StageDone:
             return
         raise calls.needs_one_pass("returned without dist.backward")

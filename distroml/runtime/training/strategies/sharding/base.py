@@ -8,9 +8,8 @@ A subclass defines how the model is ``cut``, delivers the summed gradients to th
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +17,6 @@ from torch import Tensor, nn
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.loop.run_state import Run
@@ -36,8 +34,7 @@ from distroml.runtime.training.state.modules.meta_parameters import hollow, is_h
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.modules.precision import LossScale
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
-from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.attempt import AttemptResult, StepAttempt
 from distroml.runtime.training.step.optimizer_watch import parameters_of
 from distroml.runtime.training.strategies.sharding.cutting import Cut
 from distroml.runtime.training.strategies.sharding.optimizers.kinds import needing_whole, refusal
@@ -73,7 +70,10 @@ class ShardedStrategy(Strategy, ABC):
     sums: Sums
     _weights: Weights
     _whole: WholeWeights
-    _step: tuple[TrainState, Dist]
+    _attempt: StepAttempt
+    """The attempt in progress; unset between steps."""
+    _state: TrainState
+    """The state of the newest step."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)
@@ -117,18 +117,19 @@ class ShardedStrategy(Strategy, ABC):
             sums.send_to_buddies()
 
     @contextmanager
-    def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
+    def stepping(self, attempt: StepAttempt) -> Iterator[None]:
         """Wraps a step, however it ends."""
-        self._step = state, dist
+        self._attempt, self._state = attempt, attempt.state
         try:
-            with self._whole.offered(state, dist):
+            with self._whole.offered(attempt):
                 yield
         except Exception as error:
             if self._may_come_of_garbage(error):
-                dist.roll_back(state)
+                attempt.undo.rollback()
                 self.seat.group.check()
             raise
         finally:
+            del self._attempt
             self.transport.side.join()
             self.end_step()
             self.sums.clear()
@@ -254,16 +255,9 @@ class ShardedStrategy(Strategy, ABC):
             return super().weights(state)
         return {piece: list(held.values()) for piece, held in self.pieces.held.items()}
 
-    def take_step(
-        self,
-        state: TrainState,
-        dist: Dist,
-        shards: Sequence[LocalBatch],
-        flags: int,
-        ready: Callable[[], int | None],
-    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
-        with self.stepping(state, dist):
-            return super().take_step(state, dist, shards, flags, ready)
+    def take_step(self, attempt: StepAttempt) -> AttemptResult:
+        with self.stepping(attempt):
+            return super().take_step(attempt)
 
     def skip_step(self, state: TrainState) -> None:
         """Nothing changes, but a recovery goes by the step that pieces are of; see ``recovery.vote``."""
@@ -279,7 +273,7 @@ class ShardedStrategy(Strategy, ABC):
         if self.has_whole_gradients:
             super().normalize(parameters, excess)
             return
-        sums, scale = self.sums, self._step[0].loss_scale
+        sums, scale = self.sums, self._state.loss_scale
         if excess != 1:
             sums.divide(excess)
         if scale is not None:
@@ -318,7 +312,7 @@ class ShardedStrategy(Strategy, ABC):
 
     def vote(self, state: TrainState) -> None:
         """The update changes pieces in place; see ``recovery.vote``."""
-        if self._step[1].has_mixed:
+        if self._attempt.passes.exchanged_after_change:
             raise DistroMLError(
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
                 + self.for_whole_weights
@@ -350,7 +344,7 @@ class ShardedStrategy(Strategy, ABC):
         self._guard.lift()
         self._whole.settle()
         if self._may_update and self._waiting:
-            optimized = _optimized(self._step[0])
+            optimized = _optimized(self._state)
             self._waiting &= {self.pieces.names[one] for one in optimized if _waits(one)}
         self._may_update = False
         for parameter in self.pieces.parameters.values():

@@ -20,7 +20,7 @@ from distroml.runtime.training.recovery.vote import copy_of, spill_copies
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.snapshot import Snapshot
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.attempt import StepAttempt
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment
 
 if TYPE_CHECKING:
@@ -56,13 +56,13 @@ class WholeWeights:
         self._is_for_all = False
 
     @contextmanager
-    def offered(self, state: TrainState, dist: Dist) -> Iterator[None]:
+    def offered(self, attempt: StepAttempt) -> Iterator[None]:
         """Wraps a step.
 
         Raises:
             CollectiveBroken: a rank is gone; the state is as it was.
         """
-        self._state, self._updates, self._undo = state, 0, self._prepare(state)
+        self._state, self._updates, self._undo = attempt.state, 0, self._prepare(attempt.state)
         try:
             yield
         except _Lost as lost:
@@ -72,8 +72,8 @@ class WholeWeights:
                     f"train_step used the weights after dist.backward for the first time, and that failed: {lost}"
                 ) from None
             self._strategy.end_step()
-            self._undo()
-            dist.roll_back(state)
+            attempt.undo.cover_weights(self._undo)
+            attempt.undo.rollback(weights=True)
             raise CollectiveBroken(str(lost)) from None
         finally:
             self._give_back()

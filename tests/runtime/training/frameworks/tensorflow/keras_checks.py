@@ -28,7 +28,8 @@ from distroml.runtime.training.frameworks.arrays.engine import Part
 from distroml.runtime.training.frameworks.tensorflow import draws
 from distroml.runtime.training.frameworks.tensorflow.export import export
 from distroml.runtime.training.loop.learning_rate import lr_metric
-from distroml.runtime.training.loop.take_step import take_step
+from distroml.runtime.training.step.attempt import StepAttempt
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.worker.batch_sources import open_source
 from distroml.runtime.worker.prepared import prepare
@@ -100,13 +101,14 @@ class Job:
     def _train(self, group, steps):
         prepared, dist = self.ranks[group.rank], Dist(group, self.spec.resources.workers)
         adapter, state, seen, logs = prepared.adapter, prepared.fresh, [], []
-        dist.attach(state, self.spec)
+        context = StepContext(dist, self.spec)
+        context.attach(state)
         source = open_source(prepared, dist)
         for step in range(steps):
             shards = source.at(step, dist)
-            _, totals, returned = take_step(adapter, state, dist, shards)
+            result = StepAttempt(context, adapter, state, shards).run()
             state.step += 1
-            logs.append({"loss": totals.loss, **returned, **lr_metric(state)})
+            logs.append({"loss": result.totals.loss, **result.returned, **lr_metric(state)})
             filled = [one.batch for one in shards if one.samples]
             seen.append(
                 [

@@ -26,7 +26,10 @@ def context_of(value=None, model=None):
     return SimpleNamespace(
         strategy=SimpleNamespace(adapter=SimpleNamespace(value=value), keeps_whole_model=True),
         run=SimpleNamespace(state=SimpleNamespace(model=model or nn.Linear(2, 2)), evaluated=-1),
-        dist=SimpleNamespace(device=CPU, is_halfway=False, way_back=None, restored_values=set()),
+        dist=SimpleNamespace(device=CPU),
+        attempt=SimpleNamespace(has_changed_weights=False),
+        backups=SimpleNamespace(current=None),
+        step_context=SimpleNamespace(statistics=SimpleNamespace(restorable=set())),
         source=None,
         group=SimpleNamespace(generation=1, wait_for=None),
     )
@@ -114,7 +117,7 @@ def test_a_buffer_that_is_neither_saved_nor_merged_counts():
     model.register_buffer("memory", torch.zeros(2), persistent=False)
     context = context_of(model=model)
     assert reason_after(context, lambda: model.memory.add_(1)) == "steps change model.memory"
-    context.dist.restored_values = {(id(model), "memory")}
+    context.step_context.statistics.restorable = {(id(model), "memory")}
     assert reason_after(context, lambda: model.memory.add_(1)) == ""
 
 

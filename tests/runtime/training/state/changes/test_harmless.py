@@ -88,6 +88,6 @@ def test_a_step_copies_neither_the_records_of_a_history_nor_a_table() -> None:
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     adapter.recorder.records.append({})
-    start.put_back(state)
+    start.restore(state)
     assert len(adapter.recorder.records) == 20_000
     assert peak < 10**6

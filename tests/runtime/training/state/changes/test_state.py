@@ -227,10 +227,10 @@ def test_a_model_that_a_step_does_not_change_is_not_copied() -> None:
     address, before = weight.const_data_ptr(), weight.clone()
     start = StepStart(state, state.model.modules())
     adapter.teacher(kinds.points()[:][0])
-    start.put_back(state)
+    start.restore(state)
     assert weight.const_data_ptr() == address
     weight.data.zero_()
-    start.put_back(state)
+    start.restore(state)
     assert weight.equal(before)
 
 

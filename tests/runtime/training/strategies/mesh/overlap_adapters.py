@@ -14,10 +14,10 @@ from torch.utils.checkpoint import checkpoint
 
 import distroml
 from distroml.runtime.training.communication.backends import same_host
+from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.recovery import copies
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.asynchronous.local_sgd import workers
-from distroml.runtime.training.strategies.asynchronous.local_sgd.loop import LocalTraining
 from distroml.runtime.training.strategies.asynchronous.parameter_server.servers import Servers
 from distroml.runtime.training.strategies.mesh import early_sums
 from distroml.runtime.training.strategies.mesh.passes import Passes
@@ -185,7 +185,7 @@ class StoppingEarly(Plain):
 
         patch.object(workers, "BACKGROUND_BYTES", 0).start()
         wrap(workers, "send_kept", before=begin, after=lambda _: events.note("sent"))
-        wrap(LocalTraining, "train", after=check)
+        wrap(Training, "train", after=check)
 
     def evaluate(self, state: Any, dist: Dist) -> dict[str, float]:
         return {"eval_loss": 1.0}

@@ -18,11 +18,13 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.step_runner import StepRunner
 from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.step.context import StepContext
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.strategies.registry import strategy_of
+from distroml.runtime.training.strategies.registry import stepper_of, strategy_of
 from distroml.spec import JobSpec
 from tests.runtime.worker.loops import Batches, Link, spec_of
 from tests.runtime.worker.rank_threads import run_ranks
@@ -78,13 +80,14 @@ class Rank:
             strategy.take(run.state, {one: self._read(before.state, one) for one in mine})
         strategy.begin(run)
         also, optimizers = self.adapter.trained_beside(run.state)
-        dist.attach(run.state, spec, also=also, optimizers=optimizers, strategy=strategy)
+        runner = StepRunner(strategy, StepContext(dist, spec, count_units=run.course.count_units))
+        runner.context.attach(run.state, strategy, also=also, optimizers=optimizers)
         source: Any = _WholeDataset(cast(Any, self.adapter.build_dataset(spec))[:])
         try:
-            loop = strategy.loop or Training
-            loop(strategy, run, source, dist, cast(Any, Link()), None, steps, lambda: 0).train()
+            training = Training(runner, run, source, cast(Any, Link()), None, steps, lambda: 0)
+            training.train(stepper_of(training))
         finally:
-            dist.close()
+            runner.close()
         self.sent_bytes = group.traffic.sent_bytes
         strategy.before_saving(run.state)
         return [run.blob(strategy), *strategy.give(run.state).values()]

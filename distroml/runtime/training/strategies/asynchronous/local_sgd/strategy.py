@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from distroml.runtime.training.strategies.asynchronous.local_sgd.loop import LocalTraining
 from distroml.runtime.training.strategies.asynchronous.local_sgd.workers import LocalWorkers
 
 
 class LocalSgd(LocalWorkers):
     """The shared model becomes the mean of the workers' models."""
-
-    loop = LocalTraining
 
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
         return delta

@@ -63,6 +63,10 @@ class LocalWorkers(DecoupledStrategy):
     _round: _Round
     _copying: Future[None] | None = None
 
+    @property
+    def steps_per_round(self) -> int:
+        return self.spec.distributed.sync_every_n_steps
+
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
         """How far a parameter of the shared model moves if the workers' have moved by ``delta`` on average."""
         raise NotImplementedError

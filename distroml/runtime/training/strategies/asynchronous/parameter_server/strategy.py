@@ -24,7 +24,6 @@ from distroml.runtime.training.state.modules.module_names import parameters_by_n
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.asynchronous.base import DecoupledStrategy
-from distroml.runtime.training.strategies.asynchronous.parameter_server.loop import ServerTraining
 from distroml.runtime.training.strategies.asynchronous.parameter_server.pulled import (
     PULLED_PREFIX,
     Pulled,
@@ -39,8 +38,6 @@ from distroml.runtime.training.strategies.sharding.pieces import saved_names
 
 class ParameterServer(DecoupledStrategy):
     """One piece for each server. The model's parameters hold whichever version a step reads; at a meeting, the newest."""
-
-    loop = ServerTraining
 
     servers: Servers
     pulled: Pulled

@@ -149,7 +149,9 @@ def test_a_buffer_that_is_updated_after_backward_ends_with_the_first_rank_s_valu
     tmp_path: Path, after: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = Training.train
-    monkeypatch.setattr(Training, "train", lambda loop: (steps(loop), loop.save_last()))
+    monkeypatch.setattr(
+        Training, "train", lambda loop, stepper: (steps(loop, stepper), loop.save_last())
+    )
     kind = program(tmp_path, after=after)
     ranks = train(kind, 2, steps=STEPS).ranks
     assert [one.run.state.model.get_buffer("1.count") for one in ranks] == [14, 14]

@@ -193,7 +193,7 @@ class Late(Scaled):
 )
 def test_what_could_be_lost_is_named_within_two_steps(adapter, document, words):
     for rank in trained(adapter, 2, **document):
-        assert words in rank.training.position().state_risk.reason
+        assert words in rank.training.reporter.position().state_risk.reason
 
 
 def test_a_new_rank_gets_no_half_of_an_object_and_says_so(capfd):

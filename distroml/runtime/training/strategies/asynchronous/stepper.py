@@ -1,4 +1,4 @@
-"""The step loop where a rank computes steps before it hears of the others.
+"""The stepper where a rank computes steps before it hears of the others.
 
 A step that a rank has computed is **tentative** until the reports of all shards have come. Only then does it enter the run: its
 metrics, its samples in the ledger, the end of an epoch. The ranks evaluate, save and part at **meetings**, where no step is
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import time
+from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,18 +18,16 @@ from msgspec.structs import replace
 
 from distroml.common import step_ranges
 from distroml.errors import DistroMLError
-from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.control.worker_side.link import Position
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
-from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.health.divergence.skipping import pass_over
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.evaluation.outcome import stop_reason
 from distroml.runtime.training.loop.learning_rate import lr_metric
+from distroml.runtime.training.loop.reporter import StepTimes
 from distroml.runtime.training.loop.step_metrics import MAX_METRICS_OF_STEP, loss_in
-from distroml.runtime.training.loop.take_step import take_step
-from distroml.runtime.training.loop.training import Training
+from distroml.runtime.training.loop.training import Boundary, Stepper, StepResult, Training
+from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.stop_request import take_stop
 from distroml.runtime.training.strategies.asynchronous.checks import DecoupledChecks
@@ -37,7 +36,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     ShardReport,
     means_of,
 )
-from distroml.runtime.training.strategies.asynchronous.solo import SoloDist, SoloRanks, SoloRules
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRanks, SoloRules, SoloRunner
 from distroml.runtime.training.strategies.asynchronous.spikes import (
     Screen,
     SpikeFound,
@@ -65,61 +64,56 @@ class Tentative:
     ended_at: float = 0.0
 
 
-class DecoupledTraining(Training):
-    """A subclass's ``_advance`` goes from one meeting to the next."""
+class DecoupledStepper(Stepper):
+    """Base of the steppers whose ranks compute tentative steps alone between their meetings."""
 
-    _solo: SoloDist
-    _waited_s = 0.0
-    _accepted = 0
-    _own_checks: DecoupledChecks | None = None
-    _spikes: TentativeSpikes | None = None
-    _is_at_meeting = False
-
-    def train(self) -> int:
-        health, course = self.adapter.spec.health, self.run.course
+    def __init__(self, training: Training) -> None:
+        super().__init__(training)
+        self.spec, self.dist = training.adapter.spec, training.dist
+        health, course = self.spec.health, training.run.course
         if not (health.on_divergence or health.skip_steps):
-            # Those to come are of the job of init_from. Ranks of level 15 may be among these, and cannot skip.
+            # Future skips come from the job of init_from. Ranks of level 15 may take part, and cannot skip.
             course.skips = step_ranges.until(course.skips, self.state.step)
-        self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
-        self._solo.on_drop = self._give_sign_of_life
-        try:
-            for check in self.checks:
-                if isinstance(check, DecoupledChecks):
-                    self._own_checks, self._spikes = check, check.spikes
-                    check.attach(self._solo)
-            return super().train()
-        finally:
-            self._solo.close()
+        self._solo = SoloRunner(training.runner, self.state, self._solo_rules())
+        self._solo.add_observer(training.reporter)
+        self._waited_s, self._is_at_meeting = 0.0, False
+        self._own_checks: DecoupledChecks | None = None
+        self._spikes: TentativeSpikes | None = None
+        for observer in training.observers:
+            if isinstance(observer, DecoupledChecks):
+                self._own_checks, self._spikes = observer, observer.spikes
+                observer.attach(self._solo)
 
-    def position(self, *, evaluating: bool = False) -> Position:
-        """A rank that waits for its tentative steps to be accepted, one after the other, does not hang."""
-        position = super().position(evaluating=evaluating)
-        return position._replace(signs_of_life=position.signs_of_life + self._accepted)
+    @property
+    def state(self) -> TrainState:
+        return self.training.state
+
+    def advance(self) -> Boundary | None:
+        self._is_at_meeting = True
+        try:
+            own, agreed = self._train_until_meeting()
+        except SpikeFound as found:
+            assert self._spikes is not None
+            if self._spikes.respond(found, self.training.save_and_wait):
+                self.training.skips.add(found.spike.step)
+            return None
+        self.training.settle_variables()
+        return Boundary(agreed.flags, agreed.save_request, own.busy, agreed.busy)
+
+    def close(self) -> None:
+        self._solo.close()
 
     def _solo_rules(self) -> SoloRules:
-        return SoloRules(self.adapter.spec)
+        return SoloRules(self.spec)
 
-    def _advance(self) -> tuple[Requests, Requests]:
+    @abstractmethod
+    def _train_until_meeting(self) -> tuple[Requests, Requests]:
         """Train up to the next meeting, and return what this rank and all ranks request there.
 
         Raises:
             CollectiveBroken: a rank is gone; the run is at its last step that is not tentative.
             SpikeFound: likewise, on all ranks.
         """
-        raise NotImplementedError
-
-    def _step(self) -> int:
-        self._is_at_meeting = True
-        try:
-            own, of_all = self._advance()
-        except SpikeFound as found:
-            assert self._spikes is not None
-            if self._spikes.respond(found, self._save_and_wait):
-                self._skips.add(found.spike.step)
-            return 0
-        self._settle_variables()
-        self._follow_up(of_all.flags, of_all.save_request, busy=own.busy, any_busy=of_all.busy)
-        return of_all.flags
 
     def _screen(self) -> Screen:
         """For the steps up to the next meeting."""
@@ -127,18 +121,18 @@ class DecoupledTraining(Training):
 
     def _requests(self) -> Requests:
         meeting = self._own_checks is not None and self._own_checks.needs_meeting
-        if self.checkpointer is None:
-            return Requests(self.flags(), waited_s=self._waited_s, meeting=meeting)
-        busy = self.checkpointer.busy
-        request = 0 if busy else self.save_request()
-        return Requests(self.flags(), request, busy, self._waited_s, meeting)
+        ready = self.training.ready_to_save()
+        return Requests(self.training.flags(), ready or 0, ready is None, self._waited_s, meeting)
 
     # --- by itself ---------------------------------------------------------------------------------------------
 
     def _readers(self) -> Ranks:
-        if isinstance(self.source, LoadedBatches) and self.source.batches_per_epoch is None:
+        if (
+            isinstance(self.training.source, LoadedBatches)
+            and self.training.source.batches_per_epoch is None
+        ):
             raise DistroMLError(
-                f"With the strategy '{self.adapter.spec.distributed.kind}' what build_dataloader returns needs a len(): the "
+                f"With the strategy '{self.spec.distributed.kind}' what build_dataloader returns needs a len(): the "
                 "workers do not ask each other in each step whether the epoch is over."
             )
         return SoloRanks(self.dist.shards)
@@ -147,8 +141,8 @@ class DecoupledTraining(Training):
         """Begin the next step: its batches, by logical shard."""
         self.dist.group.check()
         began_s, step = time.perf_counter(), self.state.step
-        batches = self._batches(self._readers())
-        first, data = batches[0], dict(self.source.values())
+        batches = self.training.read_batches(self._readers())
+        first, data = batches[0], dict(self.training.source.values())
         data_s = time.perf_counter() - began_s
         if self._is_at_meeting and self._own_checks is not None:
             self._own_checks.meet(batches)
@@ -161,29 +155,29 @@ class DecoupledTraining(Training):
         """Skip the next step."""
         self.dist.group.check()
         began_s, step = time.perf_counter(), self.state.step
-        epoch, ends_epoch = pass_over(self.source, step, self._readers())
+        epoch, ends_epoch = pass_over(self.training.source, step, self._readers())
         self.state.step, self.state.epoch = step + 1, epoch
-        self.link.progress(self.position())
-        data = dict(self.source.values())
+        self.training.reporter.send_position()
+        data = dict(self.training.source.values())
         return Tentative(step + 1, epoch, ends_epoch, data, began_s, 0.0, ended_at=time.time())
 
     def _compute(self, tentative: Tentative, shard: int, batch: LocalBatch) -> None:
         """Run the whole of ``train_step`` for one shard, and step the scheduler."""
         solo, lr = self._solo, lr_metric(self.state)
-        self._places = lr_scheduling.places(self.state.scheduler)
-        solo.shard = shard
-        if self._own_checks is None:
-            self.run.state, totals, returned = take_step(self.adapter, self.state, solo, [batch])
-        else:
-            self.run.state, totals, returned = self._own_checks.take_step(batch)
-        tentative.lr = lr if self._scheduler_moved() else lr_metric(self.state)
-        if not self.run.course.schedules_itself:
-            lr_scheduling.check_needs_no_loss(
-                self.state.scheduler, self.adapter.spec.distributed.kind
-            )
-        self._move_scheduler(math.nan, self.state.step)
-        returned, stop = take_stop(returned)
-        loss = loss_in(returned) if self.adapter.spec.hyperparameters.accumulate == 1 else None
+        scheduler_before = lr_scheduling.places(self.state.scheduler)
+        solo.select_shard(shard)
+        observers = self._own_checks.observers_of(shard) if self._own_checks else ()
+        attempt = solo.run(self.state, [batch], observers)
+        self.training.run.state, totals = attempt.state, attempt.totals
+        for observer in observers:
+            observer.after_step(totals)
+        user_stepped = lr_scheduling.places(self.state.scheduler) != scheduler_before
+        tentative.lr = lr if user_stepped else lr_metric(self.state)
+        if not self.training.run.course.schedules_itself:
+            lr_scheduling.check_needs_no_loss(self.state.scheduler, self.spec.distributed.kind)
+        self.training.step_scheduler(math.nan, self.state.step, user_stepped=user_stepped)
+        returned, stop = take_stop(attempt.returned)
+        loss = loss_in(returned) if self.spec.hyperparameters.accumulate == 1 else None
         returned.pop("loss", None)
         means = first_of(totals.metrics | as_metrics(returned, "train_step"), MAX_METRICS_OF_STEP)
         means["loss"] = totals.loss if loss is None else loss
@@ -207,12 +201,12 @@ class DecoupledTraining(Training):
         if self._own_checks is not None:
             pace = self._own_checks.pace(tentative.data_s, tentative.own_s - tentative.data_s)
             tentative.shards = {at: replace(one, pace=pace) for at, one in tentative.shards.items()}
-        self.link.progress(self.position())
+        self.training.reporter.send_position()
 
     def _is_last(self, tentative: Tentative) -> bool:
-        if self.total_steps is not None:
-            return tentative.step >= self.total_steps
-        epochs = self.adapter.spec.hyperparameters.epochs
+        if self.training.total_steps is not None:
+            return tentative.step >= self.training.total_steps
+        epochs = self.spec.hyperparameters.epochs
         return tentative.ends_epoch and tentative.epoch + 1 >= epochs
 
     # --- once the others have reported -------------------------------------------------------------------------
@@ -221,45 +215,53 @@ class DecoupledTraining(Training):
         self, tentative: Tentative, shards: Sequence[ShardReport], waited_s: float, of_all: Requests
     ) -> None:
         """Make a trained step part of the run."""
-        run, step = self.run, tentative.step
-        self._accept_place(tentative)
-        if self.source.has_ids:
-            run.ledger = advance(run.ledger, step, [one.ids for one in shards])
-        if any(one.stop for one in shards):
-            run.course.ended = run.course.ended or stop_reason("train_step", step)
-        step_s, self._waited_s = tentative.own_s + waited_s, waited_s
-        own_s = self._if_registered(max(one.data_wait_s for one in tentative.shards.values()))
-        self.clock.add(step_s, tentative.data_s, waited_s, of_all.waited_s, own_s)
+        training, course, step = self.training, self.training.run.course, tentative.step
+        result = self._record(tentative, [shard.ids for shard in shards])
+        if any(shard.stop for shard in shards):
+            course.ended = course.ended or stop_reason("train_step", step)
+        self._waited_s = waited_s
+        times = StepTimes(
+            step_s=tentative.own_s + waited_s,
+            read_s=tentative.data_s,
+            waited_s=waited_s,
+            least_waited_s=of_all.waited_s,
+            data_wait_s=max(shard.data_wait_s for shard in tentative.shards.values()),
+            longest_data_wait_s=max(shard.data_wait_s for shard in shards),
+        )
         means = means_of(shards)
-        values = {"loss": means.pop("loss"), **first_of(means, MAX_METRICS_OF_STEP)}
-        run.note(values)
-        self.replicas.note_step(run, step)
-        self._note_loss(step, values["loss"])
-        throughput = sum(one.samples for one in shards) / step_s
-        speed = {**tentative.lr, "step_time": step_s, "throughput": throughput}
-        speed |= self._wait_metric(max(one.data_wait_s for one in shards))
-        values = self._with_bytes(values | speed)
-        self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
+        means = {"loss": means.pop("loss"), **first_of(means, MAX_METRICS_OF_STEP)}
+        training.note_loss(step, means["loss"])
+        training.report(result, means, tentative.lr, sum(shard.samples for shard in shards), times)
         if self._own_checks is not None:
             self._own_checks.accept(step, shards, any_busy=of_all.busy)
 
     def _accept_skipped(self, tentative: Tentative) -> None:
-        self._accept_place(tentative)
-        step, values = tentative.step, self._skips.complete(tentative.step)
-        self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
+        self.training.report_skipped(self._record(tentative, None))
         if self._spikes is not None:
-            self._spikes.accept_skipped(step)
+            self._spikes.accept_skipped(tentative.step)
 
-    def _accept_place(self, tentative: Tentative) -> None:
-        run = self.run
-        self._accepted += 1
-        run.data = tentative.data
-        if tentative.ends_epoch:
-            run.course.epochs, run.course.epoch_step = tentative.epoch + 1, tentative.step
+    def _record(
+        self, tentative: Tentative, sample_ids: Sequence[tuple[float, float]] | None
+    ) -> StepResult:
+        result = StepResult(
+            tentative.step,
+            tentative.epoch,
+            tentative.ends_epoch,
+            tentative.data,
+            tentative.ended_at,
+            sample_ids,
+        )
+        self.training.record(result)
+        # A rank that waits while its tentative steps are accepted, one after the other, does not hang.
+        self.training.reporter.count_sign_of_life()
+        return result
 
     def _go_back_to(self, step: int) -> None:
         """Put the place in the run back to the last step that was accepted."""
-        self.source.recall(self.run.data)
-        self.state.step, self.state.epoch = step, self.source.cursor(max(0, step - 1)).epoch
+        self.training.source.recall(self.training.run.data)
+        self.state.step, self.state.epoch = (
+            step,
+            self.training.source.cursor(max(0, step - 1)).epoch,
+        )
         if self._own_checks is not None:
             self._own_checks.go_back_to(step)

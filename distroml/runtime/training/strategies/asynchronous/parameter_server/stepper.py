@@ -1,4 +1,4 @@
-"""The step loop of a worker that pushes to parameter servers.
+"""The stepper of a worker that pushes to parameter servers.
 
 Step t reads the weights of ``max_staleness`` updates before, whether newer ones have come or not. So a rank waits only when it
 is that far ahead of the slowest one, and timing has no part in the result.
@@ -11,7 +11,6 @@ from collections import deque
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -20,24 +19,23 @@ from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.divergence.skipping import pass_over
+from distroml.runtime.training.loop.training import Boundary, Training
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.step.running_stats import RunningStatistics
-from distroml.runtime.training.strategies.asynchronous.loop import DecoupledTraining, Tentative
 from distroml.runtime.training.strategies.asynchronous.parameter_server.serving import (
     Applied,
     Contribution,
     Serving,
 )
+from distroml.runtime.training.strategies.asynchronous.parameter_server.strategy import (
+    ParameterServer,
+)
 from distroml.runtime.training.strategies.asynchronous.reports import Requests
 from distroml.runtime.training.strategies.asynchronous.solo import SoloRules
 from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.strategies.asynchronous.parameter_server.strategy import (
-        ParameterServer,
-    )
+from distroml.runtime.training.strategies.asynchronous.stepper import DecoupledStepper, Tentative
 
 AVERAGE_EVERY_N_STEPS = 50
 """Each worker updates running statistics of its own. So often, and at evaluations, all continue from their mean."""
@@ -55,10 +53,9 @@ class _Pushed:
     applied: Future[Applied | None]
 
 
-class ServerTraining(DecoupledTraining):
+class ServerStepper(DecoupledStepper):
     """Computes steps ahead of the servers, and accepts them as they are applied."""
 
-    strategy: ParameterServer
     _ahead: deque[_Pushed]
     _last: Applied | None
     """The newest step that was accepted since the last meeting."""
@@ -66,9 +63,14 @@ class ServerTraining(DecoupledTraining):
     _own_statistics: dict[int, Tensor]
     _start: Tensor
 
+    def __init__(self, training: Training) -> None:
+        assert isinstance(training.strategy, ParameterServer)
+        self.strategy = training.strategy
+        super().__init__(training)
+
     @property
     def _staleness(self) -> int:
-        return self.adapter.spec.distributed.max_staleness
+        return self.spec.distributed.max_staleness
 
     def _solo_rules(self) -> SoloRules:
         return self.strategy.push_rules
@@ -76,13 +78,15 @@ class ServerTraining(DecoupledTraining):
     def _readers(self) -> Ranks:
         return super()._readers() if self._staleness else self.dist
 
-    def _step(self) -> int:
-        """The ranks skip a step together, since they meet before it."""
-        if self.state.step + 1 in self._skips:
-            return self._skip(pass_over(self.source, self.state.step, self._readers()))
-        return super()._step()
+    def advance(self) -> Boundary | None:
+        # The ranks meet before a skipped step, so they skip it together.
+        if self.training.next_step_is_skipped:
+            return self.training.skip(
+                pass_over(self.training.source, self.state.step, self._readers())
+            )
+        return super().advance()
 
-    def _advance(self) -> tuple[Requests, Requests]:
+    def _train_until_meeting(self) -> tuple[Requests, Requests]:
         strategy = self.strategy
         strategy.refresh(self.state)
         self._ahead, self._last = deque(), None
@@ -141,27 +145,27 @@ class ServerTraining(DecoupledTraining):
             statistics,
             assumed,
             requests,
-            self.handled_request,
+            self.training.handled_request,
         )
         applied = serving.submit(contribution)
         return _Pushed(tentative, before, requests, self._meets_after(tentative), applied)
 
     def _assumed_samples(self, batches: dict[int, LocalBatch]) -> int:
         """Of the global batch. A worker does not know what the others' data loaders have given them."""
-        if self._staleness and isinstance(self.source, LoadedBatches):
-            return self.adapter.spec.hyperparameters.batch_size
+        if self._staleness and isinstance(self.training.source, LoadedBatches):
+            return self.spec.hyperparameters.batch_size
         return next(iter(batches.values())).batch_samples
 
     def _meets_after(self, tentative: Tentative) -> bool:
-        every = self._evaluations
+        every = self.training.evaluation_frequency
         return (
-            not self._has_stepped  # what follows a generation's first step reads the pieces
+            not self.training.has_stepped  # what follows a generation's first step reads the pieces
             or self._is_last(tentative)
-            or tentative.step + 1 in self._skips
-            or (tentative.ends_epoch if every is None else self._is_due(every))
-            or self._save_is_due(asked=False)
-            or self._alignment_is_due()
-            or any(check.wants_meeting(tentative.step) for check in self.checks)
+            or tentative.step + 1 in self.training.skips
+            or (tentative.ends_epoch if every is None else self.training.is_due(every))
+            or self.training.save_is_due(asked=False)
+            or self.training.alignment_is_due()
+            or any(observer.wants_meeting(tentative.step) for observer in self.training.observers)
             or (self._statistics.size_bytes > 0 and self._averages_statistics)
         )
 
@@ -192,7 +196,7 @@ class ServerTraining(DecoupledTraining):
 
     @property
     def _averages_statistics(self) -> bool:
-        return not self._staleness or self._has_reached(AVERAGE_EVERY_N_STEPS)
+        return not self._staleness or self.training.has_reached(AVERAGE_EVERY_N_STEPS)
 
     def _deal_out_statistics(self) -> None:
         model, shards = self.state.model, self.dist.shards

@@ -1,4 +1,4 @@
-"""The step loop of local steps: rounds that each worker trains by itself, with a meeting after each.
+"""The stepper of local steps: rounds that each worker trains by itself, with a meeting after each.
 
 Meetings are at fixed steps, so that the result does not depend on checkpoints, evaluations or failures. What falls due within a
 round is done at its end.
@@ -12,9 +12,9 @@ from dataclasses import replace
 from msgspec import Struct
 
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.strategies.asynchronous.local_sgd.workers import LocalWorkers
-from distroml.runtime.training.strategies.asynchronous.loop import DecoupledTraining, Tentative
 from distroml.runtime.training.strategies.asynchronous.reports import (
     Requests,
     ShardReport,
@@ -23,6 +23,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     in_shard_order,
 )
 from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
+from distroml.runtime.training.strategies.asynchronous.stepper import DecoupledStepper, Tentative
 
 ROUND_GRACE_S = 2.0
 """For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
@@ -36,22 +37,18 @@ class RoundReport(Struct, frozen=True, array_like=True):
     requests: Requests
 
 
-class LocalTraining(DecoupledTraining):
+class LocalStepper(DecoupledStepper):
     """Trains round by round."""
 
-    strategy: LocalWorkers
+    def __init__(self, training: Training) -> None:
+        assert isinstance(training.strategy, LocalWorkers)
+        self.strategy = training.strategy
+        super().__init__(training)
 
-    def train(self) -> int:
-        flags = super().train()
-        self.strategy.finish_copying()  # an evaluation may have ended the run after it began
-        return flags
+    def finish(self) -> None:
+        self.strategy.finish_copying()  # an evaluation may have ended the run after a copy began
 
-    @property
-    def _met_before(self) -> int:
-        every = self.adapter.spec.distributed.sync_every_n_steps
-        return max(0, self.state.step - 1) // every * every
-
-    def _advance(self) -> tuple[Requests, Requests]:
+    def _train_until_meeting(self) -> tuple[Requests, Requests]:
         first = self.state.step
         self.strategy.begin_round(self.state)
         try:
@@ -90,24 +87,24 @@ class LocalTraining(DecoupledTraining):
             return
         by_shard = zip(*trained.values(), strict=True)
         samples = [sum(one.samples for one in shard) for shard in by_shard]
-        with self._taking_long():
+        with self.training.reporter.taking_long():
             self.strategy.end_round(self.state, samples)
 
     def _train_alone(self) -> list[Tentative]:
         """This rank's steps up to the next meeting; none if it gave up."""
-        every = self.adapter.spec.distributed.sync_every_n_steps
+        every = self.spec.distributed.sync_every_n_steps
         steps: list[Tentative] = []
         unasked_s = time.monotonic()
         while True:
-            is_skipped = self.state.step + 1 in self._skips
+            is_skipped = self.training.next_step_is_skipped
             tentative = self._pass_over() if is_skipped else self._train_each_worker()
-            self._note_first_step()
+            self.training.note_first_step()
             steps.append(tentative)
             if tentative.step % every == 0 or self._is_last(tentative):
                 return steps
             if self._spikes and self._spikes.is_certain(tentative.shards.values()):
                 return steps  # the user's code may raise an error on weights that are NaN
-            if not self.flags():
+            if not self.training.flags():
                 unasked_s = time.monotonic()
             elif time.monotonic() - unasked_s > ROUND_GRACE_S:
                 return []
