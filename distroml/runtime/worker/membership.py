@@ -179,7 +179,7 @@ class Membership:
         context = StepContext(
             self._dist,
             self._spec,
-            count_units=run.course.count_units,
+            count_units=run.control.count_units,
             least_samples=self._prepared.least_samples,
             rounds_alike=not self._settlement.replicas.drift,
         )
@@ -192,7 +192,7 @@ class Membership:
         strategy = self._prepared.strategy
         also, optimizers = strategy.adapter.trained_beside(run.state)
         context.attach(
-            run.state, strategy, also=also, optimizers=optimizers, line=strategy.seat.line
+            run.state, strategy, also=also, optimizers=optimizers, line=strategy.rank_context.line
         )
 
     # --- the state ---------------------------------------------------------------------------------------------
@@ -325,9 +325,9 @@ class Membership:
             stopped=stopped,
             ended_early=self._why_it_ended(training, stopped=stopped),
             checkpoint_step=checkpoint_step,
-            platforms=run.course.platforms,
-            not_finite_step=run.course.losses.at_the_end,
-            skipped_steps=step_ranges.until(run.course.skips, run.state.step),
+            platforms=run.control.platforms,
+            not_finite_step=run.control.losses.at_the_end,
+            skipped_steps=step_ranges.until(run.control.skips, run.state.step),
         )
 
     # --- reporting----------------------------------------------------------------------------------------------
@@ -348,7 +348,7 @@ class Membership:
         """Return the reason if the run has ended early or without any training; else an empty text."""
         if training.ended_early or stopped:
             return training.ended_early
-        step, skips = training.state.step, training.run.course.skips
+        step, skips = training.state.step, training.run.control.skips
         return ineffective.why_nothing_is_trained(self._spec, self._first_step, step, skips)
 
     def _on_transfer(self, size_bytes: int) -> None:

@@ -138,7 +138,7 @@ class StateRecovery(RecoveryExecutor):
                 flags=self._flags() | BUSY * self.busy | VARIABLE_FLAGS * has_variables,
                 former=prepared.former,
                 code=digest_of(loaded().sources),
-                may_have_drifted=bool(prepared.run and prepared.run.course.may_have_drifted),
+                may_have_drifted=bool(prepared.run and prepared.run.control.may_have_drifted),
                 platform=this_platform(prepared.adapter.device),
             ),
         )

@@ -52,7 +52,7 @@ class ShardedRecovery(StateRecovery):
 
     @property
     def _layout(self) -> Layout:
-        return self._prepared.strategy.seat.layout
+        return self._prepared.strategy.rank_context.layout
 
     def _model_sha256(self) -> bytes:
         built = self._prepared.fresh.built

@@ -39,7 +39,7 @@ def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     run = SimpleNamespace(
         state=SimpleNamespace(step=10, model=nn.Identity()),
         evaluated=10,
-        course=RunControl(),
+        control=RunControl(),
         blob=lambda adapter, position: None,
     )
     source = SimpleNamespace(

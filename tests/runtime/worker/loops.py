@@ -117,7 +117,7 @@ class Rank:
     def live(self, group: RankGroup, total_steps: int | None) -> Training:
         shards = self.adapter.spec.resources.workers
         dist = Dist(group, shards)
-        context = StepContext(dist, self.adapter.spec, count_units=self.run.course.count_units)
+        context = StepContext(dist, self.adapter.spec, count_units=self.run.control.count_units)
         context.attach(self.run.state)
         self.training = Training(
             runner=StepRunner(DataParallel(self.adapter), context),

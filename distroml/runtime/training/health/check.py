@@ -50,7 +50,7 @@ class CheckContext(RankView):
     requests: Requests = field(default_factory=Requests)
 
     def suspect(self, rank: int) -> Suspect:
-        return Suspect(rank=rank, node=self.strategy.seat.layout.nodes[rank])
+        return Suspect(rank=rank, node=self.strategy.rank_context.layout.nodes[rank])
 
     def report(self, anomaly: Anomaly) -> None:
         """Make an incident of it. All ranks call this, so that the loss of one does not lose it.

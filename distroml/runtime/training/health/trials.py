@@ -66,7 +66,7 @@ def places_in(context: CheckContext, turn: int = 1) -> list[int]:
 
     Where teams compute, a shard takes the same position in another team; with only one of its kind it stays.
     """
-    shards, nodes = context.dist.shards, context.strategy.seat.layout.nodes
+    shards, nodes = context.dist.shards, context.strategy.rank_context.layout.nodes
     teams = context.strategy.teams or [[shard] for shard in range(shards.count)]
     ranks = [list(map(shards.owner_of, team)) for team in teams]
     # The probe of their rounding tries few kernels, so a different processor counts too.

@@ -63,7 +63,7 @@ class ProgressReporter(AttemptObserver):
             evaluating,
             signs_of_life=self._signs_of_life,
             gpu=gpu_uuid(self._device),
-            not_finite_step=run.course.losses.first_step,
+            not_finite_step=run.control.losses.first_step,
             state_risk=run.variables.risk,
         )
 

@@ -43,7 +43,7 @@ EVALUATED_VALUE = "evaluated"
 user.
 """
 RUN_VALUE = "distroml"
-"""Key of everything else that belongs to the run: ``course``, ``data`` and the loss scale."""
+"""Key of everything else that belongs to the run: ``control``, ``data`` and the loss scale."""
 GRADIENT_PREFIX = f"{VALUES_PREFIX}gradients/"
 """Prefix of the names of gradients that no optimizer has used yet."""
 VARIABLES_TENSOR = f"{VALUES_PREFIX}variables"
@@ -104,7 +104,7 @@ class Run:
     records: deque[MetricRecord] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_RECORDS))
     """The newest records, without gaps up to the state's step: history treats what one rank reports
     for a generation as complete."""
-    course: RunControl = field(default_factory=RunControl)
+    control: RunControl = field(default_factory=RunControl)
     data: dict[str, Any] = field(default_factory=dict)
     """What the source of batches needs to resume from the state's step; plain values."""
     trace: dict[int, dict[str, int | Tensor]] = field(default_factory=dict)
@@ -116,11 +116,6 @@ class Run:
 
     def __post_init__(self) -> None:
         modes.begin_to_train(self.state.model)
-
-    @property
-    def position(self) -> int:
-        """Orders states: two per step, the second one after its evaluation."""
-        return 2 * self.state.step + (self.evaluated == self.state.step)
 
     def note(self, values: dict[str, float]) -> None:
         """Record new values. Beyond the limit, older metrics are kept in name order, so all ranks
@@ -158,7 +153,7 @@ class Run:
         self.ledger = blob.values.get(LEDGER_VALUE, EMPTY_LEDGER)
         self.evaluated = blob.values.get(EVALUATED_VALUE, -1)
         more = blob.values.get(RUN_VALUE, {})
-        self.course = msgspec.convert(more.get("course", {}), RunControl)
+        self.control = msgspec.convert(more.get("course", {}), RunControl)
         self.data = dict(more.get("data", {}))
         if self.state.loss_scale is not None and "loss_scale" in more:
             self.state.loss_scale = LossScale(*more["loss_scale"])
@@ -168,13 +163,13 @@ class Run:
 
     def begin_anew(self) -> None:
         """Continue in another job: what ended the one before does not end this one."""
-        course = self.course
-        course.ended, course.asked_to_end, course.stopping = "", False, Progress()
-        course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
-        course.best, self.measured_at = (), dict.fromkeys(self.metrics, IN_ANOTHER_JOB)
-        course.holders = HolderRecord()
-        course.spikes = course.spikes and course.spikes.in_another_job()
-        course.audits_ended = False
+        control = self.control
+        control.ended, control.asked_to_end, control.stopping = "", False, Progress()
+        control.losses, control.platforms, control.may_have_drifted = LossRecord(), (), False
+        control.best, self.measured_at = (), dict.fromkeys(self.metrics, IN_ANOTHER_JOB)
+        control.holders = HolderRecord()
+        control.spikes = control.spikes and control.spikes.in_another_job()
+        control.audits_ended = False
 
     def records_since(self, step: int) -> list[MetricRecord]:
         """Records that a rank with the state of ``step`` does not have yet. A step may have two."""
@@ -192,7 +187,7 @@ class Run:
     def blob(self, serializer: Serializer, position: DataPosition | None = None) -> StateBlob:
         """The state at rest, with what belongs to the run; a checkpoint also has its ``position``."""
         blob = serializer.serialize_state(self.state)
-        more: dict[str, Any] = {"course": msgspec.to_builtins(self.course)}
+        more: dict[str, Any] = {"course": msgspec.to_builtins(self.control)}
         if self.data:
             more["data"] = self.data
         if self.state.loss_scale is not None:
@@ -209,8 +204,8 @@ class Run:
             RUN_VALUE: more,
             **run_values(),
         }
-        if self.course.losses.first_step is not None:
-            own[NOT_FINITE_VALUE] = self.course.losses.first_step
+        if self.control.losses.first_step is not None:
+            own[NOT_FINITE_VALUE] = self.control.losses.first_step
         if self.measured_at:
             own[MEASURED_VALUE] = self.measured_at
         if position is not None:

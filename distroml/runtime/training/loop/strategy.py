@@ -5,7 +5,7 @@ have the same names under all strategies, so recovery, checkpoints and digests n
 as long as its process, which calls::
 
     new_state()                                      once
-    join(seat)                                       in each generation, when the ranks have met
+    join(rank_context)                                       in each generation, when the ranks have met
         give, initial, region_of                     while they find out what to resume from; these change nothing
         restore_state(state, common)                 if this rank's common part is another
         take(state, pieces)                          if the layout has pieces; these two must not wait for other ranks
@@ -69,7 +69,7 @@ class Strategy(StepRules):
     """Whether its pieces hold the optimizers' state."""
     keeps_whole_model = True
     """Whether each rank has all parameters between steps."""
-    seat: RankContext
+    rank_context: RankContext
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
@@ -93,9 +93,9 @@ class Strategy(StepRules):
         """Make a file's weights those that a new state begins with, and count its tensors."""
         return first_weights_of(self.adapter).load(state, file)
 
-    def join(self, seat: RankContext) -> None:
+    def join(self, rank_context: RankContext) -> None:
         """The ranks have met."""
-        self.seat = seat
+        self.rank_context = rank_context
 
     def begin(self, run: Run) -> None:
         """All of ``run`` is in place for this generation."""
@@ -147,7 +147,9 @@ class Strategy(StepRules):
         """The pieces that this rank saves."""
         held = self.give(state)
         return (
-            [held[one] for one in self.seat.layout.owned_by(self.seat.group.rank)] if held else []
+            [held[one] for one in self.rank_context.layout.owned_by(self.rank_context.group.rank)]
+            if held
+            else []
         )
 
     # --- steps -------------------------------------------------------------------------------------------------

@@ -139,7 +139,7 @@ class SynchronousStepper(Stepper):
         training, totals = self.training, attempt.totals
         training.run.state = attempt.state
         if self._own_loss is not None:
-            training.run.course.own_loss = self._own_loss
+            training.run.control.own_loss = self._own_loss
         user_stepped = self._scheduler_moved()
         if not user_stepped:
             self._lr = lr_metric(training.state)
@@ -152,12 +152,12 @@ class SynchronousStepper(Stepper):
 
     def _handle_stop_request(self, *, stop: bool, flags: int) -> None:
         """Record that ``train_step`` has asked to ``stop`` on this rank, or, by ``flags``, on any rank a step earlier."""
-        course, step = self.training.run.course, self.training.state.step
-        course.asked_to_end |= stop
+        control, step = self.training.run.control, self.training.state.step
+        control.asked_to_end |= stop
         if stop and self.training.dist.world_size == 1:
-            course.ended = stop_reason("train_step", step)
+            control.ended = stop_reason("train_step", step)
         elif flags & EARLY_STOP:  # a train_step without dist.backward, which could not be withdrawn
-            course.ended = stop_reason("train_step", step - 1)
+            control.ended = stop_reason("train_step", step - 1)
 
     # --- metrics -----------------------------------------------------------------------------------------------
 
@@ -177,7 +177,7 @@ class SynchronousStepper(Stepper):
         metrics = StepMetrics(attempt.totals, result.step, returned, attempt.counted, whole=whole)
         try:
             self._own_loss = metrics.add_returned(
-                self._metrics, batches[-1].samples, training.run.course.own_loss, can_wait=can_wait
+                self._metrics, batches[-1].samples, training.run.control.own_loss, can_wait=can_wait
             )
         finally:
             training.note_loss(result.step, attempt.totals.loss + metrics.values.get("loss", 0.0))

@@ -164,7 +164,7 @@ class Training:
     @property
     def ended_early(self) -> str:
         """The reason why the run is over before its last step, or an empty string."""
-        return "" if self._at_last_step else self._withdrawal_reason or self.run.course.ended
+        return "" if self._at_last_step else self._withdrawal_reason or self.run.control.ended
 
     def train(self, stepper: Stepper) -> int:
         """Train until the run ends and return 0, or return the flags that stopped the loop earlier."""
@@ -220,14 +220,14 @@ class Training:
     def _begin(self) -> None:
         """Take up what earlier generations have left: steps to skip, copies that differ, and the user's variables."""
         if lr_scheduling.is_left_to(self.adapter, self.state.scheduler):
-            self.run.course.schedules_itself = True
+            self.run.control.schedules_itself = True
         spec, log = self.adapter.spec, say if self.dist.rank == 0 else lambda text: None
         self.skips = skipping.Skips(self.run, given_skips(spec), self.logged_skips, log)
         if spec.health.on_divergence is None:  # the job of init_from may have set it
-            self.run.course.spikes = None
+            self.run.control.spikes = None
         with self.reporter.taking_long() if self.replicas.have_drifted else nullcontext():
             self.replicas.begin(self.strategy, self.run)
-        if (step := self.run.course.losses.first_step) is not None:
+        if (step := self.run.control.losses.first_step) is not None:
             self.reporter.send_position()
             if self.dist.rank == 0:  # the previous rank 0 may have been lost before it warned
                 warn_of_loss(step)
@@ -260,7 +260,7 @@ class Training:
 
     def requested_flags(self) -> int:
         """Return what the agent and the user's code on this rank ask for the next step boundary."""
-        return self.flags() | EARLY_STOP * self.run.course.asked_to_end
+        return self.flags() | EARLY_STOP * self.run.control.asked_to_end
 
     def ready_to_save(self) -> int | None:
         """Return the newest checkpoint request that this rank could serve, or None while it writes an earlier shard."""
@@ -275,7 +275,7 @@ class Training:
         run = self.run
         run.data = result.data
         if result.ends_epoch:
-            run.course.epochs, run.course.epoch_step = result.epoch + 1, result.step
+            run.control.epochs, run.control.epoch_step = result.epoch + 1, result.step
         if result.sample_ids is not None:
             self.replicas.note_step(run, result.step)
             if self.source.has_ids:
@@ -323,12 +323,12 @@ class Training:
 
     def note_loss(self, step: int, loss: float) -> None:
         """Track since which step the loss has not been finite, and warn once."""
-        course, before = self.run.course, self.run.course.losses
+        control, before = self.run.control, self.run.control.losses
         if math.isfinite(loss) and before.since_step is None:
             return
-        course.losses = before.after(step, loss, is_scaled=scales_loss(self.adapter, self.state))
-        if self.dist.rank == 0 and course.losses.first_step != before.first_step:
-            warn_of_loss(course.losses.first_step)
+        control.losses = before.after(step, loss, is_scaled=scales_loss(self.adapter, self.state))
+        if self.dist.rank == 0 and control.losses.first_step != before.first_step:
+            warn_of_loss(control.losses.first_step)
 
     def step_scheduler(self, loss: float, steps_before: int, *, user_stepped: bool) -> None:
         """Step the learning-rate scheduler, unless the user's code does that."""
@@ -336,14 +336,14 @@ class Training:
             self._leave_scheduler(steps_before)
             if not lr_scheduling.is_declared(self.adapter):
                 lr_scheduling.check_ranks_step_alike(self.state.scheduler, self.dist.shards.count)
-        elif not self.run.course.schedules_itself:
+        elif not self.run.control.schedules_itself:
             lr_schedule.advance(self.state.scheduler, loss)
 
     def _leave_scheduler(self, steps_moved: int) -> None:
         """Stop stepping the scheduler, because the user's code has stepped it."""
-        if not self.run.course.schedules_itself:
+        if not self.run.control.schedules_itself:
             lr_scheduling.check_first_call(steps_moved - self.skips.count_until(steps_moved))
-        self.run.course.schedules_itself = True
+        self.run.control.schedules_itself = True
 
     def settle_variables(self, flags: int = 0) -> None:
         """Make the user's variables part of a completed step. Call it before anything that needs another rank."""
@@ -360,7 +360,7 @@ class Training:
         """Skip the next step on all ranks together. Return None if the run turns out to be over before it."""
         own_flags, ready = self.requested_flags(), self.ready_to_save()
         flags, save_request, any_busy = skipping.exchange_requests(
-            self.strategy.seat.group, own_flags, ready
+            self.strategy.rank_context.group, own_flags, ready
         )
         if flags & EARLY_STOP:
             self.end_before_step(save_request)
@@ -375,7 +375,7 @@ class Training:
     def end_before_step(self, save_request: int) -> None:
         """End the run at the current step, after which ``train_step`` had asked to stop on some rank."""
         self.handled_request = max(self.handled_request, save_request)
-        self.run.course.asked_to_end = True
+        self.run.control.asked_to_end = True
         self._withdrawal_reason = stop_reason("train_step", self.state.step)
         self._evaluate()
 
@@ -385,7 +385,7 @@ class Training:
     def _at_last_step(self) -> bool:
         if self.total_steps is not None:
             return self.state.step >= self.total_steps
-        return self.run.course.epochs >= self.adapter.spec.hyperparameters.epochs
+        return self.run.control.epochs >= self.adapter.spec.hyperparameters.epochs
 
     @property
     def _is_over(self) -> bool:
@@ -414,7 +414,7 @@ class Training:
             return self.is_due(self.evaluation_frequency)
         if self.source.batches_per_epoch:
             return self.source.cursor(step).batch < step - self._previous_meeting
-        return self.run.course.epoch_step > self._previous_meeting
+        return self.run.control.epoch_step > self._previous_meeting
 
     def save_is_due(self, *, asked: bool) -> bool:
         return self.checkpointer is not None and (asked or self.is_due(self._saves))
@@ -422,7 +422,7 @@ class Training:
     def _save_is_required(self) -> bool:
         """Return whether this step's checkpoint is a result of the job, which no later one can replace."""
         if self._saves_best and any(
-            score.step == self.state.step for score in self.run.course.best
+            score.step == self.state.step for score in self.run.control.best
         ):
             return True
         return self._saves_milestones and self.is_due(self._saves)
@@ -451,8 +451,8 @@ class Training:
             best = best_after(spec, run, self.dist, values) if self._saves_best else ()
         if lr_scheduling.places(self.state.scheduler) != before:
             self._leave_scheduler(step)
-        run.evaluated, run.course.stopping, run.course.best = step, stopping, best
-        run.course.ended = run.course.ended or ended
+        run.evaluated, run.control.stopping, run.control.best = step, stopping, best
+        run.control.ended = run.control.ended or ended
         if self.dist.rank == 0 and (self._is_over or not self._has_evaluated):
             warn_of_best_metric(spec, run.metrics | values, step)
         self._has_evaluated = True
@@ -500,7 +500,7 @@ class Training:
         """The job is about to fail, after which nothing is committed."""
         if self.checkpointer is None or self.state.step == 0:
             return
-        group = self.strategy.seat.group
+        group = self.strategy.rank_context.group
         with self.reporter.taking_long():
             is_durable = self._save_last() is not None
             group.wait_for_slowest()
@@ -510,7 +510,7 @@ class Training:
     def save_last(self, retry_check: Callable[[], None] | None = None) -> int | None:
         """Bring the ranks to one final state, save it and return its step; None if checkpoints are off or it was
         abandoned. ``retry_check`` is that of ``Checkpointer.save_last``."""
-        losses = self.run.course.losses
+        losses = self.run.control.losses
         if self.dist.rank == 0 and losses.at_the_end != losses.first_step:
             warn_of_loss(losses.at_the_end)
         return self._save_last(retry_check)
@@ -547,7 +547,7 @@ class Training:
             for observer in self.observers
             for name, one in observer.fingerprints().items()
         }
-        return verifying(sound, finite_check(self.state, self.run.course.losses))
+        return verifying(sound, finite_check(self.state, self.run.control.losses))
 
     def _to_save(self) -> StateBlob:
         """A checkpoint has the values of rank 0."""

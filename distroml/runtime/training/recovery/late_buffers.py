@@ -26,9 +26,9 @@ def take_from_first_rank(strategy: Strategy, state: TrainState) -> None:
         CollectiveBroken: a rank is gone.
     """
     places = places_of(state.model)
-    if places is None or not places.late_buffers or strategy.seat.group.world_size == 1:
+    if places is None or not places.late_buffers or strategy.rank_context.group.world_size == 1:
         return
-    group, late = strategy.seat.group, places.late_buffers
+    group, late = strategy.rank_context.group, places.late_buffers
     values = {path: one.value.detach() for path, one in late.items() if one.value is not None}
     moves = [Move(0, 0, rank) for rank in range(1, group.world_size)]
     own = {0: StateBlob(values, {})} if group.rank == 0 else {}

@@ -60,7 +60,7 @@ class WithErrorFeedback(Compressed):
         super().__init__(adapter)
         self._copy_every = self.spec.compression.copy_every_n_steps
         self._mine: Sequence[int] = ()
-        """The shards whose feedback this rank has; ``seat`` may be that of a later generation."""
+        """The shards whose feedback this rank has; ``rank_context`` may be that of a later generation."""
 
     def new_state(self) -> TrainState:
         state = super().new_state()
@@ -80,7 +80,7 @@ class WithErrorFeedback(Compressed):
         return {shard: self._feedback.piece(shard) for shard in self._mine}
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
-        self._mine = self.seat.shards.mine
+        self._mine = self.rank_context.shards.mine
         self._feedback.load(pieces[shard] for shard in self._mine)
         self.kept[state.step] = dict(pieces)
 
@@ -102,7 +102,7 @@ class WithErrorFeedback(Compressed):
         """Copies of every step are made before its update: once any rank has made that, all holders have its pieces."""
         if self._copy_every > 1:
             return
-        group, layout, own = self.seat.group, self.seat.layout, self.give(state)
+        group, layout, own = self.rank_context.group, self.rank_context.layout, self.give(state)
         owned = [layout.owned_by(rank) for rank in range(group.world_size)]
         with group.traffic.instead_of(0):
             self.kept[state.step + 1] = own | send_pieces(group, moves_to(layout, owned), own)
@@ -112,10 +112,10 @@ class WithErrorFeedback(Compressed):
         self.commit(state)
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
-        step, group = run.state.step, self.seat.group
+        step, group = run.state.step, self.rank_context.group
         if self._copy_every == 1:
             self.kept.pop(step - 1, None)
         elif lasting or step % self._copy_every == 0:
             common, own = run.blob(self), self.give(run.state)
             with group.traffic.instead_of(0):
-                copy_to_buddies(self.kept, step, common, own, group, self.seat.layout)
+                copy_to_buddies(self.kept, step, common, own, group, self.rank_context.layout)

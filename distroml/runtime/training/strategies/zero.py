@@ -71,12 +71,12 @@ class Zero(ShardedStrategy):
     def gpu_round_bytes(self) -> int:
         return self._gpu_bucket_bytes() * 5 // 4  # a bucket's last parameter overfills it
 
-    def join(self, seat: RankContext) -> None:
-        super().join(seat)
-        if seat.line is not None and self.exchanges_layers:
+    def join(self, rank_context: RankContext) -> None:
+        super().join(rank_context)
+        if rank_context.line is not None and self.exchanges_layers:
             bucket_bytes = max(BUCKET_BYTES, self._gpu_bucket_bytes())
             self._weights = PackedWeights(
-                self.pieces, self.transport, seat.layout, seat.line, bucket_bytes
+                self.pieces, self.transport, rank_context.layout, rank_context.line, bucket_bytes
             )
 
     def exchange(
@@ -107,7 +107,7 @@ class Zero(ShardedStrategy):
 
     def _keep(self, state: TrainState) -> Callable[[], None]:
         """Copy the state from which a step begins, and return what goes back to it."""
-        self.seat.group.barrier()  # all have completed the step before, so none needs its copy
+        self.rank_context.group.barrier()  # all have completed the step before, so none needs its copy
         self.kept.clear()
         common = copy_of(self.serialize_state(state))
         self.kept[state.step] = {piece: copy_of(one) for piece, one in self.give(state).items()}

@@ -136,8 +136,8 @@ class Alone(Membership):
         return self._prepared.run.state.step
 
     def _training(self, runner: StepRunner, run: Run, source: BatchSource) -> Training:
-        self.was_skipped = bool(step_ranges.range_of(run.course.skips, self._step))
-        run.course.skips = step_ranges.without(run.course.skips, ((self._step, self._step),))
+        self.was_skipped = bool(step_ranges.range_of(run.control.skips, self._step))
+        run.control.skips = step_ranges.without(run.control.skips, ((self._step, self._step),))
         training = super()._training(runner, run, source)
         read = source.at
 

@@ -29,13 +29,13 @@ def initial_pieces(strategy: Strategy, state: TrainState) -> dict[int, StateBlob
     Raises:
         CollectiveBroken: a rank is gone.
     """
-    owned = strategy.seat.layout.owned_by(strategy.seat.group.rank)
+    owned = strategy.rank_context.layout.owned_by(strategy.rank_context.group.rank)
     if not isinstance(strategy, ShardedStrategy) or not _agree_to_share(strategy):
         return {piece: strategy.initial(state, piece) for piece in owned}
     pieces = strategy.pieces
     sizes = {name: form.nbytes for name, form in pieces.forms.items()}
     parts: dict[int, dict[str, Tensor]] = {piece: {} for piece in owned}
-    for names_by_rank in plan_draws(sizes, strategy.seat.group.world_size):
+    for names_by_rank in plan_draws(sizes, strategy.rank_context.group.world_size):
         _draw_and_exchange(strategy, state, names_by_rank, parts)
     return {piece: pieces.weights_at_rest(piece, parts[piece]) for piece in owned}
 
@@ -62,7 +62,7 @@ def _agree_to_share(strategy: ShardedStrategy) -> bool:
     )
     is_drawn_by_layers = not (adapter.spec.init_from or overrides(type(adapter), "init_module"))
     agrees = is_drawn_by_layers and drawn_repeatedly >= SHARED_FROM_BYTES
-    return bool(strategy.seat.group.all_gather(torch.tensor(int(agrees))).all())
+    return bool(strategy.rank_context.group.all_gather(torch.tensor(int(agrees))).all())
 
 
 def _draw_and_exchange(
@@ -72,7 +72,11 @@ def _draw_and_exchange(
     parts: dict[int, dict[str, Tensor]],
 ) -> None:
     """Draw this rank's module of a round, and add this rank's rows of all the round's modules to ``parts``."""
-    group, layout, pieces = strategy.seat.group, strategy.seat.layout, strategy.pieces
+    group, layout, pieces = (
+        strategy.rank_context.group,
+        strategy.rank_context.layout,
+        strategy.pieces,
+    )
     own = {name: pieces.parameters[name] for name in names_by_rank[group.rank]}
     drawn = dict(first_weights(strategy.adapter, state.model, own.values()))
     sends = [

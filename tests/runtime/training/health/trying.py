@@ -12,7 +12,7 @@ from distroml.runtime.worker import membership
 class Trying(RecordingCheck):
     def before_step(self, shards):
         context, layout = self.context, self.context.dist.shards
-        self.nodes = context.strategy.seat.layout.nodes
+        self.nodes = context.strategy.rank_context.layout.nodes
         nodes = [self.nodes[layout.owner_of(one)] for one in range(layout.count)]
         self.tried = trial(context, shards, places_elsewhere(nodes, [0] * layout.count))
         self.recorder = Recorder(context)

@@ -99,7 +99,7 @@ def test_all_ranks_know_the_step_and_one_says_it_once(
     ranks = ranks_of(adapter, 2)
     train(ranks, 6)
     assert ranks[0].link.series("loss")[3] == INF
-    assert [one.run.course.losses.at_the_end for one in ranks] == [step, step]
+    assert [one.run.control.losses.at_the_end for one in ranks] == [step, step]
     assert capfd.readouterr().out.count("the loss was first not finite at step 3") == bool(step)
     ranks[0].run.begin_anew()
-    assert ranks[0].run.course.losses == LossRecord(), "another job counts for itself"
+    assert ranks[0].run.control.losses == LossRecord(), "another job counts for itself"

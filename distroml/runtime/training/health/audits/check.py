@@ -132,7 +132,7 @@ class Audits(RecordingCheck):
 
     @property
     def is_auditing(self) -> bool:
-        return self._is_scheduled and not self.context.run.course.audits_ended
+        return self._is_scheduled and not self.context.run.control.audits_ended
 
     def begin(self) -> None:
         context = self.context
@@ -151,7 +151,7 @@ class Audits(RecordingCheck):
             is_due = self._every > 0 and step >= self._next_audited
             is_observed = self._may_repeat or self._spec.health.slow_ranks is None
             if self._effects is not None and is_observed:
-                is_audited = is_due and not self.context.run.course.audits_ended
+                is_audited = is_due and not self.context.run.control.audits_ended
                 self._effects.begin_step(self.context, is_audited=is_audited)
             if is_due:
                 self._next_audited = next_audited(step + 1, self._every, self._spec.seed)
@@ -296,7 +296,7 @@ class Audits(RecordingCheck):
         """Whether an error that a rank has made each time follows its number, or goes away with a copy of the batch."""
         context, owner_of = self.context, self.context.dist.shards.owner_of
         at_home = list(range(context.dist.shards.count))
-        nodes, shard = context.strategy.seat.layout.nodes, error.shard
+        nodes, shard = context.strategy.rank_context.layout.nodes, error.shard
 
         def distance(places: list[int]) -> tuple[bool, bool]:
             rank = owner_of(places[shard])
@@ -425,7 +425,7 @@ class Audits(RecordingCheck):
         if self._every and not standing.have_ended:
             self._say(f"audits end for this run in step {self._step}: {why}. No host is blamed")
             self._acquit(why)
-        self.context.run.course.audits_ended = True
+        self.context.run.control.audits_ended = True
         self._standing = standing._replace(have_ended=True)
 
     def _acquit(self, why: str) -> None:
@@ -458,16 +458,16 @@ class Audits(RecordingCheck):
 
     def _own_standing(self) -> Standing:
         context = self.context
-        course, is_own = context.run.course, has_own_step(self._adapter)
-        has_drifted = course.may_have_drifted or not context.step_context.rounds_alike
+        control, is_own = context.run.control, has_own_step(self._adapter)
+        has_drifted = control.may_have_drifted or not context.step_context.rounds_alike
         # Ranks that round alike then have other weights or values all the same.
         may_differ = (
-            bool(context.strategy.seat.layout.holders)
+            bool(context.strategy.rank_context.layout.holders)
             or is_own
             or not arithmetic_flags.aligns_replicas()
         )
         is_bound = (has_drifted and may_differ) or permission.keeps_shards_at_home(context)
-        return Standing(course.audits_ended, context.dist.has_exchanged, is_bound)
+        return Standing(control.audits_ended, context.dist.has_exchanged, is_bound)
 
     @property
     def _may_swap(self) -> bool:
@@ -486,5 +486,5 @@ class Audits(RecordingCheck):
 
     def _unit_of(self, rank: int) -> Hashable:
         """A GPU fails by itself, and so may a process if there is nothing else to compare."""
-        nodes = self.context.strategy.seat.layout.nodes
+        nodes = self.context.strategy.rank_context.layout.nodes
         return rank if self._spec.backend == "nccl" or len(set(nodes)) == 1 else nodes[rank]

@@ -26,11 +26,11 @@ class Responder:
 
     @property
     def record(self) -> SpikeRecord:
-        return self._context.run.course.spikes or SpikeRecord()
+        return self._context.run.control.spikes or SpikeRecord()
 
     @record.setter
     def record(self, record: SpikeRecord) -> None:
-        self._context.run.course.spikes = record
+        self._context.run.control.spikes = record
 
     @property
     def watches_gradients(self) -> bool:
@@ -85,7 +85,7 @@ class Responder:
         context, record = self._context, self.record
         given, unlogged = given_skips(context.strategy.spec), (one for _, one in record.unlogged)
         return Past(
-            skips=step_ranges.merged(context.run.course.skips, given, pending),
+            skips=step_ranges.merged(context.run.control.skips, given, pending),
             own_skips=step_ranges.merged(context.health.skips, unlogged, pending),
             rollbacks=[
                 one.step for one in context.health.rollbacks if one.kind is FailureKind.SPIKE

@@ -41,10 +41,10 @@ class Skips:
     """
 
     def __init__(self, run: Run, given: Ranges, logged: Ranges, say: Callable[[str], None]) -> None:
-        self._course, self._began_step, self._say = run.course, run.state.step, say
-        course, step = run.course, run.state.step
-        course.skips = step_ranges.merged(course.skips, step_ranges.after(logged, step))
-        self._all = step_ranges.merged(course.skips, step_ranges.after(given, step))
+        self._course, self._began_step, self._say = run.control, run.state.step, say
+        control, step = run.control, run.state.step
+        control.skips = step_ranges.merged(control.skips, step_ranges.after(logged, step))
+        self._all = step_ranges.merged(control.skips, step_ranges.after(given, step))
         if late := step_ranges.without(given, self._all):
             say(
                 f"health.skip_steps names {steps_text(late)}, which the job of init_from has trained on. Begin from an "

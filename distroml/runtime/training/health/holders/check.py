@@ -71,7 +71,7 @@ class HoldersCompare(Check):
         super().__init__(context)
         roundings = [one.rounding for one in context.platforms]
         self._is_mixed = len(set(roundings)) > 1
-        self._holders = Holders(context.group, context.strategy.seat.layout, roundings)
+        self._holders = Holders(context.group, context.strategy.rank_context.layout, roundings)
         self._inquiry, self._verdicts, self._tracer = Inquiry(context), Verdicts(context), Tracer()
         self._asked = context.strategy.spec.health.compare_every_n_steps
         self._pace = Pace(self._asked or TIMED_STEPS)
@@ -309,7 +309,9 @@ class HoldersCompare(Check):
         strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()
         if self._verdicts.record.compares(Scope.TRACE):
             weights.update(strategy.weights(self.context.run.state))
-        if self._is_mixed and strategy.seat.layout.holders:  # each rank gathers from other holders
+        if (
+            self._is_mixed and strategy.rank_context.layout.holders
+        ):  # each rank gathers from other holders
             weights.pop(COMMON, None)
         self._tracer.follow({at: one for at, one in weights.items() if at in self._holders.pieces})
 

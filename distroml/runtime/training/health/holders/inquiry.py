@@ -218,7 +218,7 @@ class Inquiry:
         """
         mine = [at for at, one in enumerate(differences) if (one.piece, one.name) in changed]
         told = gather_values(self._group, mine, set[int])
-        nodes = self._context.strategy.seat.layout.nodes
+        nodes = self._context.strategy.rank_context.layout.nodes
         faulty = {rank for rank, node in enumerate(nodes) if node in faulty_nodes}
         sound = [
             sound_side(one, {rank for rank, some in enumerate(told) if at in some}, faulty)

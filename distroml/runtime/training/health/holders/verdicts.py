@@ -44,11 +44,11 @@ class Verdicts:
 
     @property
     def record(self) -> HolderRecord:
-        return self._context.run.course.holders
+        return self._context.run.control.holders
 
     @record.setter
     def record(self, record: HolderRecord) -> None:
-        self._context.run.course.holders = record
+        self._context.run.control.holders = record
 
     def begin(self) -> None:
         """Take up what earlier generations have found. It costs an exchange only if they have found something."""
@@ -158,7 +158,7 @@ class Verdicts:
 
     def _blame(self, step: int, culprits: Sequence[Suspect], reason: str) -> None:
         """The ranks train on. ``culprits`` may be of an earlier generation, and only present ranks can be named to the log."""
-        nodes = self._context.strategy.seat.layout.nodes
+        nodes = self._context.strategy.rank_context.layout.nodes
         self.record = self.record.blaming(culprits)
         ranks = [
             one.rank if nodes[one.rank : one.rank + 1] == (one.node,) else nodes.index(one.node)

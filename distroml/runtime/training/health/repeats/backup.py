@@ -102,7 +102,7 @@ class StepBackup:
             return
         self._kept.add([shard.batch for shard in shards])
         self.is_batch_used_up = self._kept.has_iterator
-        if run.course.schedules_itself:
+        if run.control.schedules_itself:
             self._kept.add([run.state.scheduler])
         self._copy_own_values(run.state, is_planned=is_planned)
         if is_planned:

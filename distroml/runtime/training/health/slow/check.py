@@ -162,7 +162,7 @@ class SlowRanks(Check):
         clock: Clock,
     ) -> list[ShardResult]:
         """Make a trial. If shards are swapped, suspects run under their aliases and so leave out their extra work."""
-        dist, nodes = self._users_dist, context.strategy.seat.layout.nodes
+        dist, nodes = self._users_dist, context.strategy.rank_context.layout.nodes
         alias = next((one.alias for one in pairs if one.suspect.rank == dist.rank), None)
         if alias is None or list(places) == sorted(places):
             return self._trial(context, shards, places, clock)
@@ -207,7 +207,7 @@ class SlowRanks(Check):
 
 def _seats_of(context: CheckContext) -> list[Seat]:
     """In a mesh a rank's role is its position in its team. One with several positions has no equal."""
-    shards, nodes = context.dist.shards, context.strategy.seat.layout.nodes
+    shards, nodes = context.dist.shards, context.strategy.rank_context.layout.nodes
     positions = {shard: at for team in context.strategy.teams for at, shard in enumerate(team)}
     held = map(shards.of_rank, range(shards.world_size))
     return [

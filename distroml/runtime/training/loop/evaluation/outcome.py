@@ -17,7 +17,7 @@ def judge(
     spec: JobSpec, run: Run, dist: Dist, found: dict[str, float], *, stop: bool
 ) -> tuple[early_stopping.Progress, str]:
     """What all ranks conclude from an evaluation: how ``early_stopping`` stands, and why the run is over, if it is."""
-    rule, so_far, step = spec.early_stopping, run.course.stopping, run.state.step
+    rule, so_far, step = spec.early_stopping, run.control.stopping, run.state.step
     value = None if rule is None else found.get(rule.metric)
     # All follow rank 0's result: an evaluation that differs by rank, or runs only there, must
     # not split the ranks.
@@ -52,7 +52,7 @@ def best_after(spec: JobSpec, run: Run, dist: Dist, found: dict[str, float]) -> 
             "one training batch, and may displace the best. Give checkpointing.best_metric a name that only evaluate reports."
         )
     (value,) = dist.all_gather([found.get(policy.best_metric, math.nan)])[0]
-    return best_checkpoints.with_score(run.course.best, Score(run.state.step, value), policy)
+    return best_checkpoints.with_score(run.control.best, Score(run.state.step, value), policy)
 
 
 def warn_of_best_metric(spec: JobSpec, reported: dict[str, float], step: int) -> None:

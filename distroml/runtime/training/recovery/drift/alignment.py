@@ -101,7 +101,7 @@ def align(
         CollectiveBroken: a rank is gone.
         DistroMLError: the ranks have different learning rates.
     """
-    group = strategy.seat.group
+    group = strategy.rank_context.group
     strategy.before_saving(state)
     common = strategy.serialize_state(state)
     tensors, copies = _holdings(strategy, state, common)
@@ -170,8 +170,8 @@ def _holdings(
     strategy: Strategy, state: TrainState, common: StateBlob
 ) -> tuple[dict[str, list[Held]], dict[str, Copy]]:
     """This rank's tensors by key, and what it reports about them. Its pieces may share a key."""
-    seat, trained = strategy.seat, trained_names(state)
-    owned = seat.layout.owned_by(seat.group.rank)
+    rank_context, trained = strategy.rank_context, trained_names(state)
+    owned = rank_context.layout.owned_by(rank_context.group.rank)
     tensors: dict[str, list[Held]] = defaultdict(list)
     copies: dict[str, Copy] = {}
     blobs = {COMMON: common, **strategy.give(state)}

@@ -37,22 +37,22 @@ class Replicas:
 
     def begin(self, strategy: Strategy, run: Run) -> None:
         """The ranks have agreed on a step to resume from."""
-        if not self.round_alike and strategy.seat.group.rank == 0:
+        if not self.round_alike and strategy.rank_context.group.rank == 0:
             kinds = "; ".join(dict.fromkeys(map(str, self.platforms)))
             say(
                 f"the ranks round differently, so the exact result depends on which rank computes what: {kinds}"
             )
         if self.have_drifted:
-            run.course.may_have_drifted = True
+            run.control.may_have_drifted = True
             if arithmetic_flags.aligns_replicas():
                 self.align(strategy, run, compares=False)
 
     def note_step(self, run: Run, step: int) -> None:
         """These ranks have completed ``step``."""
         if not self._has_noted:
-            self._has_noted, course = True, run.course
-            course.platforms = with_step(course.platforms, self.platforms, step)
-            course.may_have_drifted |= not self.round_alike
+            self._has_noted, control = True, run.control
+            control.platforms = with_step(control.platforms, self.platforms, step)
+            control.may_have_drifted |= not self.round_alike
 
     @property
     def differ_at_the_end(self) -> bool:

@@ -70,7 +70,7 @@ class DecoupledChecks(Check):
         """The rank's steps will run on ``solo``."""
         world = self.context
         run = copy.copy(world.run)
-        run.course = copy.copy(run.course)  # the run's must stay equal on all ranks
+        run.control = copy.copy(run.control)  # the run's must stay equal on all ranks
         self._solo = solo
         self._alone = _SoloContext(
             solo, run, world.source, world.effects, world.health, (), world.send, world=world
@@ -122,7 +122,7 @@ class DecoupledChecks(Check):
 
     def _caught_up(self) -> _SoloContext:
         run, own = self.context.run, self._alone.run
-        own.state, own.course.schedules_itself = run.state, run.course.schedules_itself
+        own.state, own.control.schedules_itself = run.state, run.control.schedules_itself
         own.evaluated = run.evaluated
         return self._alone
 

@@ -123,7 +123,7 @@ class SoloRunner(StepRunner):
         )
         also, optimizers = adapter.trained_beside(state)
         context.attach(state, rules, also=also, optimizers=optimizers)
-        strategy, node = Strategy(adapter), world.strategy.seat.layout.nodes[dist.rank]
+        strategy, node = Strategy(adapter), world.strategy.rank_context.layout.nodes[dist.rank]
         strategy.join(RankContext(context.group, dist.shards, Layout((node,))))
         strategy.probe = rules.probe
         super().__init__(strategy, context)

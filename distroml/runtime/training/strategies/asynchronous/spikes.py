@@ -105,7 +105,7 @@ class TentativeSpikes:
         }
         suspects = tuple(map(context.suspect, sorted(differing)))
         nodes = {one.node for one in suspects}
-        is_blamed = len(nodes) == 1 < len(set(context.strategy.seat.layout.nodes))
+        is_blamed = len(nodes) == 1 < len(set(context.strategy.rank_context.layout.nodes))
         where = f" on node {suspects[0].node}" if is_blamed else ""
         return Anomaly(
             kind=FailureKind.MISCALCULATION,

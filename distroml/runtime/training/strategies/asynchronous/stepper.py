@@ -70,10 +70,10 @@ class DecoupledStepper(Stepper):
     def __init__(self, training: Training) -> None:
         super().__init__(training)
         self.spec, self.dist = training.adapter.spec, training.dist
-        health, course = self.spec.health, training.run.course
+        health, control = self.spec.health, training.run.control
         if not (health.on_divergence or health.skip_steps):
             # Future skips come from the job of init_from. Ranks of level 15 may take part, and cannot skip.
-            course.skips = step_ranges.until(course.skips, self.state.step)
+            control.skips = step_ranges.until(control.skips, self.state.step)
         self._solo = SoloRunner(training.runner, self.state, self._solo_rules())
         self._solo.add_observer(training.reporter)
         self._waited_s, self._is_at_meeting = 0.0, False
@@ -173,7 +173,7 @@ class DecoupledStepper(Stepper):
             observer.after_step(totals)
         user_stepped = lr_scheduling.places(self.state.scheduler) != scheduler_before
         tentative.lr = lr if user_stepped else lr_metric(self.state)
-        if not self.training.run.course.schedules_itself:
+        if not self.training.run.control.schedules_itself:
             lr_scheduling.check_needs_no_loss(self.state.scheduler, self.spec.distributed.kind)
         self.training.step_scheduler(math.nan, self.state.step, user_stepped=user_stepped)
         returned, stop = take_stop(attempt.returned)
@@ -215,10 +215,10 @@ class DecoupledStepper(Stepper):
         self, tentative: Tentative, shards: Sequence[ShardReport], waited_s: float, of_all: Requests
     ) -> None:
         """Make a trained step part of the run."""
-        training, course, step = self.training, self.training.run.course, tentative.step
+        training, control, step = self.training, self.training.run.control, tentative.step
         result = self._record(tentative, [shard.ids for shard in shards])
         if any(shard.stop for shard in shards):
-            course.ended = course.ended or stop_reason("train_step", step)
+            control.ended = control.ended or stop_reason("train_step", step)
         self._waited_s = waited_s
         times = StepTimes(
             step_s=tentative.own_s + waited_s,

@@ -84,11 +84,13 @@ class Fsdp(ShardedStrategy):
         unsplit = {*whole, *sensitive_to_splitting(optimizers_of(state), named)}
         return balanced(named, mesh_of(self.spec).shard, unsplit)
 
-    def join(self, seat: RankContext) -> None:
-        super().join(seat)
-        HostLine.of(seat.group).open_early()
-        line = seat.line if self.exchanges_layers else None
-        self._gathering = Gathering(list(self._forms.values()), self.sums, seat.shards, line)
+    def join(self, rank_context: RankContext) -> None:
+        super().join(rank_context)
+        HostLine.of(rank_context.group).open_early()
+        line = rank_context.line if self.exchanges_layers else None
+        self._gathering = Gathering(
+            list(self._forms.values()), self.sums, rank_context.shards, line
+        )
         self._generation.callback(self._gathering.queue.close)
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
@@ -146,7 +148,7 @@ class Fsdp(ShardedStrategy):
             try:
                 returned = super().evaluate(state, dist)
             except Exception:
-                self.seat.group.check()  # torch may have wrapped what a gather raised
+                self.rank_context.group.check()  # torch may have wrapped what a gather raised
                 raise
             self._gathering.serve_until_done()
         self.wait_for_gpu()

@@ -66,7 +66,7 @@ class MeshStrategy(ShardedStrategy):
         super().take(state, pieces)
         for parameter in self.pieces.parameters.values():
             hollow(parameter, self.adapter.device)
-        self._local = LocalStages(self._split, self.pieces, self.seat, self.transport)
+        self._local = LocalStages(self._split, self.pieces, self.rank_context, self.transport)
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None

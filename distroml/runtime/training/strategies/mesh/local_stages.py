@@ -35,16 +35,16 @@ class LocalStages:
     """Made once the rank has taken its pieces."""
 
     def __init__(
-        self, split: SplitModel, pieces: Pieces, seat: RankContext, transport: Transport
+        self, split: SplitModel, pieces: Pieces, rank_context: RankContext, transport: Transport
     ) -> None:
-        self.split, self.group = split, seat.group
-        self.teams = teams_of(split.mesh, seat.shards.owner_of)
-        self.mail = Mailbox(seat.group, pieces.device, transport.side)
-        self._pieces, self._layout, self.transport = pieces, seat.layout, transport
+        self.split, self.group = split, rank_context.group
+        self.teams = teams_of(split.mesh, rank_context.shards.owner_of)
+        self.mail = Mailbox(rank_context.group, pieces.device, transport.side)
+        self._pieces, self._layout, self.transport = pieces, rank_context.layout, transport
         self._classes = {one: type(one) for one in pieces.parameters.values()}
         self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
         self._constants = Constants(split.model)
-        rank = seat.group.rank
+        rank = rank_context.group.rank
         self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
         self._leaves_at = {
             (team.number, stage): {

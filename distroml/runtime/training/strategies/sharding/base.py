@@ -98,7 +98,7 @@ class ShardedStrategy(Strategy, ABC):
     @property
     def exchanges_layers(self) -> bool:
         """Whether this generation's ranks have GPUs, and all of them know the large exchanges that suit those."""
-        return self.seat.line is not None and arithmetic_flags.exchanges_by_layer()
+        return self.rank_context.line is not None and arithmetic_flags.exchanges_by_layer()
 
     def gpu_round_bytes(self) -> int:
         """Return how large a round between GPUs should be for this model; 0 leaves it to the transport."""
@@ -126,7 +126,7 @@ class ShardedStrategy(Strategy, ABC):
         except Exception as error:
             if self._may_come_of_garbage(error):
                 attempt.undo.rollback()
-                self.seat.group.check()
+                self.rank_context.group.check()
             raise
         finally:
             del self._attempt
@@ -144,7 +144,7 @@ class ShardedStrategy(Strategy, ABC):
         """Whether the passes may have computed with what an aborted exchange has left, such as NaN that the user's code refuses."""
         runs_ahead = self.transport.on_gpu and not self.keeps_whole_model
         is_known = isinstance(error, CollectiveBroken) or self._may_update
-        return runs_ahead and not is_known and self.seat.group.broken is not None
+        return runs_ahead and not is_known and self.rank_context.group.broken is not None
 
     # --- generations -------------------------------------------------------------------------------------------
 
@@ -162,18 +162,22 @@ class ShardedStrategy(Strategy, ABC):
             raise refusal(next(iter(optimizers.values())), "it has none of the model's parameters")
         return state
 
-    def join(self, seat: RankContext) -> None:
-        super().join(seat)
-        compression = self.spec.compression if seat.shards.count > 1 else Compression()
+    def join(self, rank_context: RankContext) -> None:
+        super().join(rank_context)
+        compression = self.spec.compression if rank_context.shards.count > 1 else Compression()
         round_bytes = self.gpu_round_bytes() if self.exchanges_layers else 0
-        self.transport = Transport(seat.group, self.adapter.device, seat.layout.nodes, round_bytes)
+        self.transport = Transport(
+            rank_context.group, self.adapter.device, rank_context.layout.nodes, round_bytes
+        )
         self._generation.callback(self.transport.close)
         if self.offers_fast_sums and self.spec.distributed.reduction == "fast":
             micro_batches = self.spec.hyperparameters.accumulate
-            self.sums = FastSums(self.pieces, self.transport, seat, compression, micro_batches)
+            self.sums = FastSums(
+                self.pieces, self.transport, rank_context, compression, micro_batches
+            )
         else:
-            self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
-        self._weights = Weights(self.pieces, self.transport, seat.layout)
+            self.sums = Sums(self.pieces, self.transport, rank_context.layout, compression)
+        self._weights = Weights(self.pieces, self.transport, rank_context.layout)
 
     def begin(self, run: Run) -> None:
         if not self.has_whole_gradients:
@@ -233,7 +237,7 @@ class ShardedStrategy(Strategy, ABC):
         take_in_memory(self._pieces_of(state).take, pieces)
 
     def before_saving(self, state: TrainState) -> None:
-        self._pieces_of(state).share_plain_slots(self.seat.group)
+        self._pieces_of(state).share_plain_slots(self.rank_context.group)
         if self.keeps_whole_model:  # the adapter may save something that it derives from them
             self.refresh(state)
 
@@ -261,7 +265,7 @@ class ShardedStrategy(Strategy, ABC):
 
     def skip_step(self, state: TrainState) -> None:
         """Nothing changes, but a recovery goes by the step that pieces are of; see ``recovery.vote``."""
-        if all_will_update(self.seat.group):
+        if all_will_update(self.rank_context.group):
             self.kept.clear()
         else:
             self.kept.setdefault(state.step, {}).update(spill_copies(self.give(state)))
@@ -292,7 +296,7 @@ class ShardedStrategy(Strategy, ABC):
 
     def settle(self) -> None:
         """Before the vote, since a rank that is cut off within it updates all the same."""
-        group, probe = self.seat.group, self.probe
+        group, probe = self.rank_context.group, self.probe
         if not (probe.is_on and self.transport.on_gpu) or self.has_whole_gradients:
             self.wait_for_gpu()
             group.confirm()
@@ -317,7 +321,7 @@ class ShardedStrategy(Strategy, ABC):
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
                 + self.for_whole_weights
             )
-        if not (all_have_voted := all_will_update(self.seat.group)):
+        if not (all_have_voted := all_will_update(self.rank_context.group)):
             self.kept.setdefault(state.step, {}).update(spill_copies(self.give(state)))
         self._whole.keep(state, all_have_voted=all_have_voted)
 

@@ -142,11 +142,11 @@ class WholeWeights:
         if places is None:
             return None
         is_likely = self._was_used
-        if self._generation is not strategy.seat:
+        if self._generation is not strategy.rank_context:
             # A new rank is missing what is made on first use, and has not seen earlier steps.
             mine = torch.tensor([places.reads_model_late, places.has_copies, self._was_used])
             reads, has_copies, self._was_used = strategy.transport.all_gather(mine).any(0).tolist()
-            self._generation, self.is_offered = strategy.seat, reads or has_copies
+            self._generation, self.is_offered = strategy.rank_context, reads or has_copies
             is_likely = self._was_used or reads
         if not is_likely:
             return None
@@ -173,7 +173,11 @@ class WholeWeights:
                 "train_step uses the weights between dist.backward and optimizer.step() on some workers only. Use them on "
                 "all workers there, or after the step."
             )
-        if not self._was_used and not strategy.keeps_whole_model and strategy.seat.group.rank == 0:
+        if (
+            not self._was_used
+            and not strategy.keeps_whole_model
+            and strategy.rank_context.group.rank == 0
+        ):
             say(
                 "train_step uses the weights after dist.backward, so each worker gathers all of them there, and keeps a copy of "
                 "its own parts."
@@ -198,7 +202,7 @@ class WholeWeights:
         return True
 
     def _plan(self, ranks: frozenset[str]) -> Shipment:
-        pieces, holders = self._strategy.pieces, self._strategy.seat.layout.holders
+        pieces, holders = self._strategy.pieces, self._strategy.rank_context.layout.holders
         targets = tuple(sorted(map(int, ranks)))
         return self._strategy.transport.plan(
             Delivery(

@@ -102,7 +102,7 @@ class Continuation:
         """Give the restored run what this job has changed."""
         adapter, state = strategy.adapter, run.state
         if self._has_new_schedulers:
-            run.course.schedules_itself = False  # the step loop finds out again
+            run.control.schedules_itself = False  # the step loop finds out again
         restored = record.settings_of(strategy.spec, adapter, state)
         optimizers = record.all_optimizers(adapter, state)
         schedulers = record.all_schedulers(adapter, state)
@@ -247,11 +247,11 @@ class Continuation:
             before = self._before.schedulers[name]
         else:
             before = unrecorded.scheduler_as_built(scheduler, restored.schedulers[name], now)
-        is_users = name.startswith(ATTRIBUTE) or run.course.schedules_itself
+        is_users = name.startswith(ATTRIBUTE) or run.control.schedules_itself
         if is_users or lr_scheduling.is_left_to(adapter, run.state.scheduler):
             position = _position_in(self._saved_schedulers.get(name), scheduler)
         else:
-            skipped = step_ranges.until(run.course.skips, run.state.step)
+            skipped = step_ranges.until(run.control.skips, run.state.step)
             position = run.state.step - step_ranges.count(skipped)
         return Schedule(scheduler, self._own.first_states[name], before, now, position)
 

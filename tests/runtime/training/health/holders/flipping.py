@@ -27,7 +27,7 @@ _held: dict[str, Tensor] = {}
 
 def _is_due(number: int, fault: dict[str, Any], step: int) -> bool:
     rank, generation = _context.dist.rank, _context.group.generation
-    if fault["who"] not in (rank, _context.strategy.seat.layout.nodes[rank]):
+    if fault["who"] not in (rank, _context.strategy.rank_context.layout.nodes[rank]):
         return False
     if fault.get("chance"):
         return (

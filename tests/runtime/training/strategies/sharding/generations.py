@@ -72,7 +72,7 @@ class Rank:
         strategy.join(
             RankContext(group, dist.shards, layout_of(spec, "abcdefgh"[: group.world_size]))
         )
-        mine = strategy.seat.layout.held_by(group.rank)
+        mine = strategy.rank_context.layout.held_by(group.rank)
         if before is None:
             strategy.take(run.state, {one: strategy.initial(run.state, one) for one in mine})
         else:
@@ -80,7 +80,7 @@ class Rank:
             strategy.take(run.state, {one: self._read(before.state, one) for one in mine})
         strategy.begin(run)
         also, optimizers = self.adapter.trained_beside(run.state)
-        runner = StepRunner(strategy, StepContext(dist, spec, count_units=run.course.count_units))
+        runner = StepRunner(strategy, StepContext(dist, spec, count_units=run.control.count_units))
         runner.context.attach(run.state, strategy, also=also, optimizers=optimizers)
         source: Any = _WholeDataset(cast(Any, self.adapter.build_dataset(spec))[:])
         try:

@@ -155,14 +155,14 @@ def test_a_rate_that_is_a_tensor_stays_one() -> None:
 
 def test_skipped_steps_do_not_move_the_schedule() -> None:
     first = Job(schedule="cosine").train()
-    first.state.step, first.run.course.skips = 7, ((2, 3), (9, 9))
+    first.state.step, first.run.control.skips = 7, ((2, 3), (9, 9))
     options = {"schedule": "cosine", "lr": 0.01}
     assert_same_options(Job(**options).after(first), Job(**options).train())
 
 
 def test_a_scheduler_that_the_adapter_steps_keeps_its_own_count() -> None:
     first = Job(schedule="cosine").train(2)
-    first.state.step, first.run.course.schedules_itself = 10, True
+    first.state.step, first.run.control.schedules_itself = 10, True
     options = {"schedule": "cosine", "lr": 0.01}
     assert_same_options(Job(**options).after(first), Job(**options).train(2))
 

@@ -91,7 +91,7 @@ class LocalWorkers(DecoupledStrategy):
         restored = PrivateState.take_out(state)
         first = restored if any(restored.slots.values()) else self._untrained
         whole = {at: one if one.tensors else first.dump(state, at) for at, one in pieces.items()}
-        self._load(state, {worker: whole.pop(worker) for worker in self.seat.shards.mine})
+        self._load(state, {worker: whole.pop(worker) for worker in self.rank_context.shards.mine})
         self._for_others = whole
 
     def _load(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
@@ -104,7 +104,10 @@ class LocalWorkers(DecoupledStrategy):
         keep(self.kept, run.state.step, run.blob(self), self.give(run.state) | self._for_others)
         self._for_others = {}
         self._averaging = Averaging(
-            self.seat.group, self.seat.shards, self.spec.compression, self.adapter.device
+            self.rank_context.group,
+            self.rank_context.shards,
+            self.spec.compression,
+            self.adapter.device,
         )
 
     def finish_copying(self) -> None:
@@ -115,23 +118,23 @@ class LocalWorkers(DecoupledStrategy):
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
         self.finish_copying()
-        knobs, step, seat = self.spec.distributed, run.state.step, self.seat
+        knobs, step, rank_context = self.spec.distributed, run.state.step, self.rank_context
         is_due = step % (knobs.sync_every_n_steps * knobs.copy_every_n_syncs) == 0
         if (lasting or is_due) and step not in self.kept:
             keep(self.kept, step, run.blob(self), self.give(run.state))
             if lasting or not self._copies_in_background(run.state):
-                send_kept(self.kept, step, seat.group, seat.layout)
+                send_kept(self.kept, step, rank_context.group, rank_context.layout)
                 return
             # Pieces in host memory need only what any group has.
-            channel = cast(RankGroup, seat.group.sub(seat.group.ranks, "copies"))
+            channel = cast(RankGroup, rank_context.group.sub(rank_context.group.ranks, "copies"))
             thread = ThreadPoolExecutor(1, "buddy-copies")
-            self._copying = thread.submit(send_kept, self.kept, step, channel, seat.layout)
+            self._copying = thread.submit(send_kept, self.kept, step, channel, rank_context.layout)
             thread.shutdown(wait=False)
 
     def _copies_in_background(self, state: TrainState) -> bool:
         """All ranks decide alike, since they have the same model at a meeting."""
         size_bytes = sum(weight.nbytes for weight in state.model.parameters())
-        is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.seat.layout.nodes)) > 1
+        is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.rank_context.layout.nodes)) > 1
         return is_slow and arithmetic_flags.copies_during_rounds()
 
     def leave(self) -> None:
@@ -146,7 +149,9 @@ class LocalWorkers(DecoupledStrategy):
         kept = self.kept.get(state.step, {})
         pieces = {at: kept.get(at) or copy_of(one) for at, one in self.give(state).items()}
         start = _cloned(self.adapter.serialize_state(state))
-        self._round = _Round(start, pieces, Counts(state.model), active=self.seat.shards.mine[0])
+        self._round = _Round(
+            start, pieces, Counts(state.model), active=self.rank_context.shards.mine[0]
+        )
 
     @contextmanager
     def as_worker(self, state: TrainState, worker: int) -> Iterator[None]:
@@ -182,7 +187,7 @@ class LocalWorkers(DecoupledStrategy):
         }
         trained = {name for name in live.tensors if name in first_names or name.endswith(OWN_SLOT)}
         changes, values = self._averaging.changes(now.start, ends, samples, trained)
-        now.counts.merge(self.seat.group, samples)
+        now.counts.merge(self.rank_context.group, samples)
         tensors = dict(live.tensors)
         for name, (base, delta) in changes.items():
             moved = base.add_(self.outer_step(name, delta) if name in trained else delta)

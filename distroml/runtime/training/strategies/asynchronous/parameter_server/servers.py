@@ -97,12 +97,12 @@ class Servers:
         self.pieces = Pieces(model, self._optimizers, cut, device, in_model=True)
         self._compression = spec.compression if spec.resources.workers > 1 else Compression()
 
-    def join(self, seat: RankContext) -> None:
+    def join(self, rank_context: RankContext) -> None:
         """The ranks of a generation have met."""
-        transport = Transport(seat.group, self.pieces.device, seat.layout.nodes)
-        self._seat = seat
-        self._sums = Sums(self.pieces, transport, seat.layout, self._compression)
-        self._weights = Weights(self.pieces, transport, seat.layout)
+        transport = Transport(rank_context.group, self.pieces.device, rank_context.layout.nodes)
+        self._rank_context = rank_context
+        self._sums = Sums(self.pieces, transport, rank_context.layout, self._compression)
+        self._weights = Weights(self.pieces, transport, rank_context.layout)
         self._to_owners = lru_cache(MAX_PLANS)(self._plan)
 
     def push(self, pushes: Mapping[int, Push], used: frozenset[str], excess: float) -> None:
@@ -170,7 +170,11 @@ class Servers:
             )
 
     def _plan(self, names: frozenset[str]) -> Shipment:
-        shards, holders, sums = self._seat.shards, self._seat.layout.holders, self._sums
+        shards, holders, sums = (
+            self._rank_context.shards,
+            self._rank_context.layout.holders,
+            self._sums,
+        )
         workers = tuple(map(shards.owner_of, range(shards.count)))
         return sums.transport.plan(
             Delivery(

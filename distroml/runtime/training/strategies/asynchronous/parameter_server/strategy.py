@@ -62,9 +62,9 @@ class ParameterServer(DecoupledStrategy):
         self._parameters = {alias: named[name] for name in saved for alias in saved[name]}
         return state
 
-    def join(self, seat: RankContext) -> None:
-        super().join(seat)
-        self.servers.join(seat)
+    def join(self, rank_context: RankContext) -> None:
+        super().join(rank_context)
+        self.servers.join(rank_context)
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class ParameterServer(DecoupledStrategy):
 
     def before_saving(self, state: TrainState) -> None:
         if self.servers.twin_optimizers:
-            self.servers.pieces.share_plain_slots(self.seat.group)
+            self.servers.pieces.share_plain_slots(self.rank_context.group)
             with self.push_rules.set_aside(), self.servers.pieces.set_aside():
                 for one in self.servers.twin_optimizers.values():
                     one.save()
@@ -144,7 +144,7 @@ class ParameterServer(DecoupledStrategy):
 
     def vote_after(self, steps: int) -> None:
         """``vote``, for the thread that serves: the state's own step is further on."""
-        if not all_will_update(self.seat.group):
+        if not all_will_update(self.rank_context.group):
             self.kept[steps] = spill_copies(self.servers.pieces.give())
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:

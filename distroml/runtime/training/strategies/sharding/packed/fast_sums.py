@@ -35,12 +35,16 @@ class FastSums(Sums):
         self,
         pieces: Pieces,
         transport: Transport,
-        seat: RankContext,
+        rank_context: RankContext,
         compression: Compression,
         micro_batches: int,
     ) -> None:
-        super().__init__(pieces, transport, seat.layout, compression)
-        self.line, shards, width = seat.line, seat.shards, len(seat.layout.holders)
+        super().__init__(pieces, transport, rank_context.layout, compression)
+        self.line, shards, width = (
+            rank_context.line,
+            rank_context.shards,
+            len(rank_context.layout.holders),
+        )
         self.passes = shards.most * micro_batches
         """How often each bucket is added up in a step. A rank that has fewer micro-batches sends zeros."""
         self.replicas: dict[tuple[int, ...], Sequence[int]] = {}
@@ -50,7 +54,7 @@ class FastSums(Sums):
                 ranks = tuple(map(shards.owner_of, range(first, first + width)))
                 self.replicas[ranks] = ranks
         else:
-            owners = [holders[0] for holders in seat.layout.holders]
+            owners = [holders[0] for holders in rank_context.layout.holders]
             self.replicas[tuple(range(shards.world_size))] = owners
 
     def plan(self, names: Sequence[str]) -> list[PackedSum]:
