@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import queue
 import threading
+from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch.distributed as c10d
 from torch import Tensor
@@ -13,14 +14,25 @@ from torch.futures import Future
 
 from distroml.runtime.training.communication.threads import GroupThreads
 
-if TYPE_CHECKING:
-    from distroml.runtime.training.communication.backends.gloo import RankGroup
+
+class AbortableGroup(Protocol):
+    """The members of a ``RankGroup`` that its pending operations use."""
+
+    def enter(self, pending: Operation) -> None: ...
+
+    def leave(self, pending: Operation, error: str | None) -> None: ...
+
+    def waiting(self) -> AbstractContextManager[None]: ...
+
+    def check(self) -> None: ...
+
+    def break_off(self, operation: str, error: str) -> Exception: ...
 
 
 class Operation:
     """Something under way in a group: whichever comes first, its end or an abort, releases whoever waits."""
 
-    def __init__(self, group: RankGroup, name: str) -> None:
+    def __init__(self, group: AbortableGroup, name: str) -> None:
         self._group, self._name = group, name
         self._done: Future[None] | None = None
         self.error: str | None = None
@@ -47,7 +59,7 @@ class Operation:
 class Pending(Operation):
     """A collective under way; ``wait`` returns its output."""
 
-    def __init__(self, group: RankGroup, name: str, output: Tensor) -> None:
+    def __init__(self, group: AbortableGroup, name: str, output: Tensor) -> None:
         super().__init__(group, name)
         self._output = output
 
@@ -77,7 +89,7 @@ class PendingMessages(Operation):
     for Gloo, and is left to its timeout if need be.
     """
 
-    def __init__(self, group: RankGroup, works: list[c10d.Work], waiters: Waiters) -> None:
+    def __init__(self, group: AbortableGroup, works: list[c10d.Work], waiters: Waiters) -> None:
         super().__init__(group, "a message")
         self._works, self._waiters = works, waiters
         self._is_watched = not works

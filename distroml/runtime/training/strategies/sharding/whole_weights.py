@@ -6,9 +6,9 @@ state, and goes back to that if a rank is lost meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -16,18 +16,38 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.recovery.vote import copy_of, spill_copies
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.snapshot import Snapshot
-from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step.attempt import StepAttempt
-from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.training.step.undo.state_copy import Serializer
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment, Transport
 
 DONE = -1
 """Sent by a rank that needs no more weights in this step. Others send how many updates they have made in it."""
+
+
+class PieceHolder(Serializer, Protocol):
+    """The members of a ``ShardedStrategy`` that ``WholeWeights`` uses. Several are replaced in each generation."""
+
+    rank_context: RankContext
+    transport: Transport
+    pieces: Pieces
+    kept: dict[int, dict[int, StateBlob]]
+
+    @property
+    def keeps_whole_model(self) -> bool: ...
+
+    def give(self, state: TrainState) -> dict[int, StateBlob]: ...
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None: ...
+
+    def refresh(self, state: TrainState) -> None: ...
+
+    def end_step(self) -> None: ...
 
 
 class _Lost(BaseException):
@@ -43,7 +63,7 @@ class WholeWeights:
 
     _state: TrainState
 
-    def __init__(self, strategy: ShardedStrategy, places: Places | None) -> None:
+    def __init__(self, strategy: PieceHolder, places: Places | None) -> None:
         self._strategy, self._places = strategy, places
         self.is_offered = False
         """Whether the adapter may have a use for them. If so, each step ends with asking whether a rank has."""
