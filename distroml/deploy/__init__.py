@@ -1,1 +1,1 @@
-"""Starts clusters over ssh, within a Slurm allocation and on Kubernetes, starts hosts in clouds, and installs their torch."""
+"""Deployment: clusters over ssh, on Slurm and on Kubernetes, cloud hosts, and installing torch."""

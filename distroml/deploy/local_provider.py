@@ -1,7 +1,7 @@
-"""A provider whose hosts are nodes on this machine: for trying pools out, and as a model for other providers.
+"""An autoscaling provider that starts nodes on this machine, for trying pools and as an example.
 
-Each host is a directory. Its node holds a lock on a file there for as long as it runs, so a repeated call starts no
-second node, and no signal goes to a process that has merely inherited its id.
+Each host is a directory. Its node holds a lock on a file there while it runs, so a repeated call starts no second node,
+and no signal is sent to a process that reuses the pid.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from distroml.model.nodes.provider_calls import (
 )
 
 STOP_LIMIT_S: Final = 45.0
-"""A node exits within 42 s of SIGTERM."""
+"""How long to wait before sending SIGKILL. A node exits within 42 s of SIGTERM."""
 KILL_LIMIT_S: Final = 5.0
 POLL_S: Final = 0.05
 _LOCK: Final = "node.pid"
@@ -45,16 +45,16 @@ _FILE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
 class LocalHosts:
-    """The hosts of one pool."""
+    """The simulated hosts of one pool, each a directory with a local node process."""
 
     def __init__(self, directory: Path, node_flags: Sequence[str], capacity: int | None) -> None:
         self._directory, self._node_flags, self._capacity = directory, node_flags, capacity
 
     def names(self) -> list[str]:
-        return sorted(one.name for one in self._directory.iterdir() if one.is_dir())
+        return sorted(path.name for path in self._directory.iterdir() if path.is_dir())
 
     def create(self, host: HostRequest) -> HostAnswer:
-        """Start its node, unless that runs."""
+        """Start the host's node, unless it is already running or the pool is full."""
         home = self._directory / host.name
         if not home.exists() and self._capacity is not None and len(self.names()) >= self._capacity:
             message = f"--capacity is {self._capacity}"
@@ -67,7 +67,7 @@ class LocalHosts:
         return HostAnswer(name=host.name, state="exists", id=f"pid {_pid_in(home)}")
 
     def terminate(self, names: Sequence[str]) -> list[HostAnswer]:
-        """Stop their nodes, and delete their directories."""
+        """Stop the named hosts' nodes and delete their directories."""
         homes = [self._directory / name for name in names]
         for number, limit_s in ((signal.SIGTERM, STOP_LIMIT_S), (signal.SIGKILL, KILL_LIMIT_S)):
             for home in filter(_runs, homes):
@@ -79,11 +79,14 @@ class LocalHosts:
         return [_delete(home) for home in homes]
 
     def _addresses_for(self, home: Path) -> list[str]:
-        """Noted there, since nodes that are starting do not listen on theirs yet."""
-        noted = self._directory.glob("*/addresses")
-        taken = {one for file in noted for one in file.read_text().split()}
+        """Choose a free peer address and HTTP address, and reserve them in a file in ``home``.
+
+        The file is needed because nodes that are still starting have not bound their ports yet.
+        """
+        files = self._directory.glob("*/addresses")
+        taken = {address for file in files for address in file.read_text().split()}
         unused = (f"127.0.0.1:{port}" for port in unused_ports())
-        addresses = list(islice((one for one in unused if one not in taken), 2))
+        addresses = list(islice((address for address in unused if address not in taken), 2))
         (home / "addresses").write_text(" ".join(addresses))
         return addresses
 
@@ -104,7 +107,7 @@ class LocalHosts:
             env=inherited | host.environment,
             start_new_session=True,
             pass_fds=(lock,),
-            # By the child, so that the id is there even if this process is killed now.
+            # The child writes its own pid, so it is recorded even if this process is killed now.
             preexec_fn=lambda: os.write(lock, b"%d" % os.getpid()),
         )
 
@@ -133,17 +136,17 @@ def _delete(home: Path) -> HostAnswer:
 
 
 def answer(call: Call, directory: Path, node_flags: Sequence[str], capacity: int | None) -> Answer:
-    """Carry out a call; those for one pool take turns."""
+    """Execute a provider call. A file lock serializes the calls for each pool."""
     directory = directory / call.cluster_id / call.pool.name
     directory.mkdir(parents=True, exist_ok=True)
     hosts = LocalHosts(directory, node_flags, capacity)
-    with (directory / "lock").open("ab") as turn:
-        fcntl.flock(turn, fcntl.LOCK_EX)
+    with (directory / "lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         if call.action == "create":
             return Answer(hosts=tuple(map(hosts.create, call.hosts)))
         if call.action == "terminate":
-            return Answer(hosts=tuple(hosts.terminate([one.name for one in call.hosts])))
-        return Answer(hosts=tuple(HostAnswer(name=one, state="exists") for one in hosts.names()))
+            return Answer(hosts=tuple(hosts.terminate([host.name for host in call.hosts])))
+        return Answer(hosts=tuple(HostAnswer(name=name, state="exists") for name in hosts.names()))
 
 
 def main() -> None:
@@ -162,23 +165,23 @@ def main() -> None:
         help="for each node, such as --node-flags='--cluster-key-file /etc/distroml/key'",
     )
     parser.add_argument("action", choices=get_args(Action))
-    given = parser.parse_args()
+    args = parser.parse_args()
     try:
         call = msgspec.json.decode(sys.stdin.buffer.read(), type=Call)
     except UNDECODABLE as error:
         parser.error(f"standard input is not a call: {error}")
-    if (call.version, call.action) != (VERSION, given.action):
-        parser.error(f"standard input is not a call to {given.action} of version {VERSION}")
-    for name in (call.cluster_id, call.pool.name, *(one.name for one in call.hosts)):
+    if (call.version, call.action) != (VERSION, args.action):
+        parser.error(f"standard input is not a call to {args.action} of version {VERSION}")
+    for name in (call.cluster_id, call.pool.name, *(host.name for host in call.hosts)):
         if not _FILE_NAME.fullmatch(name):
             parser.error(f"{name!r} cannot name a directory")
     try:
-        done = answer(
-            call, given.directory.expanduser().absolute(), given.node_flags, given.capacity
+        response = answer(
+            call, args.directory.expanduser().absolute(), args.node_flags, args.capacity
         )
     except OSError as error:
         sys.exit(str(error))
-    sys.stdout.buffer.write(msgspec.json.encode(done))
+    sys.stdout.buffer.write(msgspec.json.encode(response))
 
 
 if __name__ == "__main__":

@@ -19,29 +19,32 @@ from typing import Final
 
 PYTORCH_INDEX: Final = "https://download.pytorch.org/whl/{build}"
 NEWEST_ROCM: Final = "rocm7.2"
-"""For which PyTorch builds the version that ``constraints.txt`` pins."""
+"""The newest ROCm build that exists for the torch version pinned in ``constraints.txt``."""
 IMPORT_TIMEOUT_S: Final = 600
 
 _NAME: Final = re.compile(r"cpu|xpu|cu\d{3}|rocm\d+(\.\d+)+")
 _GPU_LIBRARY: Final = re.compile(r"(nvidia|cuda|amd|rocm|(pytorch[-_])?triton)([-_]|\Z)", re.I)
 _BESIDE_TORCH: Final = re.compile(r"(amd-|rocm|(pytorch-)?triton-)|[^;]*\+", re.I)
-"""Requirements that only the build's index has. On PyPI such a name may be a stranger's."""
+"""The pattern of torch requirements that must come from the build's own index.
+
+On PyPI, the same names could belong to an untrusted publisher.
+"""
 
 
 class BuildError(Exception):
-    """What is wrong, and what to do."""
+    """A failure to select or install a torch build, with a message that suggests a fix."""
 
 
 @dataclass(frozen=True)
 class Build:
     name: str
-    """As in torch's version, after the plus sign; empty for whichever the index has."""
+    """The local version label, such as ``cu126``. If empty, any build on the index is accepted."""
     index: str
-    """Empty for those that pip is set to use."""
+    """The URL of the package index. If empty, pip's configured indexes are used."""
 
 
 def parse(text: str, index: str = PYTORCH_INDEX) -> Build:
-    """The build that a user means by a name or by the URL of an index.
+    """Parse a torch build given by name, such as ``cu126``, or by the URL of a package index.
 
     Args:
         index: where builds with a name come from; ``{build}`` stands for the name.
@@ -62,16 +65,19 @@ def parse(text: str, index: str = PYTORCH_INDEX) -> Build:
 
 
 def pinned_version(constraints: str) -> str:
-    """Of torch, from the text of a ``constraints.txt``."""
-    if found := re.search(r"^torch==([\w.]+)", constraints, re.MULTILINE):
-        return found[1]
+    """Return the torch version pinned in the contents of a ``constraints.txt``."""
+    if match := re.search(r"^torch==([\w.]+)", constraints, re.MULTILINE):
+        return match[1]
     raise BuildError(
         "nothing pins the version of torch. Put DistroML's constraints.txt beside its wheel."
     )
 
 
 def install_torch(build: Build, version: str) -> None:
-    """Without what it requires. Another build is removed only once this one is downloaded."""
+    """Install a torch build without its dependencies, unless it is already installed.
+
+    The previous build is removed only after the download has succeeded.
+    """
     wanted = f"{version}+{build.name}" if build.name else version
     # The version does not tell which index a torch came from.
     origin = Path(sys.prefix, "torch-origin.txt")
@@ -80,44 +86,55 @@ def install_torch(build: Build, version: str) -> None:
             return
     elif origin.exists() and origin.read_text() == _origin(build, version):
         return
-    with tempfile.TemporaryDirectory() as place:
-        if not _pip("download", "--no-deps", "-d", place, f"torch=={wanted}", only=build.index):
+    with tempfile.TemporaryDirectory() as directory:
+        if not _pip("download", "--no-deps", "-d", directory, f"torch=={wanted}", only=build.index):
             raise BuildError(
                 f"pip got no torch {wanted} for this Python and machine from {build.index or 'its index'}; nothing was "
                 "changed. Choose a build that https://pytorch.org/get-started/ lists, or the URL of a mirror."
             )
         origin.unlink(missing_ok=True)
-        # Those of different builds have other names and the same files, such as nvidia-nccl-cu12 and -cu13.
+        # GPU packages of different builds, such as nvidia-nccl-cu12 and -cu13, install the same files, so remove the
+        # old ones first.
         if libraries := _gpu_libraries():
             _must("uninstall", "--yes", *libraries)
-        _must("install", "--no-deps", "--force-reinstall", *map(str, Path(place).iterdir()))
+        _must("install", "--no-deps", "--force-reinstall", *map(str, Path(directory).iterdir()))
     if not build.name:
         origin.write_text(_origin(build, version))
 
 
 def install_requirements(build: Build, constraints: Path) -> None:
-    """Most come from pip's own index, since PyTorch's lacks the pinned versions."""
-    if beside := [one for one in metadata.requires("torch") or () if _BESIDE_TORCH.match(one)]:
-        _must("install", *beside, only=build.index)
+    """Install the dependencies of the installed torch.
+
+    Most come from pip's default index, since PyTorch's does not have the pinned versions.
+    """
+    if build_specific := [
+        requirement
+        for requirement in metadata.requires("torch") or ()
+        if _BESIDE_TORCH.match(requirement)
+    ]:
+        _must("install", *build_specific, only=build.index)
     _must("install", "-c", str(constraints), f"torch=={_installed('torch')}")
 
 
 def describe_installed() -> str:
-    """Import torch, which fails if one of its libraries is missing or is of another build."""
+    """Import torch in a subprocess, and return a sentence with its version and GPU support.
+
+    Raise BuildError if the import fails, as it does when a library is missing or from another build.
+    """
     program = "from torch import __version__, version as v; print(__version__, v.cuda, v.hip)"
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-I", "-c", program],
         capture_output=True,
         errors="replace",
         timeout=IMPORT_TIMEOUT_S,
     )
-    if done.returncode:
-        why = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+    if result.returncode:
+        why = result.stderr.strip().rpartition("\n")[2] or f"exit code {result.returncode}"
         raise BuildError(
             f"torch {_installed('torch')} cannot be imported ({why}). Choose another build, or remove {sys.prefix} "
             "and try again."
         )
-    version, cuda, hip = done.stdout.split()[-3:]
+    version, cuda, hip = result.stdout.split()[-3:]
     device = f"ROCm {hip}" if hip != "None" else f"CUDA {cuda}" if cuda != "None" else ""
     return f"torch {version} is installed, with {device or 'neither CUDA nor ROCm'}."
 
@@ -127,7 +144,7 @@ def _origin(build: Build, version: str) -> str:
 
 
 def _installed(package: str) -> str:
-    """Its version, or nothing."""
+    """Return a package's installed version, or "" if it is not installed."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
@@ -135,23 +152,26 @@ def _installed(package: str) -> str:
 
 
 def _gpu_libraries() -> list[str]:
-    """Those that the installed torch has brought, directly or through each other."""
-    found: list[str] = []
-    left = ["torch"] if _installed("torch") else []
-    while left:
-        for requirement in metadata.requires(left.pop()) or ():
+    """Return the installed GPU packages that torch requires, directly or through each other."""
+    libraries: list[str] = []
+    pending = ["torch"] if _installed("torch") else []
+    while pending:
+        for requirement in metadata.requires(pending.pop()) or ():
             name = re.split(r"[^\w.-]", requirement)[0]
-            if _GPU_LIBRARY.match(name) and name not in found and _installed(name):
-                found.append(name)
-                left.append(name)
-    return found
+            if _GPU_LIBRARY.match(name) and name not in libraries and _installed(name):
+                libraries.append(name)
+                pending.append(name)
+    return libraries
 
 
 def _pip(*words: str, only: str = "") -> bool:
-    """Whether it succeeded. With ``only``, no other index that pip's settings name can answer with another build."""
+    """Run pip and return whether it succeeded.
+
+    ``only`` restricts pip to that index, so that no other configured index can supply a different build.
+    """
     command = [sys.executable, "-I", "-m", "pip", "--disable-pip-version-check", "--quiet", *words]
     with tempfile.TemporaryDirectory() as empty:
-        # pip passes over a variable that is empty, so each gets a value that adds nothing.
+        # pip ignores empty variables, so override each with a value that adds no source.
         sources = {"PIP_INDEX_URL": only, "PIP_EXTRA_INDEX_URL": only, "PIP_FIND_LINKS": empty}
         environ = {**os.environ, **(sources if only else {})}
         return subprocess.run(command, env=environ, stdin=subprocess.DEVNULL).returncode == 0

@@ -1,6 +1,7 @@
-"""One node: its settings (``config``), its parts (``composition``), their start and stop (``lifecycle``), and its ``process``.
+"""The ``distroml-node`` program, which runs one node of a cluster.
 
-The HTTP layer belongs to ``http``, and training to ``runtime``.
+``config`` loads its settings, ``composition`` builds its components, ``lifecycle`` starts and stops them, and
+``process`` is the entry point. The HTTP layer is in ``http``, and training in ``runtime``.
 """
 
 import sys
@@ -8,7 +9,10 @@ from collections.abc import Sequence
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """``distroml-node``. The import is late so that reading settings does not load a whole node."""
+    """Run ``distroml-node``.
+
+    The import is deferred so that importing only the settings does not load the whole node.
+    """
     if sys.platform == "win32":
         sys.exit(
             "distroml-node: a node does not run on Windows. Run it in WSL or in a Linux container (docs/guides/laptops.md)."

@@ -98,7 +98,7 @@ CONFIRM_TIMEOUT_S = 5.0
 
 
 class Composition:
-    """The parts of one node, and how they hear of each other."""
+    """All components of one node, and the callbacks that connect them."""
 
     def __init__(
         self,
@@ -111,10 +111,10 @@ class Composition:
         self.config = config
         self.incarnation = incarnation
         self._changed_locally = False
-        """Since this node's last report."""
+        """Whether local state has changed since this node's last report."""
         settings = config.settings
         self.voters = set(config.voters)
-        """Kept up to date, for the parts that place copies where all nodes reach them."""
+        """The current voters' names, updated in place and shared with components that place replicas."""
         self._relays: set[str] = set()
         self.links = PeerLinks(
             name=config.name,
@@ -304,7 +304,9 @@ class Composition:
             current=lambda: self.unlisted.has_kept_runs and not self.agreement.doubt,
             confirm=lambda: self.services.read_barrier(CONFIRM_TIMEOUT_S),
             keep_unlisted=lambda: self.unlisted.blobs(self.replica.state),
-            busy=lambda: {one.fact.run_id for one in self.supervisor.workers() if one.alive},
+            busy=lambda: {
+                worker.fact.run_id for worker in self.supervisor.workers() if worker.alive
+            },
             propose=self.proposer.propose,
         )
         self.inspection = Inspection(
@@ -464,6 +466,10 @@ class Composition:
         return ChainMap(jobs, self.archive.pending) if self.archive else jobs
 
     async def _may_collect(self) -> None:
+        """Raise unless garbage collection is safe.
+
+        The local state must be current and not suspected of diverging, and no backup may hold deletions.
+        """
         await self.services.read_barrier(CONFIRM_TIMEOUT_S)
         if self.agreement.doubt:
             raise Unavailable(self.agreement.doubt)
@@ -494,9 +500,10 @@ class Composition:
         return (node and node.gpus) or ()
 
     def _warm(self) -> bool:
+        """Return whether the node is ready to start workers, or has no slots for any."""
         return (self.supervisor.ready and self.gpus.settled) or self.config.slots == 0
 
-    # --- wiring: note and wake, never block ---
+    # Callbacks. They record changes and wake other tasks, and must never block.
 
     def _on_applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         if entry is not None and self.agreement.comparison.due(entry.at) and self.registration.done:
@@ -522,7 +529,7 @@ class Composition:
         if self.registration.done and self.config.name not in self.replica.state.nodes:
             self._break(Reincarnate(self.incarnation + 1))  # it was removed while it was cut off
         if self.registration.done and entry is None:
-            self.replicator.sweep()  # a snapshot may have removed jobs without events
+            self.replicator.sweep()  # a Raft snapshot may have removed jobs without events
         for event in events:
             if event.type == "removed" and event.job_id is not None:
                 if event.job_id not in self._jobs_with_history():
@@ -530,7 +537,10 @@ class Composition:
                 self.services.history.forget(event.job_id)
 
     def _on_registered(self) -> None:
-        """The state has all that was acknowledged before this node began."""
+        """Start the work that had to wait for this node's registration.
+
+        From now on, the local state includes everything acknowledged before the node started.
+        """
         if self.export:
             self.export.caught_up()
         self.accounts.kick()
@@ -560,9 +570,9 @@ class Composition:
     def _follow_voters(self) -> None:
         voters = set(self.raft.voters)
         votes = self.config.name in voters
-        for kept, now in ((self.voters, voters), (self._relays, set() if votes else voters)):
-            kept.update(now)
-            kept.intersection_update(now)
+        for shared, current in ((self.voters, voters), (self._relays, set() if votes else voters)):
+            shared.update(current)
+            shared.intersection_update(current)
         if votes and self.archive is not None:
             self.archive.begin_to_write()
 

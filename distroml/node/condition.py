@@ -1,4 +1,4 @@
-"""What a node finds out about itself: its disks, its log, its certificates, its clock and its links."""
+"""A node's self-checks of its disks, Raft log, certificates, clock and peer links."""
 
 from __future__ import annotations
 
@@ -28,14 +28,17 @@ from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 MEASURE_S: Final = 0.5
 ROUND_TRIPS_S: Final = 5.0
 LOG_STALL_S: Final = 3.0
-"""One slow sync is no reason to move ranks."""
+"""How long Raft log writes must stall before the node is broken. One slow sync is tolerated."""
 MAX_UNLINKED: Final = 16
 
 _log = logging.getLogger("distroml.node")
 
 
 class SelfCheck:
-    """Gathers that for the node's reports, and keeps the log's reserve and the links' credentials current."""
+    """The monitor that measures this node's condition for its reports.
+
+    It also refills the Raft log's disk reserve, and reloads the peer links' credentials.
+    """
 
     def __init__(
         self,
@@ -73,7 +76,10 @@ class SelfCheck:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Enter it once the log is open, and before the node makes its sockets."""
+        """Run the disk watchers and credential reloading for the duration of the context.
+
+        Enter it after the Raft log is open and before the node creates its sockets.
+        """
         self._reserve.leave_inodes()
         with contextlib.ExitStack() as stack:
             for disk in self._disks:
@@ -85,7 +91,10 @@ class SelfCheck:
             yield
 
     def now(self) -> tuple[str, Condition]:
-        """Why the node is broken, if it is, and its condition; at most ``MEASURE_S`` old."""
+        """Return the reason why the node is broken ("" if it is not) and its condition.
+
+        The result is cached for ``MEASURE_S``.
+        """
         now_s = time.monotonic()
         if now_s >= self._due_s:
             self._due_s = now_s + MEASURE_S
@@ -97,17 +106,17 @@ class SelfCheck:
             troubles = (*(disk.trouble for disk in condition.disks), log_trouble)
             broken = next(filter(None, troubles), "")
             if broken != self._found[0]:
-                said = f"gets no new ranks: {broken}" if broken else "can take ranks again"
-                _log.warning("this node %s", said)
+                message = f"gets no new ranks: {broken}" if broken else "can take ranks again"
+                _log.warning("this node %s", message)
             self._found = (broken, condition)
         return self._found
 
     def _measure_round_trips(self) -> None:
         measured = {voter: self._links.round_trip_s(voter) for voter in self._raft.voters}
-        found = too_far(self._settings, measured)
-        if found and not self._too_far:
-            _log.warning("%s. %s", found.problem, found.advice)
-        self._too_far = found
+        warning = too_far(self._settings, measured)
+        if warning and not self._too_far:
+            _log.warning("%s. %s", warning.problem, warning.advice)
+        self._too_far = warning
 
     def _log_trouble(self, now_s: float) -> str:
         trouble = self._raft.trouble
@@ -120,7 +129,7 @@ class SelfCheck:
     def _condition(self, log_trouble: str) -> Condition:
         raft, links = self._raft.status(), self._links
         unlinked = links.peers.keys() - links.connected_peers()
-        leads = self._upkeeps if self._raft.is_leader else ()
+        upkeeps = self._upkeeps if self._raft.is_leader else ()
         return Condition(
             disks=tuple(disk.fact() for disk in self._disks),
             credentials=tuple(
@@ -133,7 +142,7 @@ class SelfCheck:
             too_far=self._too_far,
             awaits=log_trouble or raft.awaits,
             snapshot_error=raft.snapshot_error,
-            copies_missing=sum(one.lacking for one in leads),
-            files_lost=sum(one.lost for one in leads),
+            copies_missing=sum(upkeep.lacking for upkeep in upkeeps),
+            files_lost=sum(upkeep.lost for upkeep in upkeeps),
             search=self._search(),
         )

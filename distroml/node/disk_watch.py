@@ -1,4 +1,4 @@
-"""Whether a directory can be written, and how much free space it has."""
+"""Monitors whether a directory is writable and how much free space it has."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from distroml.model.reports import DiskFact
 
 POLL_S: Final = 1.0
 POLLS_PER_WRITE: Final = 15
-"""Only a write shows a quota, a failing device or one that hangs."""
+"""The number of polls per test write. Only a write reveals a quota or a failing or hung device."""
 HANG_S: Final = 20.0
-"""A sync may wait for seconds behind the checkpoints of a sound disk."""
+"""The time after which a disk counts as hung. Checkpoints can delay a healthy sync by seconds."""
 FULL_BYTES: Final = 2**20
 FULL_INODES: Final = 16
-"""With less than these no worker could start."""
+"""The free inode count below which, as below ``FULL_BYTES``, no worker could start."""
 
 
 class DiskWatch:
-    """Polls one directory in a thread of its own, since any call may hang.
+    """A health monitor for one directory's disk. It polls in a thread, since any call may hang.
 
     Args:
-        mark: a path that is there as long as the disk is mounted; None: the directory need not exist yet.
-        tend: called in that thread before each poll.
+        mark: a path that exists while the disk is mounted. If None, the directory may be missing.
+        tend: a callback that runs in the thread before each poll.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class DiskWatch:
         self._stopped.set()
 
     def fact(self) -> DiskFact:
-        """What was seen last. Never blocks."""
+        """Return the latest disk status without blocking, marked as hung if the poll is overdue."""
         since_s = self._looks_since_s
         if since_s is not None and time.monotonic() - since_s > HANG_S:
             hangs = f"the disk of {self._directory} has not responded for over {HANG_S:g} s"

@@ -13,15 +13,17 @@ from distroml.model.reports import NodeReport
 
 
 class Agreement:
+    """The divergence detector, which compares this node's state digest with those of its peers."""
+
     def __init__(self, raft: RaftNode) -> None:
         self.comparison = Comparison()
         self.doubt = ""
-        """Why this node's state may be wrong; empty if nothing indicates that."""
+        """The reason to suspect that this node's state has diverged, or "" if there is none."""
         self._raft = raft
         self._digesting: asyncio.Task[None] | None = None
 
     def compare(self, state: ClusterState) -> None:
-        """Make a digest of the state for the next reports; not while the last one is being made."""
+        """Start hashing the state in the background for the next reports, unless a hash is running."""
 
         async def digest() -> None:
             self.comparison.made(state.index, await asyncio.to_thread(digest_state, state, paced))
@@ -35,6 +37,7 @@ class Agreement:
             self.compare(state)
 
     def take(self, report: NodeReport) -> None:
+        """Compare the state digest in a peer's report with this node's."""
         self.comparison.heard(report.node, *report.state_digest)
         if self.doubt or self.comparison.differing:
             self._judge()

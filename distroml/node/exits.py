@@ -1,4 +1,4 @@
-"""How a node's process ends if it cannot start, cannot continue, or does not stop in time."""
+"""Error handling for a node that cannot start, cannot continue, or does not stop in time."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ from distroml.node.registration import LEAVE_LIMIT_S, Reincarnate
 from distroml.runtime.agent.identity import unusable
 
 STOP_LIMIT_S = 12.0
-"""A node that has left but not stopped by then (a hung disk) simply exits: crashing is
-always safe."""
+"""How long components may take to stop, for example on a hung disk, before a forced exit.
+
+Crashing is always safe.
+"""
 SHUTDOWN_LIMIT_S = LEAVE_LIMIT_S + STOP_LIMIT_S
-"""Longest time from the signal to the process's exit; operators are told to let their init system
-wait longer."""
+"""The longest time from a stop signal to process exit. Init systems should wait longer."""
 FINAL_LOG_TIMEOUT_S = 1.0
-"""The node's log may be on the disk that hangs."""
+"""The timeout for logging before a forced exit, since the log file may be on the hung disk."""
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, socket.EAI_NONAME)
 
@@ -32,11 +33,14 @@ _log = logging.getLogger("distroml.node")
 
 
 class NodeBroken(Exception):
-    """This process cannot work any more; its data on disk is intact, so start it again."""
+    """A fatal error of the node process. Its data on disk is intact, so it can be restarted."""
 
 
 def raise_for_dead(tasks: Iterable[asyncio.Task[None]]) -> None:
-    """Crash-only: a node whose coordinator or supervisor is gone would look alive and do nothing."""
+    """Raise NodeBroken for the first of these finished background tasks, if there is any.
+
+    A node without its coordinator or supervisor must crash, or it would look alive and do nothing.
+    """
     for task in tasks:
         error = None if task.cancelled() else task.exception()
         raise NodeBroken(f"its {task.get_name()} ended: {error!r}") from error
@@ -67,7 +71,7 @@ def address_errors(field: str, address: Address | None) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
-    """An exit stack that neither hides the error which ends a node nor holds it up for ever."""
+    """Yield an exit stack whose cleanup after an error is time-limited and never masks that error."""
     async with contextlib.AsyncExitStack() as stack:
         try:
             yield stack
@@ -83,7 +87,10 @@ async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
 
 
 def leave_within(limit_s: float, cause: Exception | None = None) -> threading.Timer:
-    """Make sure that the process ends, whatever its disk or a thread does, and log the ``cause``."""
+    """Start a timer that logs ``cause`` and forces the process to exit after ``limit_s``.
+
+    It works even if a disk or another thread hangs. Cancel the returned timer to prevent the exit.
+    """
     exit_code = cause.exit_code if isinstance(cause, ConfigError) else 1
 
     def leave() -> None:

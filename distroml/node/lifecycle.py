@@ -1,4 +1,4 @@
-"""The life of a node: its parts are started in order, watched, and stopped in reverse order."""
+"""Starts a node's components in order, supervises them, and stops them in reverse order."""
 
 from __future__ import annotations
 
@@ -27,15 +27,18 @@ from distroml.node.registration import DEREGISTER_TIMEOUT_S, MOVE_TIMEOUT_S, SAV
 CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""
 CONVERGE_PAUSE_PARTS = 3.0
-"""Pause after a comparison, as a multiple of its duration."""
+"""The pause after reconciling local workers, as a multiple of the time that it took."""
 GOODBYE_S, GOODBYE_SHARE = 3.0, 0.25
-"""What the node keeps of ``stop_deadline_s`` to leave the cluster and end; of a short one, that share."""
+"""The time reserved within ``stop_deadline_s`` for leaving the cluster and exiting.
+
+It is ``GOODBYE_S`` or ``GOODBYE_SHARE`` of the deadline, whichever is less.
+"""
 
 _log = logging.getLogger("distroml.node")
 
 
 class Node(Composition):
-    """One node from start to stop."""
+    """One incarnation of a node, which starts, supervises and stops its components."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, then leave the cluster and stop.
@@ -69,9 +72,9 @@ class Node(Composition):
             await self._leave_cluster()
 
     async def _start(self, stack: contextlib.AsyncExitStack) -> set[asyncio.Task[None]]:
-        """Start each part; whatever was started is stopped in reverse order, also after a failure.
+        """Start all components, and return the background tasks whose exit is fatal to the node.
 
-        Returns the tasks without which this node must not continue.
+        Each component's shutdown is pushed on ``stack``, so it runs even if a later start fails.
         """
         if self.archive is not None:  # first, so that it claims a removed job's history in time
             with directory_errors(self.config):
@@ -86,7 +89,7 @@ class Node(Composition):
         stack.push_async_callback(self.services.history.close)
         stack.push_async_callback(self.links.close)
         with directory_errors(self.config):
-            await self.raft.start()  # first: the links tell peers what the log is
+            await self.raft.start()  # before the links, which describe the log to peers
         stack.push_async_callback(self.raft.stop)
         stack.enter_context(self.self_check.running())
         with address_errors("listen", self.config.listen):
@@ -169,7 +172,7 @@ class Node(Composition):
         return {task for task in tasks if task is not None}
 
     def _observe(self, stack: contextlib.AsyncExitStack) -> None:
-        """Start what traces and JSON logs need, if they are asked for."""
+        """Enable tracing and request ids in structured logs, if they are configured."""
         traces = start_tracing(self.config, self.incarnation, self.replica, os.environ)
         if traces is not None:
             stack.push_async_callback(traces.close)
@@ -178,7 +181,7 @@ class Node(Composition):
             self.http.observe(None)
 
     async def _leave_cluster(self) -> None:
-        """On SIGTERM: leave the cluster and hand leadership over. The exit stack then stops the workers."""
+        """Leave the cluster gracefully and transfer leadership. The exit stack then stops the workers."""
         self.stopping = True
         _log.info("stopping")
         given_s = self.config.settings.stop_deadline_s
@@ -198,6 +201,7 @@ class Node(Composition):
         self.reporter.kick()
 
     async def _converge(self) -> None:
+        """Keep reconciling the local workers with their assignment in the cluster state."""
         while True:
             await wait_and_clear(self._converge_due, CONVERGE_S)
             began_s = time.monotonic()

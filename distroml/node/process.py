@@ -1,5 +1,4 @@
-"""The process ``distroml-node``: settings, signals, the data directory, and the node's successive
-incarnations."""
+"""The ``distroml-node`` process: loads settings, handles signals, and runs each incarnation."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ from distroml.node.registration import Reincarnate
 from distroml.runtime.agent.identity import DataDirectory
 
 GC_OBJECTS = 20_000
-"""New objects between two garbage collections. The requests in flight at once have far more than Python's 700."""
+"""The garbage collector's allocation threshold. Concurrent requests far exceed Python's 700."""
 
 _log = logging.getLogger("distroml.node")
 
@@ -101,7 +100,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             _log.warning("%s", warning)
         open_files.raise_limit()
         gc.set_threshold(GC_OBJECTS)
-        # Finding these costs more than the rest of a record, and no line of the log shows them.
+        # These record attributes are the most expensive to collect, and no log format shows them.
         logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
         logging._srcfile = None
         export = EcsExport(config) if config.settings.ecs_log_dir else None
@@ -114,7 +113,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _log_as(log_format: str) -> JsonFormatter | None:
-    """Begin to log in that format, if it is one of JSON."""
+    """Enable JSON or ECS logging and return its formatter, or return None for any other format."""
     if log_format not in JSON_FORMATS:
         return None
     return log_as_json(EcsFormatter() if log_format == "ecs" else None)

@@ -1,4 +1,4 @@
-"""How a node joins and leaves the cluster: two commands in the log, and the waits around them."""
+"""Registers a node with the cluster at startup, and deregisters it gracefully at shutdown."""
 
 from __future__ import annotations
 
@@ -21,19 +21,22 @@ DEREGISTER_TIMEOUT_S = 2.0
 MOVE_TIMEOUT_S = 5.0
 """How long a stopping node waits for its ranks to move elsewhere at a step boundary."""
 SAVE_TIMEOUT_S = 20.0
-"""How much longer it waits if ranks save their state first, since nobody else has it."""
+"""The additional wait for ranks that must first save state that no other rank has."""
 LEAVE_MARGIN_S = 1.0
 LEAVE_LIMIT_S = MOVE_TIMEOUT_S + SAVE_TIMEOUT_S + 2 * DEREGISTER_TIMEOUT_S + LEAVE_MARGIN_S
 """Upper bound on ``Registration.leave``: all its waits, plus a margin."""
 REGISTER_TIMEOUT_S = 5.0
 REGISTER_PAUSE_S = 0.05
-"""Between two attempts to register while there is no leader."""
+"""The pause between registration attempts while there is no leader."""
 
 _log = logging.getLogger("distroml.node")
 
 
 class Reincarnate(Exception):
-    """The cluster knows a higher incarnation of this node than its data directory does."""
+    """A request to restart the node with an incarnation number of ``at_least`` or higher.
+
+    It is raised if the cluster has already seen the current number, or has removed the node.
+    """
 
     def __init__(self, at_least: int) -> None:
         super().__init__(f"the cluster has seen incarnation {at_least - 1}")
@@ -41,7 +44,7 @@ class Reincarnate(Exception):
 
 
 class Registration:
-    """What the cluster knows of this incarnation of the node."""
+    """The cluster membership of one incarnation of this node, from registering to leaving."""
 
     def __init__(
         self,
@@ -62,10 +65,12 @@ class Registration:
         """Whether the cluster knows this incarnation."""
 
     async def register(self, workers_since: int = 0) -> None:
-        """Register this incarnation with the cluster; until then it gets no ranks and proposes nothing else.
+        """Register this incarnation with the cluster, retrying until a leader accepts it.
+
+        Until then, the node gets no ranks and proposes nothing else.
 
         Args:
-            workers_since: the incarnation that spawned workers which still run; 0: there are none.
+            workers_since: the incarnation that spawned the workers still running, or 0 if none.
 
         Raises:
             Reincarnate: the cluster has seen this incarnation, or a later one, before.
@@ -78,15 +83,15 @@ class Registration:
             slots=self._config.slots,
             workers_since=workers_since,
         )
-        fresh, told = False, ""
+        fresh, last_error = False, ""
         while not self.done:
             try:
                 fresh = fresh or await self._is_fresh()
                 outcome = await self._proposer.propose(command, REGISTER_TIMEOUT_S)
             except (Unavailable, TooManyRequests, NotLeader, Overloaded, TimeoutError) as error:
-                if str(error) != told:
-                    told = str(error)
-                    _log.info("not registered yet: %s", told or "no response from the leader")
+                if str(error) != last_error:
+                    last_error = str(error)
+                    _log.info("not registered yet: %s", last_error or "no response from the leader")
                 await asyncio.sleep(REGISTER_PAUSE_S)
                 continue
             if outcome.error == TooManyRequests.slug:
@@ -96,7 +101,7 @@ class Registration:
             self.done = self._proposer.registered = True
 
     async def _is_fresh(self) -> bool:
-        """Make sure that nobody has used this incarnation before.
+        """Return True if this incarnation number is unused. Otherwise raise Reincarnate.
 
         A node whose data directory was lost counts from 1 again. If it reused an incarnation, it
         would receive the outcomes of that incarnation's proposals, and its reports would be
@@ -113,11 +118,11 @@ class Registration:
         return max(seen.incarnation if seen else 0, proposer.incarnation if proposer else 0)
 
     def on_applied(self) -> None:
-        """Check the state again, since it has changed."""
+        """Wake ``leave`` so that it checks the changed state for remaining ranks."""
         self._applied.set()
 
     def superseded(self) -> str | None:
-        """Why this process must end: another one has registered under its name."""
+        """Return an error message if another process has registered under this node's name, else None."""
         known = self._known_incarnation()
         if not self.done or known <= self._incarnation:
             return None
@@ -152,7 +157,7 @@ class Registration:
             await self._ranks_taken_away(DEREGISTER_TIMEOUT_S)
 
     async def _ranks_taken_away(self, timeout_s: float) -> None:
-        """Wait until the leader, who may be this very node, has taken all ranks from here.
+        """Wait until the leader, which may be this node, has unassigned all of this node's ranks.
 
         So generations end because this node left, not because its workers were killed.
         """

@@ -1,6 +1,7 @@
-"""Training on the nodes of a cluster.
+"""The runtime that executes training jobs on the nodes of a cluster.
 
-``coordinator`` decides on the leader, ``agent`` carries that out on every node, and ``control`` is its protocol with
-each ``worker`` process. A worker computes ``training`` or runs a ``script``, in a ``workspace``, on ``datasets``.
-``checkpoint`` and ``history`` keep the results. What the cluster agrees on belongs to ``consensus``.
+``coordinator`` makes decisions on the leader, and ``agent`` applies them on every node. ``control`` is the protocol
+between an agent and its ``worker`` processes. A worker runs the ``training`` loop or a user's ``script`` in a
+``workspace``, and reads ``datasets``. ``checkpoint`` and ``history`` store the results. Replicated cluster state
+belongs in ``consensus``.
 """

@@ -1,1 +1,1 @@
-"""The provider that starts and ends hosts on AWS, GCP and Azure, for the clusters that ``deploy/clouds`` makes."""
+"""The autoscaling provider for AWS, GCP and Azure clusters created with ``deploy/clouds``."""

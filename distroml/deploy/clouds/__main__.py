@@ -1,4 +1,7 @@
-"""``python -m distroml.deploy.clouds --config FILE ACTION``: a voter's ``--provider-command``."""
+"""Entry point of the cloud provider, for use as a voter's ``--provider-command``.
+
+Usage: ``python -m distroml.deploy.clouds --config FILE ACTION``.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--config", required=True, type=Path, help="cloud.json, from Terraform")
     parser.add_argument("action", choices=get_args(Action))
-    given = parser.parse_args(argv)
+    args = parser.parse_args(argv)
     try:
-        answer = _serve(_settings_in(given.config), _call_for(given.action))
+        answer = _serve(_settings_in(args.config), _call_for(args.action))
     except ConfigError as error:
         _warn(error.detail)
         return 2
@@ -65,6 +68,7 @@ def _settings_in(file: Path) -> Settings:
 
 
 def _call_for(action: str) -> Call:
+    """Parse the leader's call from standard input, and check that it is for ``action``."""
     try:
         call = msgspec.json.decode(sys.stdin.read(), type=Call)
     except (msgspec.DecodeError, UnicodeError) as error:

@@ -1,4 +1,4 @@
-"""Hosts on EC2, from a pool's launch template."""
+"""Creates, lists and terminates a pool's EC2 instances, using its launch template."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class AwsSettings(Struct, frozen=True, tag_field="cloud", tag="aws"):
 
 
 class _Refused(Unanswered):
-    """AWS has certainly not done it."""
+    """AWS rejected a request, so it certainly had no effect."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
@@ -52,7 +52,10 @@ class _Refused(Unanswered):
 
 
 class Aws:
-    """A ``Cloud``, with the credentials that botocore finds: those of the instance's role."""
+    """The ``Cloud`` implementation for EC2.
+
+    It uses botocore's default credentials, normally those of the instance's role.
+    """
 
     def __init__(self, settings: AwsSettings, pool: str) -> None:
         self._settings, self._pool = settings, pool
@@ -77,32 +80,35 @@ class Aws:
             )
             instances = list(pages.search("Reservations[].Instances[]"))
         return [
-            Found(name, one["InstanceId"])
-            for one in instances
+            Found(name, instance["InstanceId"])
+            for instance in instances
             if (
-                name := host_in({t["Key"]: t["Value"] for t in one["Tags"]}, cluster_id, self._pool)
+                name := host_in(
+                    {t["Key"]: t["Value"] for t in instance["Tags"]}, cluster_id, self._pool
+                )
             )
         ]
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
         cluster_id = self._settings.cluster_id
         tags = tags_of(cluster_id, self._pool, name) | {"Name": f"{cluster_id}-host-{name}"}
-        listed = [{"Key": key, "Value": value} for key, value in tags.items()]
+        tag_list = [{"Key": key, "Value": value} for key, value in tags.items()]
         try:
             with _errors():
                 (instance,) = self._ec2.run_instances(
-                    # A new instance is not listed at once. The token counts within a zone, and a pool has one.
+                    # New instances are not listed immediately, so this token prevents duplicates. Its scope is one
+                    # zone, which suffices because a pool has only one.
                     ClientToken=f"{cluster_id}-{name}",
                     LaunchTemplate={"LaunchTemplateId": machine["template"]},
                     MinCount=1,
                     MaxCount=1,
                     UserData=script,
                     TagSpecifications=[
-                        {"ResourceType": kind, "Tags": listed} for kind in ("instance", "volume")
+                        {"ResourceType": kind, "Tags": tag_list} for kind in ("instance", "volume")
                     ],
                 )["Instances"]
         except _Refused as refused:
-            if refused.code == "IdempotentParameterMismatch":  # made with other variables
+            if refused.code == "IdempotentParameterMismatch":  # exists with other variables
                 return HostAnswer(name=name, state="exists")
             return refusal(
                 name, refused.code, refused.message, is_shortage=refused.code in _SHORTAGES
@@ -116,7 +122,7 @@ class Aws:
             with _errors():
                 self._ec2.terminate_instances(InstanceIds=[host.id])
         except _Refused as refused:
-            # It was just listed, so "not found" only means that a part of EC2 has not heard of it yet.
+            # The instance was just listed, so "not found" is only EC2's eventual consistency.
             if refused.code == "InvalidInstanceID.NotFound":
                 raise
             return refusal(host.name, refused.code, refused.message)
@@ -139,6 +145,7 @@ class Aws:
 
 @contextlib.contextmanager
 def _errors() -> Iterator[None]:
+    """Translate botocore errors to ``_Refused`` if they are definitive, else to ``Unanswered``."""
     try:
         from botocore.exceptions import BotoCoreError, ClientError
     except ImportError:
@@ -146,9 +153,9 @@ def _errors() -> Iterator[None]:
     try:
         yield
     except ClientError as error:
-        code, message = (error.response["Error"].get(one, "") for one in ("Code", "Message"))
+        code, message = (error.response["Error"].get(key, "") for key in ("Code", "Message"))
         status = error.response["ResponseMetadata"]["HTTPStatusCode"]
-        # A shortage comes as an error of the server.
+        # EC2 reports capacity shortages with a 5xx status.
         if code in _SHORTAGES or (status // 100 == 4 and code not in _SAY_NOTHING):
             raise _Refused(code, message) from None
         raise Unanswered(str(error)) from None

@@ -1,4 +1,4 @@
-"""Hosts as virtual machines in a resource group of their own."""
+"""Creates, lists and deletes a pool's Azure virtual machines, in a dedicated resource group."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ class AzureSettings(Struct, frozen=True, tag_field="cloud", tag="azure"):
 
 
 class Azure:
-    """A ``Cloud``, with the machine's managed identity. An id is a machine's name."""
+    """The ``Cloud`` implementation for Azure, authenticated by this machine's managed identity.
+
+    A host's id is the name of its virtual machine.
+    """
 
     def __init__(self, settings: AzureSettings, pool: str) -> None:
         self._settings, self._pool = settings, pool
@@ -51,18 +54,18 @@ class Azure:
         return rest.send("GET", f"{self._settings.bucket}/{key}", headers).body()
 
     def hosts(self) -> list[Found]:
-        """Also those whose creation has failed: they stay until they are deleted."""
-        found: list[Found] = []
+        """List the pool's machines, including failed creations, which remain until deleted."""
+        hosts: list[Found] = []
         query = _VERSION
         for _ in range(rest.MAX_PAGES):
             page = rest.send("GET", f"{self._machines}?{query}", self._headers).document()
-            for one in page["value"]:
-                name = host_in(one.get("tags") or {}, self._settings.cluster_id, self._pool)
-                if name and (state := one["properties"]["provisioningState"]) != "Deleting":
-                    found.append(Found(name, one["name"], is_settled=state == "Succeeded"))
+            for machine in page["value"]:
+                name = host_in(machine.get("tags") or {}, self._settings.cluster_id, self._pool)
+                if name and (state := machine["properties"]["provisioningState"]) != "Deleting":
+                    hosts.append(Found(name, machine["name"], is_settled=state == "Succeeded"))
             if not page.get("nextLink"):
-                return found
-            query = urlsplit(page["nextLink"]).query  # the token goes to no other address
+                return hosts
+            query = urlsplit(page["nextLink"]).query  # never send the token to another address
         raise Unanswered(f"the list of machines has more than {rest.MAX_PAGES} pages")
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
@@ -78,7 +81,7 @@ class Azure:
         is_there = response.is_ok or response.status == 412
         if (error := self._outcome(url) if is_there else _error(response)) is None:
             return HostAnswer(name=name, state="exists", id=name)
-        # An exhausted quota is one of many things that are "not allowed".
+        # Azure has no separate code for this quota error, so check the message.
         is_quota = error[0] == "OperationNotAllowed" and "quota" in error[1].lower()
         return refusal(name, *error, is_shortage=is_quota or error[0] in _SHORTAGES)
 
@@ -89,7 +92,10 @@ class Azure:
         return refusal(host.name, *_error(response))
 
     def _outcome(self, url: str) -> tuple[str, str] | None:
-        """The code and message of a creation's error; None if it has succeeded or takes long."""
+        """Poll a machine's creation, and return its error code and message if it fails.
+
+        Return None if it succeeds or is still pending after ``VERDICT_S``.
+        """
         ends_at = time.monotonic() + calls.VERDICT_S
         while True:
             time.sleep(calls.POLL_S)
@@ -104,12 +110,12 @@ class Azure:
                 return None
 
     def _authorization(self, resource: str) -> dict[str, str]:
-        asked = {
+        params = {
             "api-version": "2018-02-01",
             "resource": resource,
             "client_id": self._settings.client_id,
         }
-        url = f"{self._settings.metadata}/metadata/identity/oauth2/token?{urlencode(asked)}"
+        url = f"{self._settings.metadata}/metadata/identity/oauth2/token?{urlencode(params)}"
         return rest.authorization(url, {"Metadata": "true"})
 
 

@@ -1,4 +1,4 @@
-"""Answers a call of the leader, in whatever cloud."""
+"""Cloud-independent handling of the leader's calls to create, list and terminate hosts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distroml.model.nodes.provider_calls import VERSION, Answer, Call, HostAnswe
 CLUSTER_TAG, POOL_TAG, HOST_TAG = "distroml-cluster", "distroml-pool", "distroml-host"
 POOLS_KEY: Final = "voters/pools.json"
 VERDICT_S: Final = 40.0
-"""How long a creation is watched: GCP and Azure accept it first, and then find that they have no machine."""
+"""How long to poll a creation. GCP and Azure accept it first and report a shortage later."""
 POLL_S: Final = 2.0
 MAX_MESSAGE_CHARACTERS: Final = 400
 
@@ -27,47 +27,53 @@ _VARIABLE: Final = re.compile(r"DISTROML_[A-Z0-9_]+")
 
 
 class Unanswered(Exception):
-    """A request failed in a way that says nothing about a host, so the call is to be repeated."""
+    """A cloud request failed with an unknown outcome, so the call must be retried."""
 
 
 class Pool(Struct, frozen=True):
-    """What Terraform says about a pool's hosts."""
+    """The configuration of a pool's hosts, as written by Terraform."""
 
     zone_label: str
     script: str
     machine: dict[str, Any]
-    """Differs between clouds."""
+    """The cloud-specific machine description or template reference."""
 
 
 class Found(Struct, frozen=True):
-    """A machine that has the tags of a cluster and pool, and is not being deleted."""
+    """An existing cloud machine that is tagged as belonging to this cluster and pool."""
 
     name: str
     id: str
     is_settled: bool = True
-    """False: its creation may have failed, or may yet."""
+    """Whether creation is known to have succeeded."""
     is_leaving: bool = False
-    """It is being deleted, or perhaps only stopped."""
+    """Whether the machine is shutting down, either to be deleted or merely stopped."""
 
 
 class Cloud(Protocol):
-    """One pool of one cluster. Each method raises ``Unanswered`` if its outcome is unknown."""
+    """The cloud operations on the hosts of one pool.
+
+    Each method raises ``Unanswered`` if its outcome is unknown.
+    """
 
     def read(self, key: str) -> bytes:
-        """A file of the setup bucket."""
+        """Return the contents of a file in the setup bucket."""
 
     def hosts(self) -> list[Found]:
-        """All of them, or an exception: never a part."""
+        """List all of the pool's machines. Raise rather than return a partial list."""
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
-        """Safe to repeat, also while an earlier request is under way."""
+        """Create a machine. Idempotent, even while an earlier request is in progress."""
 
     def terminate(self, host: Found) -> HostAnswer:
-        """With its disk and address."""
+        """Delete a machine together with its disk and IP address."""
 
 
 def check(call: Call, cluster_id: str) -> None:
-    """Raises ConfigError for a call that is not meant for this provider. Its names go into URLs and scripts."""
+    """Raise ConfigError if a call has the wrong version or cluster, or an invalid name.
+
+    Names are validated because they are inserted into URLs and shell scripts.
+    """
     if call.version != VERSION:
         raise ConfigError(f"the call has version {call.version}, not {VERSION}; upgrade this node.")
     if call.cluster_id != cluster_id:
@@ -82,33 +88,37 @@ def check(call: Call, cluster_id: str) -> None:
 
 
 def answer(call: Call, cloud: Cloud, warn: Callable[[str], None]) -> Answer:
-    """Carry out a call. A host whose outcome is unknown is left out.
+    """Execute a provider call and return each host's outcome, omitting unknown outcomes.
 
     Raises:
         ConfigError: Terraform has no such pool, or has it in another zone.
         Unanswered: no outcome is known.
     """
-    found = cloud.hosts()
+    machines = cloud.hosts()
     if call.action == "list":
-        return Answer(hosts=tuple(_existing(one) for one in found if not one.is_leaving))
+        return Answer(
+            hosts=tuple(_existing(machine) for machine in machines if not machine.is_leaving)
+        )
     pool = _pool_of(call, cloud) if call.action == "create" else None
 
     def serve(host: HostRequest) -> HostAnswer:
-        own = [one for one in found if one.name == host.name]
+        matching = [machine for machine in machines if machine.name == host.name]
         if pool is None:
-            refusals = [said for said in map(cloud.terminate, own) if said.state != "gone"]
+            refusals = [
+                result for result in map(cloud.terminate, matching) if result.state != "gone"
+            ]
             return refusals[0] if refusals else HostAnswer(name=host.name, state="gone")
-        if own and own[0].is_settled:
-            return _existing(own[0])
+        if matching and matching[0].is_settled:
+            return _existing(matching[0])
         return cloud.create(host.name, pool.machine, script_for(host, pool))
 
     return Answer(hosts=_each([partial(serve, host) for host in call.hosts], warn))
 
 
 def script_for(host: HostRequest, pool: Pool) -> str:
-    """The pool's start-up script, with the host's variables and the label ``zone``."""
+    """Return the pool's startup script, extended to export the host's variables and zone label."""
     labels = host.environment.get("DISTROML_LABELS", "").split(",")
-    others = [one for one in labels if one and one.partition("=")[0] != "zone"]
+    others = [label for label in labels if label and label.partition("=")[0] != "zone"]
     variables = host.environment | {
         "DISTROML_NAME": host.name,
         "DISTROML_LABELS": ",".join([*others, f"zone={pool.zone_label}"]),
@@ -123,7 +133,7 @@ def tags_of(cluster_id: str, pool: str, host: str) -> dict[str, str]:
 
 
 def host_in(tags: dict[str, str], cluster_id: str, pool: str) -> str:
-    """The name of a machine with these tags; empty if it is not of this pool."""
+    """Return the host name in a machine's tags, or "" if the machine is not in this pool."""
     is_ours = (tags.get(CLUSTER_TAG), tags.get(POOL_TAG)) == (cluster_id, pool)
     return tags.get(HOST_TAG, "") if is_ours else ""
 
@@ -138,7 +148,10 @@ def _existing(host: Found) -> HostAnswer:
 
 
 def _pool_of(call: Call, cloud: Cloud) -> Pool:
-    """Read for each call, so that a change in Terraform needs no restart."""
+    """Fetch the pool's configuration from the setup bucket, and check its zone.
+
+    It is not cached, so a change in Terraform needs no restart.
+    """
     try:
         pools = msgspec.json.decode(cloud.read(POOLS_KEY), type=dict[str, Pool])
     except msgspec.DecodeError as error:
@@ -161,6 +174,10 @@ def _pool_of(call: Call, cloud: Cloud) -> Pool:
 def _each(
     tasks: Sequence[Callable[[], HostAnswer]], warn: Callable[[str], None]
 ) -> tuple[HostAnswer, ...]:
+    """Run tasks concurrently and return the known outcomes.
+
+    Warn about each unknown outcome, or raise ``Unanswered`` if all are unknown.
+    """
     with ThreadPoolExecutor(max(1, len(tasks))) as threads:
         futures = [threads.submit(task) for task in tasks]
     answers, unknown = [], []
@@ -171,6 +188,6 @@ def _each(
             unknown.append(error)
     if unknown and not answers:
         raise unknown[0]
-    for one in unknown:
-        warn(str(one))
+    for failure in unknown:
+        warn(str(failure))
     return tuple(answers)

@@ -1,4 +1,4 @@
-"""Hosts on Compute Engine, from a pool's instance template."""
+"""Creates, lists and deletes a pool's Compute Engine instances, using its instance template."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SHORTAGES: Final = (
     "ZONE_RESOURCE_POOL_EXHAUSTED",
     "quotaExceeded",
 )
-"""Beginnings of codes."""
+"""Prefixes of the error codes that indicate a capacity or quota shortage."""
 _EXISTS: Final = ("RESOURCE_ALREADY_EXISTS", "alreadyExists")
 
 
@@ -33,7 +33,10 @@ class GcpSettings(Struct, frozen=True, tag_field="cloud", tag="gcp"):
 
 
 class Gcp:
-    """A ``Cloud``, with the machine's service account. An id is ``zones/ZONE/instances/NAME``."""
+    """The ``Cloud`` implementation for GCP, authenticated by this machine's service account.
+
+    A host's id has the form ``zones/ZONE/instances/NAME``.
+    """
 
     def __init__(self, settings: GcpSettings, pool: str) -> None:
         self._settings, self._pool = settings, pool
@@ -47,16 +50,16 @@ class Gcp:
         return rest.send("GET", f"{self._settings.bucket}/{key}", self._headers).body()
 
     def hosts(self) -> list[Found]:
-        """In all zones of the cluster, since the pool may have been in another."""
+        """List the pool's instances in all of the cluster's zones, since the pool may have moved."""
         return [
             Found(
                 name,
-                f"zones/{zone}/instances/{one['name']}",
-                is_leaving=one["status"] == "STOPPING",
+                f"zones/{zone}/instances/{instance['name']}",
+                is_leaving=instance["status"] == "STOPPING",
             )
             for zone in self._settings.zones
-            for one in self._instances(zone)
-            if (name := host_in(one.get("labels", {}), self._settings.cluster_id, self._pool))
+            for instance in self._instances(zone)
+            if (name := host_in(instance.get("labels", {}), self._settings.cluster_id, self._pool))
         ]
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
@@ -65,7 +68,9 @@ class Gcp:
         body = {
             "name": f"{cluster_id}-host-{name}",  # the voters' role is limited to this prefix
             "labels": tags_of(cluster_id, self._pool, name),
-            "metadata": {"items": [{"key": key, "value": one} for key, one in metadata.items()]},
+            "metadata": {
+                "items": [{"key": key, "value": value} for key, value in metadata.items()]
+            },
         }
         query = urlencode({"sourceInstanceTemplate": machine["template"]})
         response = self._send("POST", f"{zone}/instances?{query}", body)
@@ -91,7 +96,10 @@ class Gcp:
         raise Unanswered(f"the list of instances has more than {rest.MAX_PAGES} pages")
 
     def _outcome(self, zone: str, operation: dict[str, Any]) -> tuple[str, str] | None:
-        """The code and message of an operation's error; None if it has succeeded or takes long."""
+        """Poll an operation, and return its error code and message if it fails.
+
+        Return None if it succeeds or is still pending after ``VERDICT_S``.
+        """
         ends_at = time.monotonic() + calls.VERDICT_S
         while operation.get("status") != "DONE" and time.monotonic() < ends_at:
             time.sleep(calls.POLL_S)
@@ -106,6 +114,6 @@ class Gcp:
 def _error(response: rest.Response) -> tuple[str, str]:
     error = response.error()
     reason = (error.get("errors") or [{}])[0].get("reason", f"HTTP {response.status}")
-    if reason in ("rateLimitExceeded", "resourceNotReady"):  # these pass, whatever their status
+    if reason in ("rateLimitExceeded", "resourceNotReady"):  # transient, whatever the status
         raise response.unanswered()
     return reason, error.get("message", "")

@@ -1,4 +1,4 @@
-"""Requests to the APIs of GCP and Azure, with the token of the machine's own identity.
+"""A minimal HTTP client for the GCP and Azure APIs, authenticated as this machine.
 
 Nothing is retried here: the leader repeats a call, with backoff.
 """
@@ -21,7 +21,7 @@ MAX_BYTES: Final = 64 * 1024 * 1024
 MAX_PAGES: Final = 1000
 
 _SAY_NOTHING: Final = (401, 408, 429)
-"""Statuses that, like those of a server's errors, are no verdict on the request."""
+"""The 4xx statuses that are retryable like a 5xx, and do not count as a rejection."""
 
 
 class Response(Struct, frozen=True):
@@ -34,21 +34,21 @@ class Response(Struct, frozen=True):
         return 200 <= self.status < 300
 
     def body(self) -> bytes:
-        """The contents of a response that had to succeed."""
+        """Return the response body, or raise ``Unanswered`` if the status is not 2xx."""
         if not self.is_ok:
             raise self.unanswered()
         return self.content
 
     def document(self) -> dict[str, Any]:
-        """The same as JSON."""
-        if (found := _object_in(self.body())) is None:
+        """Parse the body of a successful response as a JSON object, or raise ``Unanswered``."""
+        if (document := _object_in(self.body())) is None:
             raise Unanswered(f"{self.request}: the response is no JSON object")
-        return found
+        return document
 
     def error(self) -> dict[str, Any]:
-        """What both clouds call ``error`` in a refusal."""
-        found = (_object_in(self.content) or {}).get("error")
-        return found if isinstance(found, dict) else {"message": self._text()}
+        """Return the ``error`` object of a rejection, falling back to the body as its message."""
+        error = (_object_in(self.content) or {}).get("error")
+        return error if isinstance(error, dict) else {"message": self._text()}
 
     def unanswered(self) -> Unanswered:
         return Unanswered(f"{self.request}: HTTP {self.status}: {self._text()}")
@@ -58,14 +58,17 @@ class Response(Struct, frozen=True):
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """One would take the token to another host."""
+    """A handler that disables redirects, which could leak the token to another host."""
 
     def redirect_request(self, *_: Any, **__: Any) -> None:
         return None
 
 
 def authorization(url: str, headers: Mapping[str, str]) -> dict[str, str]:
-    """The header for further requests, from a metadata service, which no proxy could reach."""
+    """Fetch an access token from a metadata service and return it as an Authorization header.
+
+    The request bypasses proxies, which cannot reach this machine's metadata service.
+    """
     response = send("GET", url, headers, direct=True)
     if not isinstance(token := response.document().get("access_token"), str):
         raise Unanswered(f"{response.request}: the response has no token")
@@ -75,8 +78,11 @@ def authorization(url: str, headers: Mapping[str, str]) -> dict[str, str]:
 def send(
     method: str, url: str, headers: Mapping[str, str], body: object = None, *, direct: bool = False
 ) -> Response:
-    """A success or a refusal. Raises ``Unanswered`` for anything else."""
-    what = f"{method} {url.partition('?')[0]}"
+    """Send an HTTP request and return the response if it is a success or a definitive 4xx.
+
+    Raise ``Unanswered`` otherwise. With ``direct``, configured proxies are bypassed.
+    """
+    description = f"{method} {url.partition('?')[0]}"
     request = urllib.request.Request(url, method=method, headers=dict(headers))
     if body is not None:
         request.data = json.dumps(body).encode()
@@ -90,9 +96,9 @@ def send(
         except urllib.error.HTTPError as refused:
             opened = refused
         with opened:
-            response = Response(what, opened.status, opened.read(MAX_BYTES))
+            response = Response(description, opened.status, opened.read(MAX_BYTES))
     except (OSError, http.client.HTTPException) as error:
-        raise Unanswered(f"{what}: {error}") from None
+        raise Unanswered(f"{description}: {error}") from None
     if response.status in _SAY_NOTHING or response.status // 100 not in (2, 4):
         raise response.unanswered()
     return response
@@ -100,7 +106,7 @@ def send(
 
 def _object_in(content: bytes) -> dict[str, Any] | None:
     try:
-        found = json.loads(content)
+        document = json.loads(content)
     except ValueError:
         return None
-    return found if isinstance(found, dict) else None
+    return document if isinstance(document, dict) else None

@@ -1,5 +1,5 @@
-"""What ``deploy/kubernetes`` needs: its Secrets, and the operator for TrainingJobs and learners.
+"""Kubernetes support: Secret generation, and the operator for TrainingJobs and learners.
 
-The operator is a client of the API like any other. ``status`` and ``scaling`` decide, ``jobs`` and
-``learners`` carry that out, and ``operator`` connects them to kopf.
+The operator is an ordinary API client. ``status`` and ``scaling`` make its decisions, ``jobs`` and ``learners`` apply
+them, and ``operator`` connects them to kopf. The manifests are in ``deploy/kubernetes``.
 """

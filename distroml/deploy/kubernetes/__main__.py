@@ -1,4 +1,4 @@
-"""``python -m distroml.kubernetes``: make the Secrets of the manifests, or run the operator."""
+"""The ``python -m distroml.kubernetes`` commands, which generate Secrets and run the operator."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def secrets(
     learners: Learners = 64,
     host: Annotated[tuple[str, ...], Parameter(negative=())] = (),
 ) -> None:
-    """Make certificates and an admin token for kustomize. Run it again to renew certificates.
+    """Create certificates and an admin token for kustomize. Run it again to renew certificates.
 
     Args:
-        directory: where to keep them; the manifests look in deploy/kubernetes/secrets.
-        namespace: that of the nodes.
-        voters: as many as the manifests have.
-        learners: the most that there will be.
-        host: a further name under which clients reach the API.
+        directory: the output directory; the manifests look in deploy/kubernetes/secrets.
+        namespace: the namespace that the nodes run in.
+        voters: the number of voters in the manifests.
+        learners: the maximum number of learners.
+        host: an additional host name under which clients reach the API.
     """
     write_secrets(directory, namespace=namespace, voters=voters, learners=learners, hosts=host)
     print(f"The Secrets are in {directory}. Git ignores it, so keep a copy in a safe place.")
@@ -59,10 +59,10 @@ def run(
     """Run the operator. It finds DistroML as the command line does, and needs a cluster admin's token.
 
     Args:
-        learner_slots: the slots of each learner.
-        max_learners: the most learners to run.
-        min_learners: the fewest.
-        namespace: that of the learners.
+        learner_slots: the number of slots on each learner.
+        max_learners: the maximum number of learners.
+        min_learners: the minimum number of learners.
+        namespace: the namespace that the learners run in.
         scale_down_delay_s: how long a learner stays after it was last needed.
         interval_s: how often jobs and learners are polled.
         health_url: where to serve the liveness probe.

@@ -1,4 +1,4 @@
-"""How the operator talks to DistroML, and the few requests to Kubernetes that kopf does not make."""
+"""The operator's clients for DistroML and for the Kubernetes requests that kopf does not cover."""
 
 from __future__ import annotations
 
@@ -19,33 +19,39 @@ _ERRORS: Final = {NotFound.status: NotFound, Conflict.status: Conflict}
 
 
 class Cluster(AsyncClient):
-    """A client of DistroML."""
+    """A DistroML API client with linearizable reads."""
 
     async def read(self, path: str, **params: str) -> Json:
-        """A linearizable read. A node that lags would deny a new job, or call a busy learner idle."""
+        """Send a GET request with linearizable consistency.
+
+        A stale read could miss a new job or report a busy learner as idle.
+        """
         return await self._transport.call(
             "GET", path, params={**params, "consistency": "linearizable"}
         )
 
 
 def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo:
-    """The file that ``KUBECONFIG`` names, else the pod's service account. Never ``~/.kube/config`` by accident."""
+    """Load Kubernetes credentials from ``KUBECONFIG`` if set, else from the pod's service account.
+
+    There is no fallback to ``~/.kube/config``, so that file is never used by accident.
+    """
     if path := os.environ.get("KUBECONFIG"):
         try:
-            found = kopf.login_with_kubeconfig(settings=settings)
+            credentials = kopf.login_with_kubeconfig(settings=settings)
         except (OSError, LookupError, AttributeError, ValueError, yaml.YAMLError, kopf.LoginError):
             raise ConfigError(
                 f"KUBECONFIG: {path} is not a readable kubeconfig with a current context."
             ) from None
     else:
-        found = kopf.login_with_service_account(settings=settings)
-    if found is None:
+        credentials = kopf.login_with_service_account(settings=settings)
+    if credentials is None:
         raise ConfigError("Run the operator in a pod with a service account, or set KUBECONFIG.")
-    return found
+    return credentials
 
 
 class Kubernetes:
-    """Its methods raise NotFound, Conflict or Unavailable."""
+    """A minimal Kubernetes API client whose methods raise NotFound, Conflict or Unavailable."""
 
     def __init__(self, session: aiohttp.ClientSession, settings: kopf.OperatorSettings) -> None:
         self._session, self._settings = session, settings
@@ -55,7 +61,7 @@ class Kubernetes:
         return await self._request("GET", path)
 
     async def patch(self, path: str, seen: Mapping[str, Any], change: Json) -> None:
-        """Merge ``change`` into an object, unless that has changed since it was ``seen``."""
+        """Merge ``change`` into an object. Raise Conflict if its version is no longer that of ``seen``."""
         fence = {"metadata": {"resourceVersion": seen["metadata"]["resourceVersion"]}}
         await self._request("PATCH", path, change | fence)
 
@@ -72,12 +78,12 @@ class Kubernetes:
                 timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S),
             ) as response:
                 is_json = response.ok or response.content_type == "application/json"
-                answer: Json = await response.json() if is_json else {}
+                document: Json = await response.json() if is_json else {}
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            # Not its repr, which has the request's headers.
+            # Avoid repr(error), which includes the request's headers and thus the token.
             cause = str(error) or "timed out"
             raise Unavailable(f"Kubernetes did not respond to {method} {path}: {cause}") from None
         if not response.ok:
-            message = str(answer.get("message", response.reason))[:MAX_ERROR_CHARACTERS]
+            message = str(document.get("message", response.reason))[:MAX_ERROR_CHARACTERS]
             raise _ERRORS.get(response.status, Unavailable)(f"Kubernetes responded: {message}")
-        return answer
+        return document

@@ -1,7 +1,7 @@
-"""The Secrets of the manifests, as a directory for kustomize.
+"""Generates the Secrets that the Kubernetes manifests need, as a kustomize directory.
 
-Kustomize names a generated Secret after its contents. So renewed certificates restart the pods one
-by one, which the peer links need.
+Kustomize names a generated Secret after its contents. Renewing certificates therefore triggers a rolling restart, which
+the peer links need in order to load them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from distroml.security.bootstrap import ClusterFiles, bootstrap
 from distroml.security.certificates import LOCAL_HOSTS, write_new
 
 LEARNERS_PER_SECRET = 512
-"""A Secret holds 1 MiB, and a learner's certificate and key take up to 1.5 kB. The manifests mount two."""
+"""The number of learners whose credentials go into one Secret.
+
+A Secret holds 1 MiB, and a certificate with its key takes up to 1.5 kB. The manifests mount two such Secrets.
+"""
 
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _IGNORE_ALL = b"# Keys of a DistroML cluster.\n*\n"
@@ -27,7 +30,9 @@ _IGNORE_ALL = b"# Keys of a DistroML cluster.\n*\n"
 def write_secrets(
     directory: Path, *, namespace: str, voters: int, learners: int, hosts: Sequence[str] = ()
 ) -> None:
-    """Create what is missing in ``directory``. The CA's key is in none of the Secrets.
+    """Write missing certificates, the admin token and ``kustomization.yaml`` to ``directory``.
+
+    The CA's private key is not included in any Secret.
 
     Raises:
         ConfigError: a name is wrong, or the directory cannot be used.
@@ -36,17 +41,20 @@ def write_secrets(
         raise ConfigError(
             f"--namespace {namespace!r} must be up to 63 lowercase letters, digits and hyphens."
         )
-    voting = [f"distroml-{ordinal}" for ordinal in range(voters)]
-    learning = [learner_name(ordinal) for ordinal in range(learners)]
-    nodes = {name: _dns_names(f"{name}.distroml-nodes", namespace) for name in voting + learning}
-    # Jobs can read a learner's key, so only voters may pass for the Service.
-    for name in voting:
+    voter_names = [f"distroml-{ordinal}" for ordinal in range(voters)]
+    learner_names = [learner_name(ordinal) for ordinal in range(learners)]
+    nodes = {
+        name: _dns_names(f"{name}.distroml-nodes", namespace)
+        for name in voter_names + learner_names
+    }
+    # Jobs can read a learner's key, so only voters' certificates cover the Service's names.
+    for name in voter_names:
         nodes[name] += [*_dns_names("distroml", namespace), *LOCAL_HOSTS, *hosts]
     _hide_from_git(directory)
     files = bootstrap(directory, nodes)
-    first, more = learning[:LEARNERS_PER_SECRET], learning[LEARNERS_PER_SECRET:]
+    first, more = learner_names[:LEARNERS_PER_SECRET], learner_names[LEARNERS_PER_SECRET:]
     secrets = [
-        _secret("distroml-voters", [files.ca, files.admin_token, *_of_nodes(files, voting)]),
+        _secret("distroml-voters", [files.ca, files.admin_token, *_of_nodes(files, voter_names)]),
         _secret("distroml-learners", [files.ca, *_of_nodes(files, first)]),
         _secret("distroml-operator", [files.ca, files.admin_token]),
     ]
@@ -66,7 +74,11 @@ def _dns_names(name: str, namespace: str) -> list[str]:
 
 
 def _hide_from_git(directory: Path) -> None:
-    """Done before any key is written. The file also marks the directory as ours to overwrite."""
+    """Create ``directory`` with a ``.gitignore`` that excludes everything in it.
+
+    Call this before writing any key. The file also marks the directory as safe to overwrite: a non-empty directory
+    without it is rejected.
+    """
     ignore = directory / ".gitignore"
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -1,8 +1,8 @@
-"""Submits, finds and cancels the job of a TrainingJob.
+"""Submits, finds and cancels the DistroML job of a TrainingJob.
 
-A job is submitted with its namespace's token, so DistroML itself decides what it may use. The
-operator's own token only reads and cancels jobs that were submitted with the resource's uid. That
-still works when the other has expired, or is being deleted with its namespace.
+A job is submitted with its namespace's token, so DistroML enforces that namespace's permissions. The operator's own
+token only reads and cancels jobs tagged with the resource's uid. This keeps working after the namespace's token has
+expired or been deleted.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ SECRET: Final = "distroml-token"
 
 
 class Jobs:
-    """Each method may be interrupted anywhere and called again."""
+    """Idempotent operations on the DistroML jobs behind TrainingJob resources.
+
+    Each method may be interrupted at any point and called again.
+    """
 
     def __init__(self, kubernetes: Kubernetes, cluster: Cluster) -> None:
         self._kubernetes, self._cluster = kubernetes, cluster
 
     async def ensure(self, resource: Document) -> Document:
-        """The resource's job, which is submitted if it never had one."""
+        """Return the resource's job, submitting it first if the resource never had one."""
         job_id = resource.get("status", {}).get("jobId")
         if job_id is None:
             return await self._submit(resource)
@@ -36,7 +39,7 @@ class Jobs:
         raise NotFound(f"Job {job_id} was removed from DistroML. It is not submitted again.")
 
     async def cancel(self, resource: Document) -> None:
-        """End the resource's job, also one that its status does not name yet."""
+        """Cancel the resource's job, even if the resource's status does not record its id yet."""
         job_id = resource.get("status", {}).get("jobId")
         job = await (self._owned(resource, job_id) if job_id else _tagged(self._cluster, resource))
         if job and not job["finished_at"]:
@@ -54,10 +57,10 @@ class Jobs:
         namespace, uid = resource["metadata"]["namespace"], resource["metadata"]["uid"]
         try:
             async with Cluster(token=await self._token(namespace)) as member:
-                # The key covers a request that is still on its way. The tag covers the rest,
-                # because keys are evicted eventually and belong to one token.
-                found = await _tagged(member, resource)
-                return found or await member.submit(submission(resource), key=uid)
+                # The idempotency key covers a request that is still in flight. The tag covers all other cases, because
+                # keys are eventually evicted and belong to one token.
+                existing_job = await _tagged(member, resource)
+                return existing_job or await member.submit(submission(resource), key=uid)
         except Unauthorized:
             raise Unauthorized(
                 f"Namespace {namespace} has no valid token. Put one with the role 'submit' in its "
@@ -65,7 +68,10 @@ class Jobs:
             ) from None
 
     async def _token(self, namespace: str) -> str:
-        """Empty without a Secret, which is enough for a cluster without accounts."""
+        """Read the namespace's API token from its Secret.
+
+        Return "" if there is no Secret, which suffices for a cluster without accounts.
+        """
         try:
             secret = await self._kubernetes.get(f"/api/v1/namespaces/{namespace}/secrets/{SECRET}")
         except NotFound:
@@ -75,6 +81,6 @@ class Jobs:
 
 
 async def _tagged(cluster: Cluster, resource: Document) -> Document | None:
-    """The oldest job with the resource's uid; later ones are copies of its specification."""
+    """Return the oldest job tagged with the resource's uid. Later jobs merely copied its spec."""
     page = await cluster.read("/api/jobs", tag=f"{UID_TAG}={resource['metadata']['uid']}")
     return next((job for job in reversed(page["jobs"]) if owns(resource, job)), None)

@@ -22,7 +22,10 @@ _log = logging.getLogger(__name__)
 
 
 class Autoscaler:
-    """Changes nothing while DistroML has no leader to confirm what it reads."""
+    """The control loop that resizes the learners' StatefulSet to match the jobs' demand.
+
+    It changes nothing while DistroML has no leader, because its reads are linearizable.
+    """
 
     def __init__(
         self, kubernetes: Kubernetes, cluster: Cluster, namespace: str, bounds: scaling.Bounds
@@ -34,7 +37,7 @@ class Autoscaler:
         self._stabilization = scaling.Stabilization(bounds.scale_down_delay_s)
 
     async def run(self, interval_s: float) -> None:
-        """Until it is cancelled."""
+        """Reconcile the number of learners every ``interval_s`` until cancelled."""
         while True:
             try:
                 await self._reconcile()
@@ -45,8 +48,8 @@ class Autoscaler:
     async def _reconcile(self) -> None:
         scale = await self._kubernetes.get(self._path)
         replicas = scale["spec"].get("replicas", 0)
-        listed = await self._cluster.read("/api/cluster/nodes")
-        nodes = msgspec.convert(listed["nodes"], list[scaling.Node])
+        response = await self._cluster.read("/api/cluster/nodes")
+        nodes = msgspec.convert(response["nodes"], list[scaling.Node])
         need = await self._needed(replicas, nodes)
         target = self._stabilization.target(replicas, need, time.monotonic())
         plan = scaling.plan(replicas, target, nodes)
@@ -73,14 +76,15 @@ class Autoscaler:
             )
         except NotFound:
             return await self._needed_by_demand(replicas, nodes, with_workers)
-        [own] = (pool for pool in forecast["pools"] if pool["name"] == _PREFIX)
+        [learner_pool] = (pool for pool in forecast["pools"] if pool["name"] == _PREFIX)
         # Only a learner that runs can report that a secret or a label has been added.
-        for_jobs = max(own["hosts"], min(1, own["unsuited"]))
+        for_jobs = max(learner_pool["hosts"], min(1, learner_pool["unsuited"]))
         return scaling.replicas_for(bounds, replicas, for_jobs, nodes, with_workers)
 
     async def _needed_by_demand(
         self, replicas: int, nodes: list[scaling.Node], with_workers: set[str]
     ) -> int:
+        """Return the required replica count on older clusters, which have no forecast route."""
         bounds = self._bounds
         max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
         demand = await self._demand(max_slots)
@@ -91,15 +95,15 @@ class Autoscaler:
         )
 
     async def _demand(self, max_slots: int) -> types.DemandView:
-        """Asked without the parameters that a node of an earlier version refuses."""
-        asked: Json = {
+        """Query the cluster's slot demand, retrying without parameters that an older node rejects."""
+        params: Json = {
             "node_slots": self._bounds.learner_slots,
             "node_prefix": _PREFIX,
         }
         while True:
             try:
-                return await self._cluster.demand(max_slots, **asked)
+                return await self._cluster.demand(max_slots, **params)
             except InvalidRequest as error:
-                if error.field not in asked:
+                if error.field not in params:
                     raise
-                del asked[error.field]
+                del params[error.field]

@@ -29,17 +29,17 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class _Memory:
-    """What is kept of one resource between calls. A restart may lose it."""
+    """The in-memory reconciliation state of one TrainingJob. It is safe to lose on restart."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Keeps a deletion from overtaking the submission."""
+    """The lock that prevents a deletion from overtaking the submission."""
     generation: int = 0
     backoff_intervals: int = 0
     due_s: float = 0.0
 
 
 class Controller:
-    """The handlers of TrainingJobs."""
+    """The kopf handlers that reconcile and finalize TrainingJob resources."""
 
     def __init__(self, kubernetes: Kubernetes, cluster: Cluster, interval_s: float) -> None:
         self._kubernetes, self._interval_s = kubernetes, interval_s
@@ -47,7 +47,7 @@ class Controller:
         self._places = asyncio.Semaphore(MAX_CONCURRENT_JOBS)
 
     async def reconcile(self, body: kopf.Body, memo: Any, **_: Any) -> None:
-        """Make sure that there is a job, and show how it is doing."""
+        """Ensure that the TrainingJob has a job, and copy the job's progress to its status."""
         memory = memo.setdefault("memory", _Memory())
         if body.meta["generation"] == memory.generation and time.monotonic() < memory.due_s:
             return
@@ -58,7 +58,7 @@ class Controller:
                 await self._reconcile(resource, memory)
 
     async def finalize(self, body: kopf.Body, memo: Any, **_: Any) -> None:
-        """Cancel the job. The resource stays until that has worked."""
+        """Cancel the job of a deleted TrainingJob. The resource remains until this succeeds."""
         if "completionTime" in body.status:
             return
         async with memo.setdefault("memory", _Memory()).lock, self._places:
@@ -84,7 +84,11 @@ class Controller:
             await self._publish(resource, new)
 
     async def _publish(self, resource: dict[str, Any], new: dict[str, Any]) -> None:
-        """Not through kopf's patch, so that it is fenced and events follow only what was stored."""
+        """Store the resource's new status, and post events for the changes.
+
+        This bypasses kopf's patching so that the write is conditional on the resource version, and events are posted
+        only after it has succeeded.
+        """
         old, meta = resource.get("status", {}), resource["metadata"]
         path = f"/apis/{GROUP}/{VERSION}/namespaces/{meta['namespace']}/{PLURAL}/{meta['name']}"
         change = {"status": dict.fromkeys(old) | new}  # null removes a field
@@ -102,7 +106,7 @@ class Controller:
 async def operate(
     namespace: str, bounds: Bounds, interval_s: float, health_url: str | None
 ) -> None:
-    """Run until SIGTERM or SIGINT. Raises ConfigError if credentials cannot be read."""
+    """Run the operator until SIGTERM or SIGINT. Raise ConfigError if credentials cannot be read."""
     logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     for name in ("kopf.objects", "aiohttp.access"):  # a line for every timer and probe
         logging.getLogger(name).setLevel("WARNING")

@@ -1,8 +1,7 @@
-"""How many learners there should be, and how to get there without removing a busy one. Pure.
+"""Pure decisions on the number of learners, and on scaling down without removing a busy one.
 
-A StatefulSet shrinks from its highest ordinal. Those learners are drained first, and removed only
-once they are seen to be both drained and idle, so no job can start on one in between. They also
-get the time to hand over their loose files.
+A StatefulSet shrinks from its highest ordinal. Those learners are drained first, and removed only once they are both
+drained and idle, so no job can start on one in between. They also get time to hand over their loose files.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from distroml.model import GONE, NodeStatus
 
 STATEFUL_SET: Final = "distroml-learner"
 MAX_LEARNERS: Final = 1017
-"""The nodes that a cluster holds, less the most voters."""
+"""The maximum cluster size minus the maximum number of voters."""
 
 
 class Bounds(Struct, frozen=True):
@@ -30,7 +29,7 @@ class Bounds(Struct, frozen=True):
 
 
 class Node(Struct, frozen=True, kw_only=True):
-    """What matters here of a node in ``GET /api/cluster/nodes``."""
+    """The fields of a node in ``GET /api/cluster/nodes`` that scaling needs."""
 
     name: str
     status: NodeStatus
@@ -40,19 +39,19 @@ class Node(Struct, frozen=True, kw_only=True):
     unfit: str = ""
     set_aside: dict[str, object] | None = None
     draining: bool = False
-    """It is shutting down."""
+    """Whether the node is shutting down."""
     handing_over: bool = False
     only_copies: int = 0
 
     @property
     def ordinal(self) -> int | None:
-        """None for a node that is not in the StatefulSet."""
+        """The node's index in the StatefulSet, or None if it is not a member."""
         prefix, _, number = self.name.rpartition("-")
         return int(number) if prefix == STATEFUL_SET and number.isdecimal() else None
 
 
 class Plan(Struct, frozen=True):
-    """What to do now."""
+    """One scaling step: the replica count to set, and the nodes to drain and undrain."""
 
     replicas: int
     drain: list[str] = []
@@ -64,7 +63,7 @@ def learner_name(ordinal: int) -> str:
 
 
 def other_slots(nodes: Sequence[Node]) -> int:
-    """What nodes outside of the StatefulSet offer."""
+    """Return the total slots of the usable nodes outside the StatefulSet."""
     return sum(node.slots for node in _others(nodes))
 
 
@@ -74,7 +73,10 @@ def _others(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _to_hold(bounds: Bounds, sizes: Sequence[int], nodes: Sequence[Node]) -> int:
-    """The learners that it takes to put each of these jobs on the first node with capacity, other nodes before learners."""
+    """Return how many learners are needed to place single-node jobs with these slot counts.
+
+    Placement is first-fit, and tries nodes outside the StatefulSet first.
+    """
     up = {node.ordinal: node for node in nodes if node.status not in GONE}
     others = [node.slots - node.slots_used for node in _others(nodes)]
     free = others + [
@@ -99,11 +101,11 @@ def needed(
     one_node: Sequence[int] = (),
     own_slots: int = 0,
 ) -> int:
-    """``replicas_for`` the demand that nodes of an earlier version report, which have no forecast.
+    """Return the replica count for the slot demand reported by older nodes, which have no forecast.
 
     Args:
-        one_node: the slots of each job that waits for them on one node. What several nodes have left is of no use to it.
-        own_slots: those that other nodes cannot provide.
+        one_node: the slot count of each waiting job that must fit on a single node.
+        own_slots: the number of wanted slots that only the StatefulSet can provide.
     """
     for_jobs = math.ceil(max(slots_wanted - other_slots(nodes), own_slots) / bounds.learner_slots)
     return replicas_for(
@@ -119,25 +121,29 @@ def replicas_for(
     with_workers: Set[str],
     at_least: int = 0,
 ) -> int:
-    """Those that give the jobs so many usable learners within the bounds, and at least all up to the last that is busy or votes.
+    """Return the replica count that provides ``for_jobs`` usable learners, within the bounds.
+
+    The count is raised as needed to keep every pod that is busy or has become a voter.
 
     Args:
         with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
             but hold its state.
     """
     for ordinal in sorted(
-        one.ordinal for one in nodes if one.set_aside and one.ordinal is not None
+        node.ordinal for node in nodes if node.set_aside and node.ordinal is not None
     ):
         for_jobs += ordinal < for_jobs
     for_jobs = max(for_jobs, at_least)
     busy = {node.name for node in nodes if node.slots_used} | with_workers
     kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)
-    voters = (one.ordinal + 1 for one in nodes if one.role == "voter" and one.ordinal is not None)
+    voters = (
+        node.ordinal + 1 for node in nodes if node.role == "voter" and node.ordinal is not None
+    )
     return max(bounds.min_learners, min(for_jobs, bounds.max_learners), *kept, *voters)
 
 
 def plan(replicas: int, target: int, nodes: Sequence[Node]) -> Plan:
-    """The next step from ``replicas`` learners to ``target``."""
+    """Return the next step in scaling from ``replicas`` learners to ``target``."""
     drain, undrain = [], []
     for node in nodes:
         if node.ordinal is None or node.draining:
@@ -152,18 +158,24 @@ def plan(replicas: int, target: int, nodes: Sequence[Node]) -> Plan:
 
 
 def leaving(replicas: int, target: int, nodes: Sequence[Node]) -> list[Node]:
-    """Select the learners whose pods go when ``replicas`` become ``target``."""
-    return [one for one in nodes if one.ordinal is not None and target <= one.ordinal < replicas]
+    """Return the learners that scaling from ``replicas`` to ``target`` would remove."""
+    return [
+        node for node in nodes if node.ordinal is not None and target <= node.ordinal < replicas
+    ]
 
 
 class Stabilization:
-    """Follows a need upwards at once, and downwards after a delay. A restart begins the delay again."""
+    """A filter on the replica count that scales up immediately and down only after a delay.
+
+    Restarting the operator restarts the delay.
+    """
 
     def __init__(self, delay_s: float) -> None:
         self._delay_s = delay_s
         self._needed_at_s: dict[int, float] = {}
 
     def target(self, replicas: int, need: int, now_s: float) -> int:
+        """Record the current need, and return the highest need within the delay window."""
         seen = (self._needed_at_s or {replicas: now_s}) | {need: now_s}
         self._needed_at_s = seen
         return max(count for count, at_s in seen.items() if now_s - at_s <= self._delay_s)

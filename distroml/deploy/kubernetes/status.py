@@ -1,4 +1,4 @@
-"""The job that a TrainingJob asks for, and the status and events that follow from it. Pure."""
+"""Pure conversions from a TrainingJob to a job spec, and from a job to its status and events."""
 
 from __future__ import annotations
 
@@ -44,30 +44,30 @@ class Event(NamedTuple):
 
 
 def submission(resource: Document) -> dict[str, Any]:
-    """The specification to submit. Its tags lead from the job back to the resource."""
+    """Return the job spec for a TrainingJob, with tags that link the job to the resource."""
     spec, metadata = with_plain_tags(dict(resource["spec"])), resource["metadata"]
-    ours = {UID_TAG: metadata["uid"], SPEC_TAG: _digest(resource)}
-    tags = (spec.get("tags") or {}) | ours
+    operator_tags = {UID_TAG: metadata["uid"], SPEC_TAG: _digest(resource)}
+    tags = (spec.get("tags") or {}) | operator_tags
     if len(tags) > MAX_TAGS:
-        raise InvalidSpec(f"tags: a TrainingJob may have {MAX_TAGS - len(ours)} at most.")
+        raise InvalidSpec(f"tags: a TrainingJob may have {MAX_TAGS - len(operator_tags)} at most.")
     return {"name": metadata["name"][:MAX_NAME_CHARACTERS].rstrip(".-"), **spec, "tags": tags}
 
 
 def owns(resource: Document, job: Document) -> bool:
-    """Goes by the tags that the job was submitted with, which nobody can change."""
+    """Return whether ``job`` belongs to ``resource``, judging by its immutable submission tags."""
     return bool(job["spec"].get("tags", {}).get(UID_TAG) == resource["metadata"]["uid"])
 
 
 def is_settled(resource: Document) -> bool:
-    """Whether its job has ended, and the status is about the present spec."""
+    """Return whether the resource's job has finished and its status reflects the current spec."""
     status = resource.get("status", {})
     is_current = status.get("observedGeneration") == resource["metadata"]["generation"]
     return is_current and "completionTime" in status
 
 
 def of_job(resource: Document, job: Document, now: str) -> dict[str, Any]:
-    """The status of a resource that has this job."""
-    # A phase of its own would make two events of every checkpoint.
+    """Return the resource's status, updated from its job."""
+    # A separate phase would post two events for every checkpoint.
     phase = "Running" if job["status"] == "CHECKPOINTING" else job["status"].capitalize()
     synced = Condition(SYNCED, True, "Submitted", f"Submitted as {job['job_id']}.")
     if job["spec"]["tags"].get(SPEC_TAG) != _digest(resource):
@@ -90,7 +90,10 @@ def of_job(resource: Document, job: Document, now: str) -> dict[str, Any]:
 
 
 def of_error(resource: Document, error: DistroMLError, now: str) -> dict[str, Any]:
-    """The status of a resource whose job could not be submitted or read. What was known of it stays."""
+    """Return the resource's status after a failure to submit or read its job.
+
+    Fields that were already known about the job are preserved.
+    """
     message = shortened(error.detail, MAX_MESSAGE_BYTES)
     fields = {"message": message}
     if "jobId" not in resource.get("status", {}):
@@ -102,20 +105,20 @@ def of_error(resource: Document, error: DistroMLError, now: str) -> dict[str, An
 
 
 def events(old: Document, new: Document) -> list[Event]:
-    """What is worth reporting about a change of status."""
-    found = []
+    """Return the Kubernetes events to post for a status change."""
+    new_events = []
     synced = _conditions(new)[SYNCED]
     if synced["reason"] != _conditions(old).get(SYNCED, {}).get("reason"):
         kind = "Normal" if synced["status"] == "True" else "Warning"
-        found.append(Event(kind, synced["reason"], synced["message"]))
+        new_events.append(Event(kind, synced["reason"], synced["message"]))
     # Most recoveries are over before the next poll, so the phase does not show them.
     if new.get("restarts", 0) > old.get("restarts", 0):
         message = f"Restart {new['restarts']}; see 'distroml incidents {new['jobId']}'."
-        found.append(Event("Warning", "Restarted", message))
+        new_events.append(Event("Warning", "Restarted", message))
     if "jobId" in new and new.get("phase") != old.get("phase"):
         kind = "Warning" if new["phase"] in ("Failed", "Recovering") else "Normal"
-        found.append(Event(kind, new["phase"], new["message"]))
-    return found
+        new_events.append(Event(kind, new["phase"], new["message"]))
+    return new_events
 
 
 def _updated(
@@ -123,14 +126,14 @@ def _updated(
 ) -> dict[str, Any]:
     old = resource.get("status", {})
     known = _conditions(old)
-    for one in conditions:
-        before, holds = known.get(one.type, {}), str(one.holds)
+    for condition in conditions:
+        before, holds = known.get(condition.type, {}), str(condition.holds)
         since = before["lastTransitionTime"] if before.get("status") == holds else now
-        known[one.type] = {
-            "type": one.type,
+        known[condition.type] = {
+            "type": condition.type,
             "status": holds,
-            "reason": one.reason,
-            "message": one.message,
+            "reason": condition.reason,
+            "message": condition.message,
             "lastTransitionTime": since,
         }
     generation = resource["metadata"]["generation"]

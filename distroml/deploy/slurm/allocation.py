@@ -1,4 +1,4 @@
-"""What Slurm reports about an allocation, through its variables and its commands."""
+"""Queries and requeues a Slurm allocation through Slurm's environment variables and commands."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from distroml.errors import ConfigError, Unavailable
 
 COMMAND_TIMEOUT_S: Final = 120.0
 _GPU_COUNT: Final = re.compile(r"(?:^|,)gpu:(?:[^:,(]+:)?(\d+)")
-"""As in ``gpu:4`` and ``nic:1,gpu:a100:2(IDX:0,3)``."""
+"""The pattern of GPU counts in GRES strings, such as ``gpu:4`` or ``nic:1,gpu:a100:2(IDX:0,3)``."""
 _WITHOUT_PROCESSES: Final = frozenset(
     {
         *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL"),
@@ -29,7 +29,7 @@ class Allocation(Struct, frozen=True, kw_only=True):
     cluster: str
     job_id: str
     host_list: str
-    """In Slurm's notation, such as ``gpu[1-4]``."""
+    """The allocated hosts in Slurm's notation, such as ``gpu[1-4]``."""
     restarts: int = 0
 
 
@@ -38,11 +38,11 @@ class Gpus(Struct, frozen=True):
 
     total: int
     per_host: int | None
-    """None: the hosts differ."""
+    """The GPU count of each host, or None if the hosts differ."""
 
 
 def current(environ: Mapping[str, str]) -> Allocation:
-    """Raises ConfigError outside of an allocation."""
+    """Return the allocation that Slurm's variables describe. Raise ConfigError if there is none."""
     if not (environ.get("SLURM_JOB_ID") and environ.get("SLURM_JOB_NODELIST")):
         raise ConfigError(
             "'distroml slurm' runs within an allocation: 'sbatch distroml.sbatch STATE_DIR job.yaml'."
@@ -56,20 +56,23 @@ def current(environ: Mapping[str, str]) -> Allocation:
 
 
 def addresses(allocation: Allocation) -> dict[str, str]:
-    """Each host's address, by the name that Slurm has for it."""
+    """Return the address of each allocated host, keyed by its Slurm node name."""
     lines = _call("scontrol", "--all", "--oneliner", "show", "node", allocation.host_list)
     return dict(re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", lines, re.MULTILINE))
 
 
 def gpus(allocation: Allocation) -> Gpus:
-    """Those that it has got, however they were asked for."""
+    """Return the GPU counts that Slurm granted, regardless of which option requested them."""
     lines = _call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
     # The id of an array lists all of its tasks.
-    own = "".join(re.findall(rf"^JobId={re.escape(allocation.job_id)} .*", lines, re.MULTILINE))
+    job_line = "".join(
+        re.findall(rf"^JobId={re.escape(allocation.job_id)} .*", lines, re.MULTILINE)
+    )
 
     def counts(field: str) -> set[int]:
         return {
-            sum(map(int, _GPU_COUNT.findall(one))) for one in re.findall(rf" {field}=(\S*)", own)
+            sum(map(int, _GPU_COUNT.findall(gres)))
+            for gres in re.findall(rf" {field}=(\S*)", job_line)
         }
 
     of_hosts = counts("GRES")
@@ -77,7 +80,7 @@ def gpus(allocation: Allocation) -> Gpus:
 
 
 def live_state(job_id: str) -> str | None:
-    """The state of a Slurm job that may have processes; None if it has none."""
+    """Return a Slurm job's state if the job may still have processes, else None."""
     try:
         lines = _call("squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job_id}")
     except Unavailable as error:
@@ -90,7 +93,7 @@ def live_state(job_id: str) -> str | None:
 
 
 def requeue(allocation: Allocation, environ: Mapping[str, str]) -> None:
-    """Put the job back into the queue. Slurm then ends this process."""
+    """Requeue the Slurm job. Slurm then terminates this process."""
     array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
     # One task of an array has the array's own id, which would requeue all of them.
     _call("scontrol", "requeue", f"{array}_{task}" if array else allocation.job_id)
@@ -100,7 +103,7 @@ def _call(*command: str) -> str:
     # A user's default filters, such as SQUEUE_PARTITION, would hide a job that runs.
     environ = {name: text for name, text in os.environ.items() if not name.startswith("SQUEUE_")}
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             env=environ,
             capture_output=True,
@@ -110,6 +113,8 @@ def _call(*command: str) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Unavailable(f"Slurm's {command[0]} cannot be used: {error}.") from None
-    if done.returncode:
-        raise Unavailable(f"'{' '.join(command)}' failed: {(done.stderr or done.stdout).strip()}")
-    return done.stdout
+    if result.returncode:
+        raise Unavailable(
+            f"'{' '.join(command)}' failed: {(result.stderr or result.stdout).strip()}"
+        )
+    return result.stdout

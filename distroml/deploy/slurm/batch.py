@@ -1,6 +1,7 @@
 """The batch step of an allocation: start the cluster, run its jobs, save them in time, and requeue.
 
-Saving is only there to lose no step. If this process is killed anywhere, the next allocation resumes from checkpoints.
+Saving only avoids losing steps. If this process is killed at any point, the next allocation resumes from the last
+checkpoints.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ EXIT_UNFINISHED: Final = os.EX_TEMPFAIL
 POLL_S: Final = 1.0
 PROGRESS_INTERVAL_S: Final = 60.0
 STALL_LIMIT_S: Final = 120.0
-"""How long lost hosts may keep all jobs from running before the allocation is given up."""
+"""How long lost hosts may block all jobs before the allocation is abandoned."""
 LAST_OUTPUT_LIMIT_S: Final = 10.0
 
 
@@ -54,12 +55,12 @@ _SIGNALS: Final = {
 
 @dataclass(kw_only=True)
 class Batch:
-    """One allocation's use of a state directory that it holds."""
+    """The driver of one Slurm allocation, which runs a cluster from a locked state directory."""
 
     allocation: Allocation
     state: StateDirectory
     arguments: Sequence[str]
-    """Those of ``distroml submit``; without any, the cluster stays for as long as the allocation."""
+    """The arguments for ``distroml submit``. If empty, the cluster runs until the allocation ends."""
     save_timeout_s: float
     max_requeues: int
     say: Callable[[str], None]
@@ -68,7 +69,7 @@ class Batch:
     _has_begun: bool = field(default=False, init=False)
 
     async def run(self) -> int:
-        """Returns the exit code."""
+        """Run the cluster and its jobs, requeue if they are unfinished, and return the exit code."""
         async with contextlib.AsyncExitStack() as stack:
             work = asyncio.create_task(self._work(stack))
             for number, why in _SIGNALS.items():
@@ -101,17 +102,23 @@ class Batch:
         return ""
 
     async def _work(self, stack: contextlib.AsyncExitStack) -> int | None:
-        """All that a signal may interrupt; ``stack`` gets what must follow. None: too many hosts were lost."""
+        """Start the cluster and supervise its jobs. A signal may cancel this at any point.
+
+        Saving and shutdown are registered on ``stack``, so they still run. Return the exit code, or None if too many
+        hosts were lost.
+        """
         wanted = await self._wanted()
         cluster = await self._start(stack)
         job = await self._own_job(cluster, wanted) if wanted else None
-        own = [job["job_id"]] if job and job["status"] not in TERMINAL else []
-        if own or self.state.handover().paused:
-            await cluster.wait_for_nodes(to_train=True, spec=job["spec"] if job and own else None)
-        await runs.resume_all(cluster.client, self.state, *own)
+        own_ids = [job["job_id"]] if job and job["status"] not in TERMINAL else []
+        if own_ids or self.state.handover().paused:
+            await cluster.wait_for_nodes(
+                to_train=True, spec=job["spec"] if job and own_ids else None
+            )
+        await runs.resume_all(cluster.client, self.state, *own_ids)
         self._has_begun = True
         output = None
-        if job and own:
+        if job and own_ids:
             output = asyncio.create_task(runs.show_output(cluster.client, job, self.say))
             stack.callback(output.cancel)
         await self._supervise(cluster)
@@ -122,7 +129,10 @@ class Batch:
         return await self._finish(cluster.client, job["job_id"])
 
     async def _wanted(self) -> Request | str | None:
-        """After a requeue it is the id of the same job, however its files were edited meanwhile."""
+        """Return the job to run: a request, a job id after a requeue, or None without arguments.
+
+        Using the id resumes the same job even if its files were edited in the meantime.
+        """
         if not self.arguments:
             return None
         handover = self.state.handover()
@@ -145,13 +155,17 @@ class Batch:
         return cluster
 
     async def _own_job(self, cluster: Cluster, wanted: Request | str) -> Json:
-        """The job that this allocation is for, submitted now unless an earlier one has done so."""
+        """Return this allocation's job, submitting it unless an earlier allocation already did."""
         if isinstance(wanted, str):
             job = self._taken_over(cluster, dict(await cluster.client.job(wanted)))
         else:
             tagged = await runs.listed(cluster.client, tags=[request.TAG])
-            found = request.earlier_job(wanted, tagged)
-            job = self._taken_over(cluster, found) if found else await self._submit(cluster, wanted)
+            existing = request.earlier_job(wanted, tagged)
+            job = (
+                self._taken_over(cluster, existing)
+                if existing
+                else await self._submit(cluster, wanted)
+            )
         handover = self.state.handover()
         self.state.hand_over(
             replace(handover, slurm_job_id=self.allocation.job_id, job_id=job["job_id"])
@@ -159,6 +173,7 @@ class Batch:
         return job
 
     def _taken_over(self, cluster: Cluster, job: Json) -> Json:
+        """Announce an earlier allocation's job and return it, checking that it fits if unfinished."""
         if job["status"] in TERMINAL:
             self.say(
                 f"{_title(job)} has ended and is not run again; another --name makes a new one."
@@ -181,7 +196,10 @@ class Batch:
         return job
 
     async def _supervise(self, cluster: Cluster) -> None:
-        """Until no job is left that fits into the allocation, or lost hosts keep all from running."""
+        """Print progress until no remaining job fits the allocation, or lost hosts block all jobs.
+
+        Without submit arguments, running out of jobs does not end the loop.
+        """
         could_run_at = progress_due_at = time.monotonic()
         while time.monotonic() - could_run_at < STALL_LIMIT_S:
             with contextlib.suppress(Unavailable):
@@ -200,6 +218,7 @@ class Batch:
         self._interruption = Interruption.HOSTS_LOST
 
     async def _finish(self, client: AsyncClient, job_id: str) -> int:
+        """Save finished jobs' results, wait for trackers and webhooks, and return the exit code."""
         job = await client.job(job_id)
         self.say(_progress(job))
         for ended in await runs.listed(client, status=",".join(TERMINAL)):

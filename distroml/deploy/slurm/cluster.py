@@ -1,4 +1,4 @@
-"""The cluster of one allocation: started on its hosts, secured, and made known to its owner."""
+"""Starts an allocation's cluster with TLS, and writes the credentials for its owner."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 CALL_TIMEOUT_S: Final = 120.0
-"""Generous, because a call that fails can cost an allocation that was long waited for."""
+"""The API call timeout. It is generous because a failure can waste a long-awaited allocation."""
 POLL_TIMEOUT_S: Final = 5.0
 _WITHOUT_NODES_TORCH: Final = ("script", "python", "environment", "image")
-"""A job with one of these fields can start on a node that has no torch."""
+"""The spec fields that each let a job start on a node without torch."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Nodes that were started, and an admin's client for them."""
+    """The running nodes of an allocation, with an API client that has admin rights."""
 
     nodes: list[Node]
     client: AsyncClient
@@ -41,16 +41,16 @@ class Cluster:
         return sum(node.slots for node in self.nodes)
 
     async def usable_slots(self) -> int:
-        """Those of the nodes that can start workers now."""
+        """Return the total slots of the nodes that can currently start workers."""
         return sum(view["slots"] for view in await self._alive() if view["ready"])
 
     async def wait_for_nodes(
         self, *, to_train: bool, spec: Mapping[str, Any] | None = None
     ) -> None:
-        """Wait until all have joined, and with ``to_train`` until they can start workers.
+        """Wait until all nodes have joined and, with ``to_train``, are ready to start workers.
 
         Raises:
-            Unavailable: one cannot start any workers, or those of the job with this ``spec``.
+            Unavailable: a node cannot start workers, either at all or for the job with this ``spec``.
         """
         needs_torch = spec is not None and not any(map(spec.get, _WITHOUT_NODES_TORCH))
 
@@ -61,13 +61,13 @@ class Cluster:
                 views = []  # they are starting, or have yet to learn the token
             if to_train:
                 views = [view for view in views if _is_ready(view, needs_torch=needs_torch)]
-            there = {view["name"] for view in views}
-            return {node.host for node in self.nodes if node.name not in there}
+            ready_names = {view["name"] for view in views}
+            return {node.host for node in self.nodes if node.name not in ready_names}
 
         await self.step.wait_for(missing)
 
     async def _alive(self) -> list[types.NodeView]:
-        urls = {node.url for node in self.nodes}  # the log also has those of the last allocation
+        urls = {node.url for node in self.nodes}  # ignore the previous allocation's entries
         return [
             view
             for view in (await self.client.nodes())["nodes"]
@@ -76,8 +76,8 @@ class Cluster:
 
 
 def _is_ready(view: types.NodeView, *, needs_torch: bool) -> bool:
-    lack = view.get("unfit_for_adapters") if needs_torch and view["slots"] else ""
-    if why := view["unfit"] or lack:
+    torch_problem = view.get("unfit_for_adapters") if needs_torch and view["slots"] else ""
+    if why := view["unfit"] or torch_problem:
         raise Unavailable(f"{view['name']} cannot start workers: {why}")
     return bool(view["ready"] or view["status"] == NodeStatus.DRAINING or not view["slots"])
 

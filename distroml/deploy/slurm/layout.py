@@ -1,4 +1,4 @@
-"""Which nodes run on which hosts of an allocation, and with what flags. Pure."""
+"""Pure placement of nodes on an allocation's hosts, and the flags of each node."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from distroml.security.bootstrap import ClusterFiles
 
 CLUSTER_ID: Final = "slurm"
 VOTERS: Final = 3
-"""Voters are fixed for a cluster's life, so their number cannot depend on the allocation. One of them has a copy of
-every file, which lets the next allocation be smaller."""
+"""The number of voters, which is fixed because the cluster outlives each allocation.
+
+Every file has a copy on a voter, which allows the next allocation to be smaller.
+"""
 PORTS_PER_HOST: Final = 2 * VOTERS
 
 
 class Offer(Struct, frozen=True):
-    """What a host has for the cluster."""
+    """The slots, reserved ports and hardware that one host offers to the cluster."""
 
     host: str
     slots: int
@@ -27,7 +29,7 @@ class Offer(Struct, frozen=True):
 
 
 class Node(Struct, frozen=True, kw_only=True):
-    """A node's place in this allocation."""
+    """The host, ports and slots assigned to a node in this allocation."""
 
     name: str
     host: str
@@ -46,11 +48,14 @@ class Node(Struct, frozen=True, kw_only=True):
 
 
 Plan = dict[str, dict[str, list[str]]]
-"""For each host, the flags of its nodes by name."""
+"""The command-line flags of each node, keyed by host and then by node name."""
 
 
 def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
-    """One node for each host, voters first. Voters that are left over share a host and get no slots."""
+    """Assign one node to each host, voters first.
+
+    With fewer hosts than voters, the extra voters share hosts and get no slots.
+    """
     offers = sorted(offers, key=lambda offer: offer.host)
     nodes = []
     for number in range(max(VOTERS, len(offers))):
@@ -70,9 +75,12 @@ def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
 
 
 def cpu_warning(offers: Sequence[Offer]) -> str:
-    """A warning if workers will wait for CPUs; Slurm gives a host one unless it is asked for more."""
+    """Return a warning if a host has too few CPUs for its slots, else "".
+
+    This is common, because Slurm allocates one CPU per host by default.
+    """
     for offer in sorted(offers, key=lambda offer: offer.host):
-        # Beside a GPU's worker, something has to load its data.
+        # GPU hosts need an extra CPU for data loading.
         if offer.processors < offer.slots + bool(offer.slots and offer.gpus):
             option = "--cpus-per-gpu" if offer.gpus else "--cpus-per-task"
             return (
@@ -83,7 +91,10 @@ def cpu_warning(offers: Sequence[Offer]) -> str:
 
 
 def plan(nodes: Sequence[Node], files: ClusterFiles) -> Plan:
-    """What each host is to start. It has paths and no secrets, because srun does not encrypt."""
+    """Return the flags of the nodes that each host must start.
+
+    Secrets are passed by file path, because srun does not encrypt its input.
+    """
     voters = nodes[:VOTERS]
     peers = ",".join(f"{voter.name}={voter.peer}" for voter in voters)
     hosts: Plan = {}

@@ -1,6 +1,7 @@
-"""The trackers and webhooks of a cluster that lives only for an allocation.
+"""Support for experiment trackers and webhooks in a cluster that lasts for one allocation.
 
-Nobody could allow them before it exists, and nobody sends them the rest after it has ended.
+No admin can allow their destinations before the cluster exists, and nothing is delivered after it stops. So they are
+allowed at submission and flushed before shutdown.
 """
 
 from __future__ import annotations
@@ -27,9 +28,12 @@ DELIVERY_TIMEOUT_S: Final = 90.0
 
 
 async def allow(client: AsyncClient, spec: Json) -> None:
-    """Allow the receivers that the job of the allocation's owner names; the owner is the cluster's admin."""
+    """Allow the tracker and webhook destinations named in ``spec``.
+
+    This is safe because the job belongs to the allocation's owner, who is the cluster's admin.
+    """
     tracking = msgspec.convert(spec.get("tracking") or {}, Tracking)
-    servers = [one.url for one in (tracking.mlflow, tracking.wandb) if one]
+    servers = [tracker.url for tracker in (tracking.mlflow, tracking.wandb) if tracker]
     for url in filter(None, (*servers, spec.get("webhook"))):
         await client.allow_destinations(*await _destinations(url))
     if tracking.tensorboard:
@@ -42,20 +46,26 @@ async def allow(client: AsyncClient, spec: Json) -> None:
 
 
 async def _destinations(text: str) -> list[str]:
-    """A URL's host, and the private addresses that it leads to. What is wrong with it is reported where it is used."""
+    """Return a URL's host name and the private addresses it resolves to.
+
+    Errors are ignored here, because they are reported where the URL is used.
+    """
     hosts: set[str] = set()
     with contextlib.suppress(OSError, ValueError):
         if host := URL(text).raw_host:
             hosts.add(host)
-            for *_, found in await asyncio.get_running_loop().getaddrinfo(host, None):
-                address = ip_address(found[0])
+            for *_, sockaddr in await asyncio.get_running_loop().getaddrinfo(host, None):
+                address = ip_address(sockaddr[0])
                 if not (address.is_global or address.is_link_local):
                     hosts.add(str(address))
     return sorted(hosts)
 
 
 async def all_delivered(client: AsyncClient, limit_s: float = DELIVERY_TIMEOUT_S) -> bool:
-    """Wait until trackers and webhooks have everything about the jobs that have ended; False if that takes too long."""
+    """Wait until trackers and webhooks have received everything about finished jobs.
+
+    Return False on timeout or if the cluster is unavailable.
+    """
     with contextlib.suppress(TimeoutError, Unavailable):
         async with asyncio.timeout(limit_s):
             while True:
@@ -67,5 +77,5 @@ async def all_delivered(client: AsyncClient, limit_s: float = DELIVERY_TIMEOUT_S
 
 async def _is_anything_pending(client: AsyncClient) -> bool:
     ended = await listed(client, status=",".join(TERMINAL))
-    deliveries = [one["status"] for one in (await client.deliveries())["deliveries"]]
+    deliveries = [delivery["status"] for delivery in (await client.deliveries())["deliveries"]]
     return DeliveryStatus.PENDING in deliveries or any(map(unfinished_trackers, ended))

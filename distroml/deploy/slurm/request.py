@@ -1,6 +1,6 @@
-"""The job that an allocation is asked to run, and whether an earlier one has begun it.
+"""Validates and submits an allocation's job, or finds it if an earlier allocation submitted it.
 
-``distroml submit`` itself reads the arguments, so they mean exactly what they mean there.
+The arguments are passed to ``distroml submit`` itself, so they have exactly the same meaning.
 """
 
 from __future__ import annotations
@@ -24,26 +24,34 @@ from distroml.errors import Conflict, InvalidSpec
 from distroml.model import TERMINAL, JobStatus
 
 TAG: Final = "slurm-request"
-"""Its value is the request's digest. It enters the log with the job, so no crash can have a job submitted twice."""
+"""The job tag that holds the request's digest.
+
+It is committed atomically with the job, so a crash cannot cause a duplicate submission.
+"""
 _OF_ANOTHER_CLUSTER: Final = frozenset(
     {"DISTROML_URL", "DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CA_FILE"}
 )
 
 
 class Request(Struct, frozen=True):
-    """Arguments of ``distroml submit``, and the specification that they make."""
+    """The arguments for ``distroml submit``, and the job spec that they produce."""
 
     arguments: Sequence[str]
     document: Json
 
     @property
     def digest(self) -> str:
-        """The code is no part of it: a directory changes with every output file of Slurm."""
+        """A hash of the job spec, which identifies the request across allocations.
+
+        It excludes the code, whose directory changes with every Slurm output file.
+        """
         return hashlib.sha256(msgspec.json.encode(self.document, order="sorted")).hexdigest()[:16]
 
 
 def earlier_job(request: Request, tagged: Sequence[Json]) -> Json | None:
-    """The job that matches a request, of those with ``TAG``; None if a new one is due.
+    """Return the job in ``tagged`` that matches the request, or None if a new one is needed.
+
+    Failed and cancelled jobs do not match.
 
     Raises:
         Conflict: another request's job is unfinished. Most likely its file was edited since.
@@ -62,13 +70,13 @@ def earlier_job(request: Request, tagged: Sequence[Json]) -> Json | None:
 
 
 async def read(arguments: Sequence[str], credentials: Path) -> Request:
-    """Check a job before any node starts. Raises InvalidSpec."""
+    """Validate submit arguments with a dry run, which needs no cluster. Raise InvalidSpec on error."""
     document, _ = await _submit(["--dry-run", *arguments], credentials)
     return Request(arguments, document)
 
 
 async def submit(request: Request, credentials: Path) -> tuple[Json, str]:
-    """The new job, and the notes on its code. Raises InvalidSpec."""
+    """Submit the request, and return the job and the command's stderr. Raise InvalidSpec on error."""
     return await _submit([f"--tag={TAG}={request.digest}", *request.arguments], credentials)
 
 

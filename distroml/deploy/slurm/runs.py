@@ -1,4 +1,4 @@
-"""What an allocation does with jobs through the API: pause and resume them, show them, and keep their results."""
+"""Job operations of a Slurm allocation: pause, resume, stream output and download results."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ POLL_S: Final = 0.5
 
 
 def slots_needed(spec: Json) -> int:
-    """The fewest with which a job can run."""
+    """Return the minimum number of slots that a job can run with."""
     return msgspec.convert(spec.get("resources", {}), Resources).fewest
 
 
 async def listed(
     client: AsyncClient, *, status: str | None = None, tags: Sequence[str] = ()
 ) -> list[Json]:
-    """All pages of a list of jobs, the newest first."""
+    """Return all matching jobs, newest first, following pagination."""
     jobs: list[Json] = []
     cursor = None
     while True:
@@ -41,12 +41,12 @@ async def listed(
 
 
 async def running_or_waiting(client: AsyncClient) -> list[Json]:
-    """Jobs that have slots or wait for them."""
+    """Return the active jobs that are not paused."""
     return await listed(client, status=",".join(ACTIVE - {JobStatus.PAUSED}))
 
 
 async def pause_all(client: AsyncClient, state: StateDirectory) -> None:
-    """Returns once every job is saved; the caller limits the time."""
+    """Pause all active jobs and wait until they are saved. The caller must apply a timeout."""
     while True:
         with contextlib.suppress(Unavailable):
             if not (jobs := await running_or_waiting(client)):
@@ -57,7 +57,7 @@ async def pause_all(client: AsyncClient, state: StateDirectory) -> None:
 
 async def _pause(client: AsyncClient, state: StateDirectory, jobs: Sequence[Json]) -> None:
     handover, ids = state.handover(), {job["job_id"] for job in jobs}
-    if ids - handover.paused:  # noted first, or a crash would leave them paused for good
+    if ids - handover.paused:  # record first, or a crash would leave them paused forever
         state.hand_over(replace(handover, paused=handover.paused | ids))
     for job in jobs:
         with contextlib.suppress(Conflict, NotFound):  # it is ending
@@ -65,7 +65,7 @@ async def _pause(client: AsyncClient, state: StateDirectory, jobs: Sequence[Json
 
 
 async def resume_all(client: AsyncClient, state: StateDirectory, *also: str) -> None:
-    """Resume the jobs that ``pause_all`` has paused."""
+    """Resume the jobs that ``pause_all`` paused, and the job ids in ``also``."""
     handover = state.handover()
     for job_id in (*also, *sorted(handover.paused)):
         with contextlib.suppress(Conflict, NotFound):  # it has ended
@@ -74,7 +74,7 @@ async def resume_all(client: AsyncClient, state: StateDirectory, *also: str) -> 
 
 
 async def show_output(client: AsyncClient, job: Json, say: Callable[[str], None]) -> None:
-    """Pass on what a job's workers write, without what earlier allocations have shown."""
+    """Stream a job's worker output to ``say``, skipping what earlier allocations printed."""
     has_begun = job["status"] in (JobStatus.STARTING, JobStatus.RUNNING, JobStatus.CHECKPOINTING)
     first_generation = job["generation"] + (0 if has_begun else 1)
     cursor = None
@@ -91,7 +91,10 @@ async def show_output(client: AsyncClient, job: Json, say: Callable[[str], None]
 
 
 async def keep_results(client: AsyncClient, job: Json, state: StateDirectory) -> Path:
-    """Write what a finished job made as plain files, since no API is left after the allocation."""
+    """Download a finished job's files or model to the state directory, and return their folder.
+
+    They are stored as plain files because the API is gone once the allocation ends.
+    """
     job_id: str = job["job_id"]
     folder = state.results / job_id
     record = folder / "job.json"  # written last: with it, the folder is complete

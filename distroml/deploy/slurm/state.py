@@ -1,7 +1,7 @@
-"""The state directory: what is where in it, and how one allocation at a time gets it.
+"""The layout of the state directory, and exclusive access to it by one allocation at a time.
 
-Shared file systems are often mounted with locks that count on one host only. So an allocation also writes a numbered
-claim, which only one can create, after Slurm has confirmed that the holder of the last claim is gone.
+Shared file systems are often mounted with host-local locks. So an allocation also atomically creates a numbered claim,
+after Slurm has confirmed that the previous claim's holder is gone.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LiveState = Callable[[str], str | None]
 
 
 class Handover(Struct, frozen=True, kw_only=True):
-    """What an allocation leaves for the next one."""
+    """The record that tells the next allocation which jobs to resume."""
 
     slurm_job_id: str = ""
     job_id: str = ""
@@ -39,7 +39,7 @@ class Handover(Struct, frozen=True, kw_only=True):
 
 
 class StateDirectory:
-    """All that outlasts an allocation."""
+    """The shared directory of node data, logs, keys and results, which outlasts allocations."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -73,7 +73,7 @@ class StateDirectory:
             yield
 
     def handover(self) -> Handover:
-        """What the last allocation left. Raises ConfigError if that is damaged."""
+        """Read the handover record, which is empty at first. Raise ConfigError if it is damaged."""
         try:
             return msgspec.json.decode(self._handover.read_bytes(), type=Handover)
         except FileNotFoundError:
@@ -98,6 +98,7 @@ class StateDirectory:
         (self.root / ".gitignore").write_text("*\n")
 
     def _next_claim(self, allocation: Allocation, live_state: LiveState) -> int:
+        """Return the next claim number. Raise Conflict if another Slurm job may still hold the last."""
         last = max(map(int, filter(str.isdecimal, os.listdir(self._claims))), default=0)
         if not last:
             return 1
@@ -120,7 +121,7 @@ class StateDirectory:
     def _claim(self, number: int, allocation: Allocation, lock: int) -> None:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # A link gets its name and its content at once, also on NFS.
+            # Creating a symlink sets its name and content atomically, even on NFS.
             (self._claims / str(number)).symlink_to(f"{allocation.cluster}:{allocation.job_id}")
         except (BlockingIOError, FileExistsError):
             raise Conflict(

@@ -20,10 +20,10 @@ from distroml.deploy.slurm.state import StateDirectory
 from distroml.errors import UNDECODABLE, Unavailable
 
 START_LIMIT_S: Final = 600.0
-"""Many hosts that load torch from one file system take minutes."""
+"""The timeout for node startup. Loading torch from one file system on many hosts takes minutes."""
 POLL_S: Final = 0.5
 STOP_LIMIT_S: Final = 50.0
-"""A little more than a node may take."""
+"""The timeout for srun to exit, slightly above a node's own shutdown limit."""
 _SRUN: Final = (
     *("srun", "--ntasks-per-node=1", "--input=all", "--export=ALL", "--mpi=none"),
     "--cpu-bind=none",  # a task's workers use all that its host was given
@@ -34,7 +34,10 @@ _SHARES: Final = (
     *("SLURM_CPUS_PER_", "SRUN_CPUS_PER_", "SLURM_GPUS", "SLURM_TRES_", "SLURM_NTASKS_PER_"),
     *("SLURM_GPU_BIND", "SLURM_EXACT"),
 )
-"""How the variables begin by which srun would give our one task of a host the share of one of the job's tasks."""
+"""Prefixes of the variables that are removed from srun's environment.
+
+They would limit our single task per host to the resources of one of the Slurm job's tasks.
+"""
 
 
 class Step:
@@ -52,7 +55,10 @@ class Step:
         self._input.write(msgspec.json.encode(plan) + b"\n")
 
     async def wait_for(self, missing: Callable[[], Awaitable[Collection[str]]]) -> None:
-        """Until no host is ``missing``. Raises Unavailable if a task fails, srun ends, or that takes too long."""
+        """Poll ``missing`` until it returns no hosts.
+
+        Raise Unavailable if a task fails, srun exits, or ``START_LIMIT_S`` passes.
+        """
         deadline = time.monotonic() + START_LIMIT_S
         while hosts := await missing():
             if self._failure or self.ended.done():
@@ -86,7 +92,10 @@ class Step:
 async def running(
     state: StateDirectory, hosts: Collection[str], gpus: Gpus, say: Callable[[str], None]
 ) -> AsyncIterator[Step]:
-    """Start tasks that have the allocation's ``gpus``, and wait for their offers; afterwards stop them and their nodes.
+    """Start one task per host, and yield the step once all tasks have sent their offers.
+
+    Several sets of srun options are tried until the tasks get all of the allocation's ``gpus``. On exit, the tasks and
+    their nodes are stopped.
 
     Raises:
         Unavailable: a host failed, or took too long.
@@ -94,19 +103,20 @@ async def running(
     # With --overlap the owner may start steps beside ours.
     choices = [["--overlap"]]
     if gpus.per_host:
-        # A step inherits --gpus-per-task. One that names GPUs inherits no other generic resource, so this is not the first choice.
+        # Override an inherited --gpus-per-task. This is only a fallback, because a step that requests GPUs inherits no
+        # other generic resources.
         choices.append(["--overlap", f"--gpus-per-node={gpus.per_host}"])
     # A step that overlaps does not get all of --gpus. Before 26.05.3 it also loses GPUs on sockets where the job has no CPU.
     choices.append([f"--gpus={gpus.total}"])
     for options in choices:
         async with _started(state, hosts, options, say) as step:
-            # Nodes without slots need no GPUs, and an old Slurm names none to its tasks.
-            got = sum(offer.gpus for offer in step.offers if offer.slots)
-            if 0 < got < gpus.total and options is not choices[-1]:
+            # Nodes without slots need no GPUs, and old Slurm versions report none to tasks.
+            granted_gpus = sum(offer.gpus for offer in step.offers if offer.slots)
+            if 0 < granted_gpus < gpus.total and options is not choices[-1]:
                 continue
             if "--overlap" not in options:
                 say(
-                    f"srun gave the nodes {got} of {gpus.total} GPUs. Steps beside them need --overlap."
+                    f"srun gave the nodes {granted_gpus} of {gpus.total} GPUs. Steps beside them need --overlap."
                 )
             yield step
             return
@@ -119,7 +129,7 @@ async def _started(
     options: Sequence[str],
     say: Callable[[str], None],
 ) -> AsyncIterator[Step]:
-    # Scripts choose the number of their loading processes by these.
+    # Scripts use these variables to choose their number of data loader processes.
     for_workers = [
         f"{name}={text}" for name, text in os.environ.items() if name.startswith("SLURM_CPUS_PER_")
     ]

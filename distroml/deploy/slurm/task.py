@@ -29,7 +29,7 @@ FAILED: Final = "distroml task failed: "
 POLL_S: Final = 1.0
 MAX_STARTS: Final = 5
 START_WINDOW_S: Final = 600.0
-"""A node is given up once it has crashed ``MAX_STARTS`` times within this time."""
+"""The window within which ``MAX_STARTS`` crashes stop a node from being restarted."""
 LOG_TAIL_BYTES: Final = 2048
 
 _LAUNCHER_PREFIXES: Final = ("SLURM_", "PMI_", "PMIX_")
@@ -42,17 +42,23 @@ _TIMEOUTS: Final = {"DISTROML_ELECTION_TIMEOUT_MS": "1500", "DISTROML_NODE_TIMEO
 
 
 def offer(host: str, ports: tuple[int, ...], environ: Mapping[str, str]) -> Offer:
-    """It has a slot for each GPU that the task has on this host; without GPUs, one for each CPU."""
+    """Build this host's offer, with one slot per GPU, or per CPU if there are no GPUs.
+
+    ``DISTROML_SLOTS`` overrides the slot count.
+    """
     processors = int(environ["SLURM_CPUS_ON_NODE"])
     gpus = int(environ.get("SLURM_GPUS_ON_NODE") or 0)
-    given = environ.get("DISTROML_SLOTS", "").strip()
-    if given and not given.isdecimal():
-        raise ConfigError(f"DISTROML_SLOTS must be an integer, not {given!r}.")
-    return Offer(host, int(given or gpus or processors), ports, processors, gpus)
+    override = environ.get("DISTROML_SLOTS", "").strip()
+    if override and not override.isdecimal():
+        raise ConfigError(f"DISTROML_SLOTS must be an integer, not {override!r}.")
+    return Offer(host, int(override or gpus or processors), ports, processors, gpus)
 
 
 def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Without the variables from which frameworks would take this task's rank for a worker's."""
+    """Return the environment for nodes, with longer timeouts and without Slurm's task variables.
+
+    Frameworks would otherwise mistake this task's rank for a worker's.
+    """
     return _TIMEOUTS | {
         name: value
         for name, value in environ.items()
@@ -74,7 +80,7 @@ class _Node:
         self.process = self._start()
 
     def keep_running(self) -> None:
-        """Raises Unavailable if another start would not help."""
+        """Restart the node if it has exited. Raise Unavailable on a config error or a crash loop."""
         code = self.process.poll()
         if code is None:
             return
@@ -103,7 +109,10 @@ class _Node:
 
 
 def _reserve_port(stack: contextlib.ExitStack) -> int:
-    """While it is bound the kernel hands it to nobody else, and a node can still listen there."""
+    """Bind a free port without listening, and return its number.
+
+    Until ``stack`` closes, the kernel assigns the port to no one else, but a node can listen on it.
+    """
     reserved = stack.enter_context(socket.socket())
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reserved.bind(("0.0.0.0", 0))
@@ -119,7 +128,7 @@ def _serve(host: str, state: StateDirectory, stack: contextlib.ExitStack) -> Non
     print(msgspec.json.encode(offer(host, ports, os.environ)).decode(), flush=True)
     if not (line := sys.stdin.buffer.readline()):
         return
-    # Nodes put sockets with predictable names there, which other users must not get to first.
+    # Use a private TMPDIR, so other users cannot take the nodes' predictable socket names.
     private = tempfile.TemporaryDirectory(prefix="dml-", ignore_cleanup_errors=True)
     environ = node_environment(os.environ) | {"TMPDIR": stack.enter_context(private)}
     nodes: list[_Node] = []
@@ -139,7 +148,7 @@ def _stop(nodes: Sequence[_Node]) -> None:
 
 
 def main() -> int:
-    """The process; returns its exit code."""
+    """Run this host's nodes until standard input closes, and return the exit code."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     host = os.environ["SLURMD_NODENAME"]
     with contextlib.ExitStack() as stack:

@@ -1,5 +1,5 @@
-"""``distroml up`` and ``down``: a cluster on hosts that offer nothing but ssh and Python.
+"""The implementation of ``distroml up`` and ``down``, for hosts that have only ssh and Python.
 
-``hosts_file`` and ``plan`` decide what runs where, and ``saved`` remembers it. ``up`` and ``down`` carry that out by
-sending the program ``on_host`` through a ``connection``, with a ``release`` where DistroML is to be installed.
+``hosts_file`` and ``plan`` decide what runs where, and ``saved`` stores that plan. ``up`` and ``down`` execute it by
+sending the ``on_host`` program through a ``connection``, along with a ``release`` if DistroML must be installed.
 """

@@ -1,4 +1,7 @@
-"""Runs ``on_host`` through the system's ssh, so that the user's aliases, keys, jump hosts and known hosts count."""
+"""Runs the ``on_host`` program on remote hosts.
+
+It uses the system's ssh, so the user's aliases, keys, jump hosts and known hosts apply.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from distroml.errors import ConfigError
 _T = TypeVar("_T")
 
 HOSTS_AT_ONCE: Final = 8
-"""By default, a jump host drops connections when ten are logging in."""
+"""The limit on concurrent ssh connections. By default, sshd drops logins once ten are pending."""
 CALL_TIMEOUT_S: Final = 300
 _SSH_FAILED: Final = 255
 _OPTIONS: Final = (
@@ -44,12 +47,12 @@ _ADVICE: Final = {
 
 
 def address_of(cluster: Cluster, host: Host) -> str:
-    """What a host's alias stands for. No connection is made."""
-    done = _run(_command(cluster, host, "-G"), b"", CALL_TIMEOUT_S)
-    for line in done.stdout.decode(errors="replace").splitlines():
+    """Resolve a host's ssh alias to its real host name, without connecting."""
+    result = _run(_command(cluster, host, "-G"), b"", CALL_TIMEOUT_S)
+    for line in result.stdout.decode(errors="replace").splitlines():
         if line.startswith("hostname "):
             return line.removeprefix("hostname ")
-    raise HostError(on_host.last_lines(done.stderr))
+    raise HostError(on_host.last_lines(result.stderr))
 
 
 def call(
@@ -60,10 +63,12 @@ def call(
     timeout_s: float = CALL_TIMEOUT_S,
     **arguments: Any,
 ) -> Any:
-    """Call a method of ``on_host.Node``. Arguments go by standard input, which no other user sees.
+    """Call the ``on_host.Node`` method named ``action`` over ssh, and return its result.
+
+    Arguments are sent on standard input, where other users cannot see them.
 
     Raises:
-        HostError: with what to do about it.
+        HostError: the connection or the method failed. The message suggests a fix.
     """
     node = {"root": cluster.dir, "cluster": cluster.name, "name": host.name}
     request = [inspect.getsource(on_host), [node, action, arguments]]
@@ -71,11 +76,11 @@ def call(
     home = "~/" if python.startswith("~/") else ""
     remote = home + shlex.join([python.removeprefix(home), "-I", "-c", _LOADER])
     command = _command(cluster, host, *(f"-o{option}" for option in _OPTIONS))
-    done = _run([*command, remote], msgspec.json.Encoder().encode_lines(request), timeout_s)
-    _, marked, rest = done.stdout.partition(on_host.MARK.encode())
+    result = _run([*command, remote], msgspec.json.Encoder().encode_lines(request), timeout_s)
+    _, marked, rest = result.stdout.partition(on_host.MARK.encode())
     line, whole, _ = rest.partition(b"\n")
     if not (marked and whole):
-        raise HostError(_explain(cluster, host, done))
+        raise HostError(_explain(cluster, host, result))
     response = json.loads(line)
     if "error" in response:
         raise HostError(response["error"])
@@ -85,7 +90,10 @@ def call(
 def on_each(
     hosts: Iterable[Host], work: Callable[[Host], _T]
 ) -> tuple[dict[str, _T], dict[str, str]]:
-    """Results and failures by name. One host's failure does not hold up the others."""
+    """Run ``work`` on all hosts concurrently, and return results and error messages by node name.
+
+    One host's failure does not stop the others.
+    """
     results, failures = {}, {}
     pool = ThreadPoolExecutor(HOSTS_AT_ONCE)
     try:
@@ -100,16 +108,16 @@ def on_each(
 
 
 def listed(failures: Mapping[str, str]) -> str:
-    """Indented lines that follow a message; hosts that failed alike share one."""
-    alike: dict[str, list[str]] = {}
+    """Format failures as indented lines to append to a message, grouping identical errors."""
+    names_by_error: dict[str, list[str]] = {}
     for name, why in failures.items():
-        alike.setdefault(why.replace("\n", "\n    "), []).append(name)
-    return "".join(f"\n  {', '.join(names)}: {why}" for why, names in alike.items())
+        names_by_error.setdefault(why.replace("\n", "\n    "), []).append(name)
+    return "".join(f"\n  {', '.join(names)}: {why}" for why, names in names_by_error.items())
 
 
 def _command(cluster: Cluster, host: Host, *options: str) -> list[str]:
-    given = {"-F": cluster.ssh_config, "-l": host.user, "-p": host.port}
-    flags = [word for flag, value in given.items() if value for word in (flag, str(value))]
+    values = {"-F": cluster.ssh_config, "-l": host.user, "-p": host.port}
+    flags = [word for flag, value in values.items() if value for word in (flag, str(value))]
     return ["ssh", *options, *flags, host.host]
 
 
@@ -122,12 +130,12 @@ def _run(command: list[str], stdin: bytes, timeout_s: float) -> subprocess.Compl
         raise ConfigError(f"ssh cannot be run: {error.strerror}. Install OpenSSH.") from None
 
 
-def _explain(cluster: Cluster, host: Host, done: subprocess.CompletedProcess[bytes]) -> str:
-    said = on_host.last_lines(done.stderr or done.stdout, 2)
-    if done.returncode != _SSH_FAILED:
-        return f"{said}\nPython did not respond there. Name one of 3.11 or newer with --python."
+def _explain(cluster: Cluster, host: Host, result: subprocess.CompletedProcess[bytes]) -> str:
+    output = on_host.last_lines(result.stderr or result.stdout, 2)
+    if result.returncode != _SSH_FAILED:
+        return f"{output}\nPython did not respond there. Name one of 3.11 or newer with --python."
     usual = "Check that '{ssh}' works."
-    if host.port:  # MPICH writes slots so
+    if host.port:  # MPICH host files use HOST:N for slots
         usual += f" ':{host.port}' is the port of ssh; slots are written as slots=N."
-    advice = next((text for sign, text in _ADVICE.items() if sign.encode() in done.stderr), usual)
-    return f"{said}\n{advice.format(ssh=shlex.join(_command(cluster, host)))}"
+    advice = next((text for sign, text in _ADVICE.items() if sign.encode() in result.stderr), usual)
+    return f"{output}\n{advice.format(ssh=shlex.join(_command(cluster, host)))}"

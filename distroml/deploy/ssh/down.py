@@ -15,14 +15,16 @@ from distroml.errors import NotFound
 def stop_nodes(
     saved: SavedCluster, names: Sequence[str], *, delete: bool, force: bool
 ) -> tuple[dict[str, bool], dict[str, str]]:
-    """Stop the named nodes, or all. Returns whether each was running, and why others failed.
+    """Stop the named nodes, or all nodes if ``names`` is empty.
+
+    Return two dicts by node name: whether each stopped node was running, and each failure's message.
 
     Args:
-        delete: remove their data and their records; with the last one, the cluster.
-        force: also drop the records of those that failed.
+        delete: also delete the nodes' data and records, and the saved cluster if no node remains.
+        force: with ``delete``, also drop the records of nodes that could not be stopped.
 
     Raises:
-        NotFound: a name is not a node's; nothing was stopped.
+        NotFound: a name is unknown. Nothing was stopped.
     """
     cluster, authority = saved.read(), saved.authority()
     if unknown := [name for name in names if name not in cluster.hosts]:

@@ -1,4 +1,7 @@
-"""A list of hosts, one a line: ``[USER@]HOST[:PORT] [slots=N] [name=NAME] [address=HOST]``."""
+"""The parser for hosts files.
+
+Each line has the form ``[USER@]HOST[:PORT] [slots=N] [name=NAME] [address=HOST]``.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +26,24 @@ _USER: Final = re.compile(r"\w[\w.@\\-]*")
 
 
 class Host(Struct, frozen=True, kw_only=True):
-    """One line of the file."""
+    """One entry of a hosts file."""
 
     name: str
-    """Of its node."""
+    """The name of the node that runs on this host."""
     host: str
-    """As ssh is given it, so it may be an alias."""
+    """The destination passed to ssh, which may be an alias."""
     user: str = ""
     port: int | None = None
     slots: int | None = None
     address: str = ""
-    """At which nodes and clients reach it; empty: where ssh does."""
+    """The address that nodes and clients connect to. If empty, ssh's address is used."""
 
 
 def read_hosts(path: Path) -> list[Host]:
-    """The hosts in their order, each once. Raises ConfigError, which names the line."""
+    """Parse a hosts file, keeping its order and dropping duplicates.
+
+    Raise ConfigError if the file is unreadable or invalid, naming the line at fault.
+    """
     try:
         return _parse(decode(path.read_bytes()))
     except OSError as error:
@@ -47,7 +53,7 @@ def read_hosts(path: Path) -> list[Host]:
 
 
 def _parse(text: str) -> list[Host]:
-    found: dict[str, tuple[int, Host]] = {}
+    entries: dict[str, tuple[int, Host]] = {}
     for number, line in enumerate(text.split("\n"), 1):
         # Files that were joined have a byte-order mark in the middle.
         entry = line.partition("#")[0].lstrip("\ufeff")
@@ -57,25 +63,25 @@ def _parse(text: str) -> list[Host]:
             host = _entry(*words)
         except ValueError as error:
             raise Unreadable(f"{error}.{lookalike(entry)}", line=number) from None
-        first, earlier = found.setdefault(host.name, (number, host))
+        first, earlier = entries.setdefault(host.name, (number, host))
         if earlier != host:
             reason = f"'{host.name}' is given differently in line {first}; keep one of the two"
             raise Unreadable(reason, line=number)
-    if not found:
+    if not entries:
         raise Unreadable("it names no host; write one a line, such as 'gpu-a slots=8'")
-    return [host for _, host in found.values()]
+    return [host for _, host in entries.values()]
 
 
 def _entry(destination: str, *words: str) -> Host:
-    user, _, place = unwrapped(destination).removeprefix("ssh://").rpartition("@")
+    user, _, host_port = unwrapped(destination).removeprefix("ssh://").rpartition("@")
     if user and not _USER.fullmatch(user):  # not quoted, since it may hold a password
         raise ValueError("only a user's name goes before '@'; ssh logs in with your keys")
-    with_port = re.fullmatch(r"(\[.*\]|[^:]*):([^:]*)", place)
-    host = _host(with_port[1] if with_port else place)
+    with_port = re.fullmatch(r"(\[.*\]|[^:]*):([^:]*)", host_port)
+    host = _host(with_port[1] if with_port else host_port)
     port = _number(with_port[2], "the port of ssh", 1, 65535) if with_port else None
     options = _options(words)
-    usual = host if port in (None, 22) else f"{host}-{port}"
-    name = options.get("name", usual.lower().replace(":", "-").strip("._-"))
+    default_name = host if port in (None, 22) else f"{host}-{port}"
+    name = options.get("name", default_name.lower().replace(":", "-").strip("._-"))
     if not NAME.fullmatch(name):
         raise ValueError(
             f"'{name}' cannot be a node's name; give name= with 1 to 63 letters, digits, '.', '_' or '-'"
@@ -89,12 +95,12 @@ def _entry(destination: str, *words: str) -> Host:
 def _options(words: tuple[str, ...]) -> dict[str, str]:
     options: dict[str, str] = {}
     for word in words:
-        given, equals, value = word.partition("=")
-        key = given.lower().replace("-", "_")
+        raw_key, equals, value = word.partition("=")
+        key = raw_key.lower().replace("-", "_")
         if not equals:
             raise ValueError(f"'{word}' follows the host; write one host a line, then slots=N")
         if key not in _OPTIONS:
-            raise ValueError(f"'{given}' is none of {', '.join(_OPTIONS)}{meant(key, _OPTIONS)}")
+            raise ValueError(f"'{raw_key}' is none of {', '.join(_OPTIONS)}{meant(key, _OPTIONS)}")
         if key in options:
             raise ValueError(f"{key} is given twice")
         options[key] = unwrapped(value)

@@ -1,6 +1,7 @@
-"""The program that runs on a host: one request from standard input, one response.
+"""The remote side of ``distroml up`` and ``down``, which serves one request from standard input.
 
-It is sent with each request, and runs where nothing is installed yet: it needs only Python 3.8.
+This file's source is sent with each request and runs before anything is installed, so it may use only the standard
+library of Python 3.8.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from pathlib import Path
 from typing import Any
 
 MARK = "distroml-answer:"
-"""Login scripts may print things too."""
+"""The prefix that distinguishes the response from the output of login scripts."""
 POLL_S = 0.2
 READY_POLL_S = 1.0
-"""The node logs each refusal."""
+"""The interval of readiness checks, kept long because the node logs each failed one."""
 CONNECT_TIMEOUT_S = 5
 STOP_TIMEOUT_S = 60
 KILL_TIMEOUT_S = 10
@@ -54,11 +55,14 @@ if config.slots and not importlib.util.find_spec("torch"):
 
 
 class HostError(Exception):
-    """What is wrong with one host, and what to do."""
+    """A failure on one host, with a message that suggests a fix."""
 
 
 class Node:
-    """One node's directory and process. Its name is in the path, since hosts may share their home."""
+    """The directory and process of one node on this host.
+
+    The directory's path includes the node name, since hosts may share a home directory.
+    """
 
     def __init__(self, root: str, cluster: str, name: str) -> None:
         self._root = Path.home() / os.path.expanduser(root)
@@ -69,11 +73,14 @@ class Node:
     def survey(
         self, authority: str, listen: str, ports: dict[str, int], addresses: list[str]
     ) -> dict[str, Any]:
-        """Check the host without changing it."""
+        """Check that this host can run the node, without changing anything.
+
+        Return the machine's identity, whether the node is running, and whether its directory exists.
+        """
         if platform.system() != "Linux":
             raise HostError(f"it runs {platform.system()}, and 'distroml up' needs Linux.")
         self._check_authority(authority)
-        above = next(one for one in (self._directory, *self._directory.parents) if one.exists())
+        above = next(path for path in (self._directory, *self._directory.parents) if path.exists())
         if not (above.is_dir() and os.access(above, os.W_OK)):
             raise HostError(f"{above} cannot be written. Name another place with --dir.")
         running = self._pid() is not None
@@ -85,7 +92,10 @@ class Node:
         return {"machine": _machine(), "running": running, "known": self._directory.exists()}
 
     def find_python(self, guesses: list[str] | None) -> str:
-        """An interpreter that has DistroML. Without ``guesses`` it must be this one."""
+        """Return the path of an interpreter that can import DistroML.
+
+        If ``guesses`` is None, only the current interpreter is tried.
+        """
         pythons = [sys.executable]
         if guesses is not None:
             path = os.pathsep.join([*os.get_exec_path(), os.path.expanduser("~/.local/bin")])
@@ -111,7 +121,9 @@ class Node:
         torch_build: str,
         torch_installer: str,
     ) -> str:
-        """The interpreter of a release. Each has its own environment, so running nodes keep their files.
+        """Install a release if it is missing, and return the path of its interpreter.
+
+        Each release has its own virtual environment, so the files of running nodes do not change.
 
         Args:
             torch_installer: the source of the program that installs ``torch_build``.
@@ -141,16 +153,22 @@ class Node:
         return python
 
     def check(self, python: str, settings: dict[str, Any], files: dict[str, str]) -> bool:
-        """Let the installed version judge the settings. Returns whether the node runs with them already."""
+        """Validate settings with the installed DistroML, and return whether the node already uses them."""
         started = self._directory / "node.toml"
         if self._pid() and started.read_bytes().startswith(_heading(python, settings, files)):
             return True
-        with tempfile.TemporaryDirectory() as place:
-            _run(python, "-c", _CHECK, "--config", _configure(Path(place), python, settings, files))
+        with tempfile.TemporaryDirectory() as directory:
+            _run(
+                python,
+                "-c",
+                _CHECK,
+                "--config",
+                _configure(Path(directory), python, settings, files),
+            )
         return False
 
     def start(self, python: str, settings: dict[str, Any], files: dict[str, str]) -> None:
-        """Start the node so that it outlives the connection."""
+        """Start the node, unless it is running, detached so that it outlives the ssh connection."""
         if self._pid():
             return
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -174,19 +192,19 @@ class Node:
             )
 
     def wait(self, listen: str, port: int, voters: list[tuple[str, int]], wait_s: float) -> None:
-        """Return once the node is ready."""
+        """Wait until the node is ready. Raise HostError if it exits or ``wait_s`` passes."""
         deadline = time.monotonic() + wait_s
         trust = ssl.create_default_context(cafile=self._directory / "ca.crt")
         while why := _why_not_ready("::1" if ":" in listen else "127.0.0.1", port, trust):
             if not self._pid():
-                said = _run("tail", "-n5", str(self._log))
-                raise HostError(f"its node has ended. {self._log} ends with:\n{said}")
+                log_tail = _run("tail", "-n5", str(self._log))
+                raise HostError(f"its node has ended. {self._log} ends with:\n{log_tail}")
             if time.monotonic() > deadline:
                 raise HostError(f"{why}\n{_unreached(voters)}Its log is {self._log}.")
             time.sleep(READY_POLL_S)
 
     def stop(self, authority: str, delete: bool) -> bool:
-        """Returns whether the node was running."""
+        """Stop the node, optionally delete its directory, and return whether it was running."""
         self._check_authority(authority)
         running = self._pid() is not None
         if not (
@@ -199,6 +217,7 @@ class Node:
         return running
 
     def _end(self, number: int, timeout_s: float) -> bool:
+        """Send a signal to the node, and return whether it exits within ``timeout_s``."""
         deadline = time.monotonic() + timeout_s
         if pid := self._pid():
             with contextlib.suppress(ProcessLookupError):
@@ -208,7 +227,10 @@ class Node:
         return not self._pid()
 
     def _pid(self) -> int | None:
-        """The number counts only while the node holds its lock: later it may be another process's."""
+        """Return the node's pid, or None if it is not running.
+
+        The pid file is trusted only while the node holds its lock, since pids are reused.
+        """
         if not self._pid_file.exists():
             return None
         with self._pid_file.open() as file:
@@ -231,45 +253,58 @@ class Node:
 
 
 def last_lines(output: bytes, count: int = 10) -> str:
-    """Where programs report why they failed."""
+    """Return the last ``count`` lines of a program's output, for use in an error message."""
     return "\n".join(output.decode(errors="replace").strip().splitlines()[-count:])
 
 
 def _run(*command: str) -> str:
     # Not in the home directory, where Python would take a folder 'distroml' for the package.
-    done = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    if done.returncode:
-        raise HostError(last_lines(done.stdout) or f"{command[0]} ended with {done.returncode}.")
-    return last_lines(done.stdout)
+    result = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    if result.returncode:
+        raise HostError(
+            last_lines(result.stdout) or f"{command[0]} ended with {result.returncode}."
+        )
+    return last_lines(result.stdout)
 
 
 def _claim(pid_file: int) -> None:
-    """Runs in the node's process, so no node is ever unrecorded. Workers do not inherit this kind of lock."""
+    """Lock the pid file, and write this process's pid and machine identity to it.
+
+    This runs in the node's process before exec, so no node is ever unrecorded. Workers do not inherit POSIX record
+    locks.
+    """
     fcntl.lockf(pid_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     os.ftruncate(pid_file, 0)
     os.write(pid_file, f"{os.getpid()}\n{_machine()}\n".encode())
 
 
 def _machine() -> str:
-    """The same for all logins that share their ports."""
+    """Return an id for this boot and network namespace, equal for all logins that share ports."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot} {os.readlink('/proc/self/ns/net')}"
 
 
-def _heading(*given: object) -> bytes:
-    digest = hashlib.sha256(json.dumps(given, sort_keys=True).encode()).hexdigest()[:16]
+def _heading(*inputs: object) -> bytes:
+    """Return the first line of ``node.toml``, whose digest of ``inputs`` reveals changed settings."""
+    digest = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:16]
     return f"# Written by 'distroml up' at each start ({digest}).\n".encode()
 
 
-def _configure(place: Path, python: str, settings: dict[str, Any], files: dict[str, str]) -> str:
-    paths = {key: _write(place / _FILE_NAMES[key], text.encode()) for key, text in files.items()}
-    whole = {**settings, **paths, "data_dir": str(place / "data")}
+def _configure(
+    directory: Path, python: str, settings: dict[str, Any], files: dict[str, str]
+) -> str:
+    paths = {
+        key: _write(directory / _FILE_NAMES[key], text.encode()) for key, text in files.items()
+    }
+    whole = {**settings, **paths, "data_dir": str(directory / "data")}
     lines = [f"{json.dumps(key)} = {json.dumps(whole[key], ensure_ascii=False)}\n" for key in whole]
-    return _write(place / "node.toml", _heading(python, settings, files) + "".join(lines).encode())
+    return _write(
+        directory / "node.toml", _heading(python, settings, files) + "".join(lines).encode()
+    )
 
 
 def _write(path: Path, content: bytes) -> str:
-    """Atomically, and for this user only."""
+    """Write a file atomically with owner-only permissions, and return its path."""
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(content)
         file.flush()

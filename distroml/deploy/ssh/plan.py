@@ -1,4 +1,4 @@
-"""Which hosts vote, and the settings of each node. Pure."""
+"""Pure planning for ``distroml up``: the choice of voters, and each node's settings."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ _OWN_SETTINGS: Final = frozenset(
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
-    """What ``up`` was given and has chosen, over all its runs."""
+    """The configuration of an ssh cluster, accumulated over all runs of ``distroml up``."""
 
     name: str
     hosts: dict[str, Host] = {}
-    """All that may have a node, by its name."""
+    """Every host on which a node may exist, keyed by node name."""
     voters: dict[str, str] = {}
-    """Their addresses by name. The names never change, even when a host is deleted."""
+    """The voters' addresses by name. The names never change, even when a host is deleted."""
     dir: str = "~/.local/state/distroml"
     peer_port: int = 7101
     http_port: int = 8101
@@ -42,17 +42,20 @@ class Cluster(Struct, frozen=True, kw_only=True):
     torch_build: str = ""
 
     def url(self, host: Host) -> str:
-        """Of a node's API."""
+        """Return the API URL of the node on ``host``."""
         return f"https://{_at(host.address, self.http_port)}"
 
 
 def down_command(cluster: str) -> str:
-    """For advice, which must not lead to another cluster being stopped."""
+    """Return the command line that stops exactly this cluster, for use in messages."""
     return "distroml down" + ("" if cluster == DEFAULT_NAME else f" --cluster {cluster}")
 
 
 def with_options(cluster: Cluster, options: Mapping[str, Any]) -> Cluster:
-    """The cluster with those of its fields changed that are not None. Raises ConfigError."""
+    """Return ``cluster`` updated with the options that are not None.
+
+    Raise ConfigError if an option is invalid or cannot change after the cluster's creation.
+    """
     new = replace(cluster, **{key: value for key, value in options.items() if value is not None})
     for field in _FIXED if cluster.voters else ():
         if getattr(new, field) != (was := getattr(cluster, field)):
@@ -80,16 +83,18 @@ def _check_torch_build(cluster: Cluster) -> None:
 
 
 def with_hosts(cluster: Cluster, hosts: Sequence[Host], voters: int | None) -> Cluster:
-    """The first hosts of a new cluster vote; all others, and all later ones, are learners.
+    """Return ``cluster`` with ``hosts`` added or updated.
+
+    The first hosts of a new cluster become voters. All others, including later ones, are learners.
 
     Raises:
         ConfigError: these hosts cannot make a working cluster.
     """
-    listed = {host.name: host for host in hosts}
-    names = list(cluster.voters) or list(listed)[: _voter_count(len(hosts), voters)]
+    by_name = {host.name: host for host in hosts}
+    names = list(cluster.voters) or list(by_name)[: _voter_count(len(hosts), voters)]
     if voters not in (None, len(names)):
         raise _fixed(cluster, f"--voters {len(names)}")
-    if 2 * len(listed.keys() & names) <= len(names):
+    if 2 * len(by_name.keys() & names) <= len(names):
         raise ConfigError(
             f"The voters of cluster '{cluster.name}' are {', '.join(names)}, and the hosts file must "
             "have most of them. For another cluster, give --cluster NAME."
@@ -99,12 +104,14 @@ def with_hosts(cluster: Cluster, hosts: Sequence[Host], voters: int | None) -> C
             raise ConfigError(
                 f"{host.name}: the other hosts cannot reach it as {host.address}; add address=HOST to its line."
             )
-    at = {name: listed[name].address if name in listed else cluster.voters[name] for name in names}
-    return replace(cluster, hosts=cluster.hosts | listed, voters=at)
+    at = {
+        name: by_name[name].address if name in by_name else cluster.voters[name] for name in names
+    }
+    return replace(cluster, hosts=cluster.hosts | by_name, voters=at)
 
 
 def settings_of(cluster: Cluster, host: Host) -> dict[str, Any]:
-    """A node's settings, without the paths, which only its host knows."""
+    """Return a node's settings, except for file paths, which are filled in on its host."""
     voters = ",".join(f"{name}={_at(at, cluster.peer_port)}" for name, at in cluster.voters.items())
     settings = cluster.settings | {
         "name": host.name,
@@ -123,7 +130,10 @@ def settings_of(cluster: Cluster, host: Host) -> dict[str, Any]:
 
 
 def wildcard(host: Host) -> str:
-    """Where a node listens: the address that others use may be a gateway's."""
+    """Return the IPv4 or IPv6 wildcard address for a node to listen on.
+
+    The node cannot bind its advertised address, which may belong to a gateway.
+    """
     return "::" if ":" in host.address else "0.0.0.0"
 
 

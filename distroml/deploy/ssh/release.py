@@ -1,4 +1,7 @@
-"""What ``--install`` puts on hosts: a wheel that is given or built here, never one found by name."""
+"""Prepares the wheel that ``distroml up --install`` sends to hosts.
+
+The wheel is a local file or is built from a checkout. It is never looked up on a package index.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,13 @@ BUILD_TIMEOUT_S: Final = 600
 
 
 class Release(Struct, frozen=True, kw_only=True):
-    """It is saved with the cluster, so that hosts which are added later get the same."""
+    """A DistroML wheel with the extras and version constraints to install it with.
+
+    It is saved with the cluster, so that hosts added later get the same version.
+    """
 
     id: str
-    """The same for the same content, whenever it was built."""
+    """A content hash that does not depend on the build time."""
     file_name: str
     wheel: bytes
     extras: str
@@ -30,34 +36,34 @@ class Release(Struct, frozen=True, kw_only=True):
 
 
 def release_of(source: str) -> Release:
-    """From the path of a checkout or wheel, which may end in extras as for pip: ``.[s3]``.
+    """Create a release from the path of a checkout or wheel, with optional extras as in ``.[s3]``.
 
     Raises:
-        ConfigError: it is neither, or cannot be built.
+        ConfigError: the path is neither a checkout nor a wheel, or the build failed.
     """
-    extras = found[0] if (found := re.search(r"\[[\w, -]+\]\Z", source)) else ""
+    extras = match[0] if (match := re.search(r"\[[\w, -]+\]\Z", source)) else ""
     path = Path(source.removesuffix(extras)).expanduser().absolute()
     try:
         if path.match("distroml*.whl"):
             return _read(path, extras, path.with_name("constraints.txt"))
         if (path / "distroml" / "node").is_dir():
-            with tempfile.TemporaryDirectory() as place:
-                return _read(_build(path, Path(place)), extras, path / "constraints.txt")
+            with tempfile.TemporaryDirectory() as directory:
+                return _read(_build(path, Path(directory)), extras, path / "constraints.txt")
     except (OSError, UnicodeError, zipfile.BadZipFile, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"--install {source} cannot be used: {error}.") from None
     raise ConfigError(f"--install: {path} is neither a checkout nor a wheel of DistroML.")
 
 
-def _build(checkout: Path, place: Path) -> Path:
-    done = subprocess.run(
-        [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "-w", place, checkout],
+def _build(checkout: Path, directory: Path) -> Path:
+    result = subprocess.run(
+        [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "-w", directory, checkout],
         capture_output=True,
         errors="replace",
         timeout=BUILD_TIMEOUT_S,
     )
-    if done.returncode:
-        raise ConfigError(f"pip cannot build {checkout}; give --install a wheel.\n{done.stderr}")
-    return next(place.glob("*.whl"))
+    if result.returncode:
+        raise ConfigError(f"pip cannot build {checkout}; give --install a wheel.\n{result.stderr}")
+    return next(directory.glob("*.whl"))
 
 
 def _read(wheel: Path, extras: str, pins: Path) -> Release:

@@ -1,6 +1,6 @@
-"""What this machine keeps of a cluster: its plan, its keys and the login.
+"""Local storage of an ssh cluster's configuration, keys and login.
 
-They are beside the credentials file, not the hosts file, whose directory may be sent along with a job.
+They are stored beside the credentials file, because the directory of the hosts file may be uploaded with a job's code.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from distroml.security.trust import read_authorities
 
 
 class SavedCluster:
-    """The directory of one cluster. All methods raise ConfigError."""
+    """The local directory with one cluster's configuration and keys. Methods may raise ConfigError."""
 
     def __init__(self, name: str) -> None:
         if not NAME.fullmatch(name):
@@ -35,7 +35,7 @@ class SavedCluster:
         self._file = self.directory / "cluster.json"
 
     def read(self) -> Cluster:
-        """One without hosts if there is none yet."""
+        """Load the cluster's configuration, or return a cluster without hosts if none is saved."""
         try:
             return msgspec.json.decode(self._file.read_bytes(), type=Cluster)
         except FileNotFoundError:
@@ -48,12 +48,15 @@ class SavedCluster:
         write_new(self._file, text, mode=0o600, force=True)
 
     def all_names(self) -> list[str]:
-        """Of the clusters that this user has started."""
+        """Return the names of all clusters that this user has saved."""
         files = self.directory.parent.glob(f"*/{self._file.name}")
         return sorted(file.parent.name for file in files)
 
     def authority(self) -> str:
-        """The CA's certificate, which distinguishes this cluster from others of its name; empty before it is made."""
+        """Return the cluster's CA certificate, or "" if it has not been created yet.
+
+        The certificate distinguishes this cluster from others with the same name.
+        """
         path = self.pki / "ca.crt"
         return read_authorities(path, field="cluster") if path.exists() else ""
 
@@ -63,13 +66,16 @@ class SavedCluster:
         return token_in(file.read_bytes(), str(file))
 
     async def log_in(self, cluster: Cluster) -> Login:
-        """Make it the cluster that commands talk to: as admin, unless the user has logged in otherwise."""
+        """Make this cluster the command line's default, and return its login.
+
+        An existing login to the cluster is kept. Otherwise the admin token is used.
+        """
         urls = tuple(map(cluster.url, cluster.hosts.values()))[:MAX_URLS]
         authority = self.authority()
         admin = Login(urls=urls, token=self.admin_token(), authorities=authority)
         async with self._credentials.editing() as logins:
-            earlier = next((one for one in logins if one.authorities == authority), admin)
-            others = [one for one in logins if one != earlier and not one.overlaps(urls)]
+            earlier = next((login for login in logins if login.authorities == authority), admin)
+            others = [login for login in logins if login != earlier and not login.overlaps(urls)]
             logins[:] = [replace(earlier, urls=urls), *others]
             return logins[0]
 
@@ -77,6 +83,6 @@ class SavedCluster:
         """Remove the login, the plan and the keys."""
         if authority := self.authority():
             async with self._credentials.editing() as logins:
-                logins[:] = [one for one in logins if one.authorities != authority]
+                logins[:] = [login for login in logins if login.authorities != authority]
         self._file.unlink()
         shutil.rmtree(self.directory, ignore_errors=True)  # NFS keeps the lock while it is held

@@ -1,4 +1,7 @@
-"""Checks all hosts, then starts the nodes that are down. Running it again finishes an interrupted run."""
+"""The steps of ``distroml up``: check all hosts, then start the nodes that are not running.
+
+Running it again completes an interrupted run.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ def start_nodes(
     voters: int | None,
     note: Callable[[str], None],
 ) -> tuple[Cluster, list[str]]:
-    """Returns the cluster with these hosts, and the names of the nodes that were started.
+    """Check the hosts, install the release if there is one, and start the nodes that are down.
+
+    Return the updated cluster and the names of the nodes that were started.
 
     Raises:
         ConfigError: a host did not pass its checks; no node was started.
@@ -70,7 +75,10 @@ def start_nodes(
 
 
 def wait_until_ready(cluster: Cluster, names: Sequence[str], wait_s: float) -> None:
-    """Each host watches its own node, since it can tell why that fails. Raises Unavailable."""
+    """Wait until the named nodes are ready, or raise Unavailable.
+
+    Each host polls its own node, since it can diagnose a failure locally.
+    """
     deadline = time.monotonic() + wait_s
 
     def wait(host: Host) -> None:
@@ -108,10 +116,14 @@ def _survey(cluster: Cluster, host: Host, hosts: Sequence[Host], authority: str)
 
 
 def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any]) -> dict[str, str]:
-    """Two nodes on one machine, one node on two, or a voter where the others do not look for it."""
+    """Return an error message, by node name, for each host that conflicts with the cluster.
+
+    Conflicts are two nodes on one machine, one node on two machines, and a voter whose address changes while nodes are
+    running.
+    """
     failures = {}
     machines: dict[str, str] = {}
-    running = any(one["running"] for one in facts.values())
+    running = any(survey["running"] for survey in facts.values())
     for host in hosts:
         name, was = host.name, before.hosts.get(host.name, host)
         if (first := machines.setdefault(facts[name]["machine"], name)) != name:
@@ -132,7 +144,7 @@ def _conflicts(before: Cluster, hosts: Sequence[Host], facts: Mapping[str, Any])
 def _setups(
     saved: SavedCluster, cluster: Cluster, hosts: Sequence[Host]
 ) -> dict[str, dict[str, Any]]:
-    """What each node is started with."""
+    """Prepare each node's interpreter, settings and credential files, and return them by name."""
     pythons = _on_all(hosts, lambda host: _python(cluster, host))
     reached_as = {host.name: [host.address, *LOCAL_HOSTS] for host in hosts}
     keys = bootstrap(saved.pki, reached_as, cluster=cluster.name)
@@ -161,7 +173,8 @@ def _python(cluster: Cluster, host: Host) -> Any:
             torch_installer=inspect.getsource(torch_build),
             **asdict(cluster.release),
         )
-    # Hosts that share our home have our environment. Any other path might be a stranger's there.
+    # Hosts that share our home directory also have our interpreter. A path outside it could belong to another user on
+    # the remote host.
     own = [sys.executable] if Path(sys.executable).is_relative_to(Path.home()) else []
     return call(cluster, host, "find_python", guesses=None if cluster.python else own)
 

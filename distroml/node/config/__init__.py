@@ -1,4 +1,4 @@
-"""How one node is set up: what the user wrote (``settings``, ``addresses``) and what follows from it (``checked``).
+"""Node configuration: raw ``settings``, parsed ``addresses``, and the validated result in ``checked``.
 
-What the whole cluster must agree on belongs to ``consensus``, what one job asks for to ``spec``.
+Cluster-wide configuration belongs in ``consensus``, and per-job options in ``spec``.
 """

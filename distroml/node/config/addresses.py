@@ -1,4 +1,4 @@
-"""Which node this is, which ones vote, and where each is reached: read from ``--peers`` or ``--join``."""
+"""Derives this node's name, the voters and their addresses from ``--peers`` or ``--join``."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ _HOST = re.compile(r"(?!-)[^\s/\[\]@?#,;:=%\"'.]+(\.[^\s/\[\]@?#,;:=%\"'.]+)*\.?
 
 
 class Place(Struct, frozen=True, kw_only=True):
-    """A node's place in its cluster."""
+    """A node's name and peer addresses, and the voters of its cluster."""
 
     name: str
     voters: dict[str, Address]
     listen: Address | None = None
-    """None: there are no other nodes."""
+    """The address to bind for peer links, or None in a single-node cluster."""
     advertise: Address | None = None
-    """Where the voters reach this learner; None: this node is a voter."""
+    """The address at which voters reach this learner, or None if this node is a voter."""
 
     @property
     def own(self) -> Address:
-        """Where other nodes reach this one."""
+        """The address at which other nodes reach this node."""
         return self.advertise or self.voters[self.name]
 
 
@@ -102,7 +102,7 @@ def _learner(settings: NodeSettings) -> Place:
 
 
 def _voters(text: str, field: str) -> tuple[dict[str, Address], bool]:
-    """Addresses by name, and whether the names are given rather than made of the addresses."""
+    """Parse a list of voters. Return their addresses by name, and whether the names were explicit."""
     entries = [entry.strip() for entry in text.split(",") if entry.strip()]
     named = ["=" in entry for entry in entries]
     if any(named) and not all(named):
@@ -176,7 +176,7 @@ def _check_others(me: str, voters: dict[str, Address], listen: Address) -> None:
 
 
 def _name_of(address: Address, field: str) -> str:
-    """The name of a voter whose entry has none."""
+    """Derive the name of an unnamed voter from its address."""
     name = str(address)
     if not _NAME.match(name):
         raise ConfigError(
@@ -196,7 +196,7 @@ def _checked_name(name: str) -> str:
 
 
 def parse_address(text: str, field: str) -> Address:
-    """``host:port`` with a port that others can know. Raises ConfigError, which names ``field``."""
+    """Parse ``host:port`` with a nonzero port. Raise ConfigError for ``field`` if it is invalid."""
     text = text.strip().rstrip("/")
     if "://" in text:
         raise ConfigError(
@@ -217,7 +217,7 @@ def parse_address(text: str, field: str) -> Address:
 
 
 def _check_host(host: str) -> None:
-    """Raises ValueError for what can be neither an IP address nor a name."""
+    """Raise ValueError unless ``host`` is a valid IP address or host name."""
     if ":" in host:
         ipaddress.IPv6Address(host)
     elif not host.strip("0123456789."):
@@ -232,21 +232,24 @@ def _check_host(host: str) -> None:
 
 
 def reachable(address: Address, host: str) -> Address:
-    """The address as others see it. A wildcard is replaced by ``host``, or else by this machine's
-    name."""
+    """Return ``address`` in a form that other machines can connect to.
+
+    A wildcard is replaced by ``host``, or by this machine's name if ``host`` is a wildcard too.
+    """
     if not is_wildcard(address.host):
         return address
     return Address(socket.gethostname() if is_wildcard(host) else host, address.port)
 
 
 def http_url_of(text: str, http: Address, host: str, scheme: str = "http") -> str:
-    """Where clients reach this node's API: what was set, or else what follows from ``http``.
+    """Return the URL at which clients reach this node's API.
 
     Args:
-        host: at which other nodes reach this one, where an address is a wildcard.
+        text: the ``http_url`` setting. If empty, the URL is derived from ``http``.
+        host: the host at which peers reach this node, used in place of a wildcard.
 
     Raises:
-        ConfigError: clients could not use it.
+        ConfigError: the configured URL is invalid.
     """
     text = text.strip()
     if not text:
@@ -256,10 +259,10 @@ def http_url_of(text: str, http: Address, host: str, scheme: str = "http") -> st
         parts = urlsplit(url)
         port = parts.port
         _check_host(parts.hostname or "")
-        sound = parts.scheme in ("http", "https") and port != 0 and not re.search(r"[\s,]", url)
+        is_valid = parts.scheme in ("http", "https") and port != 0 and not re.search(r"[\s,]", url)
     except ValueError:
-        sound = False
-    if not sound or parts.query or parts.fragment or "@" in parts.netloc:
+        is_valid = False
+    if not is_valid or parts.query or parts.fragment or "@" in parts.netloc:
         raise ConfigError(
             f"http_url '{text}' is not a URL at which clients reach this node, such as http://gpu-1:8101 or "
             "http://[2001:db8::1]:8101.",
@@ -272,7 +275,7 @@ def http_url_of(text: str, http: Address, host: str, scheme: str = "http") -> st
 
 
 def check_loopback(listen: Address | None) -> None:
-    """Raise ConfigError if other machines could reach peer links that ask for no proof."""
+    """Raise ConfigError unless the address of unauthenticated peer links is a loopback address."""
     if listen is None or is_loopback(listen.host):
         return
     raise ConfigError(

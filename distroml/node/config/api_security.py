@@ -1,4 +1,4 @@
-"""What guards a node's API: its certificate, its identity provider, and whether that is enough for its address."""
+"""Loads the API's TLS and OIDC settings, and checks that an exposed API is protected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ DEFAULT_SCOPES = "openid profile email offline_access"
 
 
 def certificate_of(settings: NodeSettings) -> ServerCertificate | None:
-    """The API's certificate. That of the peer links is used only if ``https`` asks for it."""
+    """Return the API's TLS certificate, or None for plain HTTP.
+
+    The peer links' certificate is the fallback only if ``https`` is set.
+    """
     if settings.https_cert and settings.https_key:
         return ServerCertificate(_path(settings.https_cert), _path(settings.https_key))
     if settings.https_cert or settings.https_key:
@@ -40,7 +43,10 @@ def certificate_of(settings: NodeSettings) -> ServerCertificate | None:
 
 
 def certificate_warning(certificate: ServerCertificate | None, http_url: str) -> str:
-    """Empty if it fits the node's URL. No error, since a proxy with its own certificate may respond there."""
+    """Return a warning if the certificate does not cover the host in ``http_url``, else "".
+
+    This is not an error, since a proxy with its own certificate may serve that URL.
+    """
     host = urlsplit(http_url).hostname or ""
     if certificate is None or certificate.covers(host):
         return ""
@@ -51,7 +57,7 @@ def certificate_warning(certificate: ServerCertificate | None, http_url: str) ->
 
 
 def check_guarded(http: Address, *, tls: bool, tokens: bool) -> None:
-    """Raises ConfigError if other machines could reach an API that lacks one of the two."""
+    """Raise ConfigError if the API listens beyond loopback without both TLS and tokens."""
     if is_loopback(http.host) or (tls and tokens):
         return
     missing = [] if tls else ["no TLS (set --https, or --https-cert and --https-key)"]
@@ -65,7 +71,10 @@ def check_guarded(http: Address, *, tls: bool, tokens: bool) -> None:
 
 
 def oidc_of(settings: NodeSettings) -> OidcSettings | None:
-    """The identity provider. It is not asked here: a node starts while the provider is unavailable."""
+    """Validate and return the OIDC settings, or None if no issuer is set.
+
+    The identity provider is not contacted, so a node can start while it is unavailable.
+    """
     if not settings.oidc_issuer:
         for name in NodeSettings.__struct_fields__:
             if name.startswith("oidc_") and getattr(settings, name):
@@ -90,7 +99,9 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
         raise ConfigError(
             "oidc_issuer needs PyJWT: pip install 'distroml[oidc]'.", field="oidc_issuer"
         )
-    grants = tuple(_grant(one.strip()) for one in settings.oidc_roles.split(",") if one.strip())
+    grants = tuple(
+        _grant(entry.strip()) for entry in settings.oidc_roles.split(",") if entry.strip()
+    )
     ca_file = settings.oidc_ca
     return OidcSettings(
         issuer=settings.oidc_issuer,
@@ -106,15 +117,15 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
 
 
 def _grant(text: str) -> Grant:
-    group, _, given = (part.strip() for part in text.rpartition("="))
-    held = project_role(given)
-    if not group or held is None or re.search(r"=\S+:", group):  # the last: a comma is missing
+    group, _, role_text = (part.strip() for part in text.rpartition("="))
+    role = project_role(role_text)
+    if not group or role is None or re.search(r"=\S+:", group):  # the regex detects a missing comma
         raise ConfigError(
             f"oidc_roles: {text!r} must be GROUP=PROJECT:ROLE, such as ml-team=vision:submit or ops=*:admin. "
             "The roles are read, submit and admin; entries are separated by commas.",
             field="oidc_roles",
         )
-    return Grant(group, *held)
+    return Grant(group, *role)
 
 
 def _path(value: str) -> Path:

@@ -1,7 +1,7 @@
-"""The checked configuration of one node: its settings against each other, with all that follows from them.
+"""Validates a node's settings against each other, and derives its full configuration.
 
-``load`` reads them (``sources``), finds this node's place among the others (``addresses``) and returns a
-``NodeConfig``; every mistake is a ``ConfigError`` that says where it was made and what to do.
+``load`` reads the settings (``sources``), resolves the node's name and peers (``addresses``), and returns a
+``NodeConfig``. Every mistake raises a ``ConfigError`` that names its source and a fix.
 """
 
 from __future__ import annotations
@@ -46,29 +46,32 @@ from distroml.spec.node_labels import parse_labels
 from distroml.spec.store_urls import StoreSettings, check_endpoint
 
 REPORTS_PER_TIMEOUT = 3
-"""A node is silent only when at least this many of its reports are missing."""
+"""The minimum number of missed reports before a node counts as unresponsive."""
 AS_OTEL_SAYS = "env"
-"""The collector is that of ``OTEL_EXPORTER_OTLP_ENDPOINT``."""
+"""The ``otlp_endpoint`` value that selects the collector in ``OTEL_EXPORTER_OTLP_ENDPOINT``."""
 _HOME = Path("~/.distroml")
 _HOST_NAME = re.compile(r"\*|[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 
 
 class NodeConfig(Struct, frozen=True, kw_only=True):
-    """Checked settings of a node, in the types that the code uses."""
+    """The validated configuration of a node, with values parsed and defaults resolved."""
 
     name: str
     voters: dict[str, Address]
-    """The voters that the flags name, this node included unless it joins them. The log says who votes by now."""
+    """The configured voters, including this node unless it is a learner.
+
+    Membership may have changed since. The Raft log has the current voters.
+    """
     advertise: Address | None
-    """Where the voters reach this learner; None: this node is a voter."""
+    """The address at which voters reach this learner, or None if this node is a voter."""
     listen: Address | None
-    """None: no other nodes, nothing listens for them."""
+    """The address to bind for peer links, or None in a single-node cluster."""
     http: Address
     http_url: str
     certificate: ServerCertificate | None
-    """Of the API; None: plain HTTP."""
+    """The API's TLS certificate, or None for plain HTTP."""
     auth: bool
-    """The API asks for credentials, even before the replicated state says so."""
+    """Whether the API requires credentials even before the replicated state enables accounts."""
     admin_token_file: Path | None
     oidc: OidcSettings | None
     allowed_hosts: tuple[str, ...]
@@ -86,15 +89,15 @@ class NodeConfig(Struct, frozen=True, kw_only=True):
 
     @property
     def host(self) -> str:
-        """Address at which workers of other nodes reach workers of this one.
+        """The host at which other nodes' workers reach this node's workers.
 
-        The one in ``peers``: ``listen`` may be a wildcard such as 0.0.0.0, to which other nodes cannot connect.
+        This is the advertised host, because ``listen`` may be a wildcard such as 0.0.0.0.
         """
         return (self.advertise or self.voters[self.name]).host
 
 
 def load(argv: Sequence[str], environ: Mapping[str, str]) -> NodeConfig:
-    """Read the settings and check the result.
+    """Read a node's settings from flags, variables and its file, and return the validated config.
 
     Raises:
         ConfigError: a setting is unknown, malformed or contradicts another.
@@ -110,17 +113,20 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> NodeConfig:
 
 
 def _as_it_lived(settings: NodeSettings, environ: Mapping[str, str]) -> NodeSettings:
-    """Strip an env file's quotes from the cluster id, unless this node has already run with the
-    quoted id."""
-    given = environ.get(f"{ENV_PREFIX}CLUSTER_ID", settings.cluster_id)
-    if given == settings.cluster_id or unwrapped(given) not in ("", settings.cluster_id):
+    """Restore the cluster id's env-file quotes if the data directory was created with them."""
+    raw_id = environ.get(f"{ENV_PREFIX}CLUSTER_ID", settings.cluster_id)
+    if raw_id == settings.cluster_id or unwrapped(raw_id) not in ("", settings.cluster_id):
         return settings
-    lived = _with_name(replace(settings, cluster_id=given))
-    return lived if belongs_to(_data_dir(lived, place_of(lived).name), given) else settings
+    with_raw_id = _with_name(replace(settings, cluster_id=raw_id))
+    return (
+        with_raw_id
+        if belongs_to(_data_dir(with_raw_id, place_of(with_raw_id).name), raw_id)
+        else settings
+    )
 
 
 def resolve(settings: NodeSettings) -> NodeConfig:
-    """Check settings against each other and fill in what follows from others."""
+    """Validate settings against each other, and compute derived values and defaults."""
     if settings.log_level not in ("debug", "info", "warning", "error"):
         raise ConfigError(
             f"log_level must be debug, info, warning or error, not '{settings.log_level}'.",
@@ -199,18 +205,19 @@ def resolve(settings: NodeSettings) -> NodeConfig:
 
 
 def raft_settings(settings: NodeSettings) -> RaftSettings:
-    """Timing of consensus: all follows from the shortest election timeout, the heartbeat and the round trip."""
+    """Derive the Raft settings from the election timeout, heartbeat interval and round-trip time."""
     election_s, round_trip_s = settings.election_timeout_ms / 1000, settings.round_trip_ms / 1000
-    usual = RaftSettings()
+    defaults = RaftSettings()
     return RaftSettings(
         election_min_s=election_s,
         election_max_s=election_s * 2,
         heartbeat_s=settings.heartbeat_ms / 1000,
-        check_quorum_s=max(usual.check_quorum_s, election_s),
-        # Half of it is how long a voter leaves the election to another, whose request for votes comes a round trip later.
-        pre_vote_retry_s=max(usual.pre_vote_retry_s, 2 * round_trip_s),
+        check_quorum_s=max(defaults.check_quorum_s, election_s),
+        # A voter defers to another candidate for half of this time, and that candidate's vote request takes one round
+        # trip to arrive.
+        pre_vote_retry_s=max(defaults.pre_vote_retry_s, 2 * round_trip_s),
         # After a pause TCP starts slowly, and takes three round trips for one chunk.
-        snapshot_stall_s=max(usual.snapshot_stall_s, 6 * round_trip_s),
+        snapshot_stall_s=max(defaults.snapshot_stall_s, 6 * round_trip_s),
         alone_wait_s=2 * LinkLimits().backoff_max_s if settings.peers else 0.0,
         compaction_entries=settings.snapshot_entries,
         entry_max_bytes=MAX_DECISION_BYTES,
@@ -226,20 +233,20 @@ def link_limits(settings: NodeSettings) -> LinkLimits:
 
 
 def detector_settings(settings: NodeSettings) -> DetectorSettings:
-    """Thresholds of the failure detector; none is shorter than a few missing reports."""
+    """Derive the failure detector's thresholds from the report interval and the node timeout."""
     interval_s, silence_s = settings.report_interval_ms / 1000, settings.node_timeout_ms / 1000
-    usual = DetectorSettings()
+    defaults = DetectorSettings()
     return DetectorSettings(
         # A node whose connection was reset is back after the handshakes of TCP, TLS and the link, and one report.
-        closed_silence_s=usual.closed_silence_s + 4 * settings.round_trip_ms / 1000,
+        closed_silence_s=defaults.closed_silence_s + 4 * settings.round_trip_ms / 1000,
         silence_s=silence_s,
-        suspect_silence_s=min(silence_s, max(usual.suspect_silence_s, 2 * interval_s)),
-        first_word_s=max(usual.first_word_s, REPORTS_PER_TIMEOUT * interval_s),
+        suspect_silence_s=min(silence_s, max(defaults.suspect_silence_s, 2 * interval_s)),
+        first_word_s=max(defaults.first_word_s, REPORTS_PER_TIMEOUT * interval_s),
     )
 
 
 def reconciler_settings(settings: NodeSettings) -> ReconcilerSettings:
-    """Waits and limits of the coordinator's decisions."""
+    """Derive the coordinator's timeouts and restart policy from the node's settings."""
     return ReconcilerSettings(
         start_deadline_s=settings.start_timeout_ms / 1000,
         checkpoint_wait_s=settings.checkpoint_wait_ms / 1000,
@@ -275,8 +282,10 @@ def _check_timing(settings: NodeSettings) -> None:
 
 
 def _with_name(settings: NodeSettings) -> NodeSettings:
-    """The settings with the node's default name, unless it was given one or is named after its
-    address."""
+    """Fill in the default node name and data directory, unless the node already has a name.
+
+    A node that is named after its address is also left unchanged.
+    """
     is_named_by_address = settings.peers and "=" not in settings.peers
     if settings.name or is_named_by_address:
         return settings
@@ -290,7 +299,10 @@ def _with_name(settings: NodeSettings) -> NodeSettings:
 
 
 def command_of(settings: NodeSettings, field: str) -> list[str]:
-    """The words of a setting that is a command. A mistake is to show now, and not on the day that it is needed."""
+    """Split a command setting into arguments. Raise ConfigError if its program does not exist.
+
+    This reveals a mistake at startup rather than when the command is first needed.
+    """
     try:
         words = shlex.split(getattr(settings, field))
     except ValueError as error:
@@ -305,15 +317,15 @@ def command_of(settings: NodeSettings, field: str) -> list[str]:
 
 
 def _check_endpoint(endpoint: str) -> None:
-    """Raises ConfigError for what is neither empty, ``env`` nor the URL of a collector."""
+    """Raise ConfigError unless the OTLP endpoint is empty, ``env``, or a URL without credentials."""
     if endpoint in ("", AS_OTEL_SAYS):
         return
     try:
         url = urlsplit(endpoint)
-        sound = url.scheme in ("http", "https") and url.hostname and url.port != 0
+        is_valid = url.scheme in ("http", "https") and url.hostname and url.port != 0
     except ValueError:
-        sound = False
-    if not sound or url.query or url.fragment:
+        is_valid = False
+    if not is_valid or url.query or url.fragment:
         raise ConfigError(
             f"otlp_endpoint '{endpoint}' must be the URL of a collector, such as "
             f"http://127.0.0.1:4318, or '{AS_OTEL_SAYS}' to use OTEL_EXPORTER_OTLP_ENDPOINT.",
@@ -327,7 +339,7 @@ def _check_endpoint(endpoint: str) -> None:
 
 
 def _host_names(text: str) -> tuple[str, ...]:
-    names = tuple(one.strip().lower() for one in text.split(",")) if text.strip() else ()
+    names = tuple(entry.strip().lower() for entry in text.split(",")) if text.strip() else ()
     for name in names:
         if not _HOST_NAME.fullmatch(name):
             raise ConfigError(
@@ -376,13 +388,13 @@ def _script_dir(settings: NodeSettings) -> str:
     return str(path.absolute())
 
 
-def _secrets_dir(given: str, data_dir: Path) -> Path:
-    path = _path(given)
+def _secrets_dir(setting: str, data_dir: Path) -> Path:
+    path = _path(setting)
     if path is None:
         return data_dir / "secrets"
     if not os.path.isdir(path):
         raise ConfigError(
-            f"secrets_dir '{given}' is not a directory; it has one file for each secret, named as the secret is.",
+            f"secrets_dir '{setting}' is not a directory; it has one file for each secret, named as the secret is.",
             field="secrets_dir",
         )
     return path.absolute()  # keep symlinks: secrets are rotated by repointing one

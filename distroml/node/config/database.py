@@ -1,4 +1,7 @@
-"""The settings that name the archive's database. No message quotes the URL: it might hold a password."""
+"""Validates the settings of the PostgreSQL archive.
+
+Error messages never quote the URL, because it might contain a password.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _FORM: Final = "write it as postgresql://USER@HOST:5432/DATABASE"
 
 
 def check_database(settings: NodeSettings) -> None:
-    """Raises ConfigError for what can be seen without a connection."""
+    """Validate the database settings without connecting. Raise ConfigError if they are invalid."""
     if not (settings.database_url or settings.database_password_file):
         return
     if problem := _problem_with(settings.database_url):
@@ -37,16 +40,22 @@ def check_database(settings: NodeSettings) -> None:
 
 
 def dsn_of(url: str) -> str:
-    """The URL as the driver can read it. Python's newer ``urlsplit`` refuses an IPv6 address behind another host, so such a list
-    becomes the parameter ``host``."""
-    if not (found := _HOSTS_WITH_IPV6.fullmatch(url)):
+    """Convert a database URL to a DSN that asyncpg can parse.
+
+    Newer versions of ``urlsplit`` reject a host list with an IPv6 address after the first host, so such a list is moved
+    to the ``host`` parameter.
+    """
+    if not (match := _HOSTS_WITH_IPV6.fullmatch(url)):
         return url
-    start, hosts, path, query = found.groups()
+    start, hosts, path, query = match.groups()
     return f"{start}{path}?{query}{'&' * bool(query)}host={hosts}"
 
 
 def password_of(settings: NodeSettings) -> str:
-    """What the password's file holds now; empty without one. Raises ConfigError."""
+    """Read the database password from its file, or return "" if no file is configured.
+
+    Raise ConfigError if the file is unusable.
+    """
     if not settings.database_password_file:
         return ""
     field, path = "database_password_file", Path(settings.database_password_file).expanduser()
@@ -60,7 +69,7 @@ def password_of(settings: NodeSettings) -> str:
 
 
 def key_file_of(settings: NodeSettings) -> str:
-    """The file of the private key with which the node signs in; empty without one."""
+    """Return the path of the TLS client key (``sslkey``) in the database URL, or ""."""
     return dict(parse_qsl(urlsplit(dsn_of(settings.database_url)).query)).get("sslkey", "")
 
 
@@ -72,10 +81,10 @@ def _problem_with(url: str) -> str:
     try:
         parts = urlsplit(dsn_of(url))
         parameters = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=True))
-        listed = found[2] if (found := _HOSTS_WITH_IPV6.fullmatch(url)) else parts.netloc
-        hosts = [urlsplit(f"//{one}") for one in listed.rpartition("@")[2].split(",")]
-        has_host = all(one.port != 0 and one.hostname for one in hosts)
-        has_host = has_host or ("host" in parameters and not found)
+        host_list = match[2] if (match := _HOSTS_WITH_IPV6.fullmatch(url)) else parts.netloc
+        hosts = [urlsplit(f"//{entry}") for entry in host_list.rpartition("@")[2].split(",")]
+        has_host = all(host.port != 0 and host.hostname for host in hosts)
+        has_host = has_host or ("host" in parameters and not match)
     except ValueError:
         return f"has a wrong host, port or parameter; {_FORM}"
     if parts.scheme not in ("postgresql", "postgres") or not has_host or not parts.path[1:]:

@@ -1,4 +1,4 @@
-"""Which round trips a node's timeouts allow for, and which settings a longer one needs. Pure."""
+"""Pure checks of a node's timeouts against network round-trip times."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from distroml.model.reports import TooFar
 from distroml.node.config.settings import MAX_ROUND_TRIP_MS, NodeSettings
 
 ROUND_TRIPS: Final = 6
-"""In an election timeout or a node timeout. TCP holds up a heartbeat for about half as many, when it has lost a packet
-or starts slowly after a pause."""
+"""The minimum number of round trips in an election timeout or a node timeout.
+
+Packet loss or TCP slow start can delay a heartbeat by about half as many.
+"""
 NEAR_MS: Final = 50
-"""What the waits that follow ``round_trip_ms`` allow for without it."""
+"""The round-trip time that is tolerated when ``round_trip_ms`` is not set."""
 TOLERANCE: Final = 1.1
 _TIMEOUTS: Final = ("election_timeout_ms", "node_timeout_ms")
 
 
 def check_round_trip(settings: NodeSettings) -> None:
-    """Raises ConfigError for a timeout that is too short for ``round_trip_ms``."""
+    """Raise ConfigError if a timeout is too short for ``round_trip_ms``."""
     least_ms = ROUND_TRIPS * settings.round_trip_ms
     for field in _TIMEOUTS:
         if (given_ms := getattr(settings, field)) < least_ms:
@@ -32,7 +34,11 @@ def check_round_trip(settings: NodeSettings) -> None:
 
 
 def too_far(settings: NodeSettings, round_trips_s: Mapping[str, float | None]) -> TooFar | None:
-    """The farthest of the voters whose round trip is known, if the settings do not allow for it."""
+    """Describe the most distant voter if its round trip exceeds what the settings allow.
+
+    The result includes flags that would fix this, if there are any. Return None if all measured round trips are short
+    enough.
+    """
     known = [(round(s * 1000), voter) for voter, s in round_trips_s.items() if s is not None]
     longest_ms, voter = max(known, default=(0, ""))
     allowed_ms = min(

@@ -1,5 +1,7 @@
-"""Matches the addresses in ``--peers`` to this machine, which often knows itself by different ones
-than its peers do."""
+"""Matches the addresses in ``--peers`` to this machine.
+
+A machine's local addresses often differ from those that its peers use to reach it.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,9 @@ from distroml.security.trust import is_loopback
 
 
 def find(listen: Address, voters: Mapping[str, Address]) -> str | None:
-    """The name of the one voter that is reached where this node listens; None if none is, or
-    several may be.
+    """Return the name of the voter whose address matches ``listen``, or None unless exactly one does.
 
-    A wildcard stands for all addresses of this machine.
+    A wildcard matches all addresses of this machine.
     """
     own = addresses_of(listen.host)
     everywhere = any(is_wildcard(address) for address in own)
@@ -23,47 +24,47 @@ def find(listen: Address, voters: Mapping[str, Address]) -> str | None:
     def is_own(address: str) -> bool:
         return is_local(address) if everywhere else address in own
 
-    found = [
+    matches = [
         name
         for name, at in voters.items()
         if at.port == listen.port and any(is_own(address) for address in addresses_of(at.host))
     ]
-    return found[0] if len(found) == 1 else None
+    return matches[0] if len(matches) == 1 else None
 
 
 def to_listen_at(own: Address, others: Iterable[Address]) -> Address:
-    """The listen address of a voter for which only the advertised address is known.
+    """Choose the listen address of a voter from its advertised address, ``own``.
 
-    It is the wildcard if peers could not reach it otherwise: the host's own name resolves to a
-    loopback address, as on Debian, or the address is that of a service or a gateway in front of it.
+    Return the wildcard if peers could not reach the voter otherwise: its host name resolves locally to loopback, as on
+    Debian, or the address belongs to a service or gateway in front of it.
     """
     if is_loopback(own.host):
-        return own  # there is no other way to read that
-    here = [address for address in addresses_of(own.host) if is_local(address)]
-    if here and not all(is_loopback(address) for address in here):
+        return own  # explicit loopback is intentional
+    local_addresses = [address for address in addresses_of(own.host) if is_local(address)]
+    if local_addresses and not all(is_loopback(address) for address in local_addresses):
         return own
-    if here and all(_is_here(other.host) for other in others):
+    if local_addresses and all(_is_here(other.host) for other in others):
         return own
     return Address("::" if ":" in own.host else "0.0.0.0", own.port)
 
 
 def _is_here(host: str) -> bool:
-    """Whether a name stands for this machine and no other."""
-    found = addresses_of(host)
-    return bool(found) and all(is_loopback(address) for address in found)
+    """Return whether a host name resolves only to loopback addresses."""
+    addresses = addresses_of(host)
+    return bool(addresses) and all(is_loopback(address) for address in addresses)
 
 
 def addresses_of(host: str) -> frozenset[str]:
-    """The addresses that a name resolves to here; empty if it is unknown."""
+    """Resolve a host name to its IP addresses. Return an empty set if that fails."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return frozenset()
-    return frozenset(str(sockaddr[0]) for *_, sockaddr in found)
+    return frozenset(str(sockaddr[0]) for *_, sockaddr in results)
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether a host is a wildcard address, such as 0.0.0.0."""
+    """Return whether a host is a wildcard address, such as 0.0.0.0."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -71,7 +72,7 @@ def is_wildcard(host: str) -> bool:
 
 
 def is_local(address: str) -> bool:
-    """Whether this machine can listen at an IP address."""
+    """Return whether an IP address belongs to this machine, by trying to bind it."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:

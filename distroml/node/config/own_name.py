@@ -1,8 +1,7 @@
-"""The default name of a node: the one stored in its data directory, or the host's name for a new
-directory.
+"""Chooses a node's default name: the name in its data directory, or else the host name.
 
-The name of a host may change while the node stays the same: in a container it is by default the container's id. So what
-counts is the directory, unless it is a copy: then there could be two nodes of one name.
+The stored name wins because host names can change, as when a container is recreated. A copied directory is rejected,
+since two nodes could then have the same name.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from distroml.errors import ConfigError
 from distroml.runtime.agent.identity import Record, belongs_to, is_in_use
 
 _CONTAINER = re.compile(r"[0-9a-f]{12}")
-"""Docker and Podman name a container's host for the container's id."""
+"""The pattern of Docker's and Podman's default host names, which are container ids."""
 _POD = re.compile(
     r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}", re.ASCII
 )
-"""Kubernetes names the pods of a Deployment with its name, a template hash and a random suffix."""
+"""The pattern of a Deployment's pod names: its name, a template hash and a random suffix."""
 
 
 def host_name() -> str:
-    """The name of this host, without its domain."""
+    """Return this host's name without its domain."""
     return socket.gethostname().split(".")[0] or "node"
 
 
 def name_for(directory: Path, record: Record | None, host: str, original: str) -> str:
-    """The name of a node with this data directory on this host.
+    """Return the node name stored in the data directory, or ``host`` if the directory is new.
 
     Args:
         original: what ``original_of`` returns for the directory now.
@@ -50,7 +49,7 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
 
 
 def series(host: str) -> str | None:
-    """The stable part of a host name that is generated for each container; None for other names."""
+    """Return the stable part of a generated container or pod host name, or None for other names."""
     if _CONTAINER.fullmatch(host):
         return "container"
     pod = _POD.fullmatch(host)
@@ -58,16 +57,16 @@ def series(host: str) -> str | None:
 
 
 def usual_directory(home: Path, host: str, cluster_id: str) -> Path:
-    """The data directory in ``home`` of a node that was given neither its name nor a directory.
+    """Return the default data directory under ``home``, for a node without a configured name.
 
     A recreated container reuses the one that its predecessor used last.
     """
     own, kind = home / host, series(host)
     if kind is None or own.exists() or not home.is_dir():
         return own
-    left = []
+    candidates = []
     for directory in home.iterdir():
-        is_kin = series(directory.name) == kind and belongs_to(directory, cluster_id)
-        if is_kin and not is_in_use(directory):
-            left.append(((directory / "node.json").stat().st_mtime, directory))
-    return max(left)[1] if left else own
+        is_predecessor = series(directory.name) == kind and belongs_to(directory, cluster_id)
+        if is_predecessor and not is_in_use(directory):
+            candidates.append(((directory / "node.json").stat().st_mtime, directory))
+    return max(candidates)[1] if candidates else own

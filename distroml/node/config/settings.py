@@ -31,14 +31,19 @@ OTHER_VARIABLES = frozenset(
         "DISTROML_LAUNCHER",
     }
 )
-"""Variables with our prefix that are not settings: the settings file, what the command line
-talks to, and as whom, the cache and memory of programs that read datasets, and what scripts inherit."""
+"""The ``DISTROML_*`` variables that are valid although they are not node settings.
+
+They name the settings file, configure clients and dataset readers, or are inherited by scripts.
+"""
 MAX_ROUND_TRIP_MS = 400
-"""Handing leadership over and leaving the cluster take up to four round trips, and have two seconds."""
+"""The longest supported round-trip time.
+
+Transferring leadership and leaving the cluster take up to four round trips, and time out after two seconds.
+"""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What may be set for ``distroml-node``; every field has a default."""
+    """The settings of ``distroml-node``. Every field has a default."""
 
     name: Annotated[
         str,
@@ -543,7 +548,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line of ``distroml-node``, made from the fields of ``NodeSettings``."""
+    """Build the argument parser of ``distroml-node`` from the fields of ``NodeSettings``."""
     from distroml import __version__
 
     parser = argparse.ArgumentParser(

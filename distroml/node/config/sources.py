@@ -1,6 +1,6 @@
-"""Where settings come from: flags over ``DISTROML_*`` variables over a TOML file over defaults.
+"""Reads node settings from flags, ``DISTROML_*`` variables and a TOML file, in that priority.
 
-Each value is read as people and env files write it, whatever its source.
+Values from every source are parsed leniently, for example by stripping an env file's quotes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(NodeS
 
 
 def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
-    """Merge flags, variables and file; each value is of its type and in its range.
+    """Merge the settings from flags, variables and the file, checking their types and ranges.
 
     Raises:
         ConfigError: a setting is unknown or malformed; it names the source.
@@ -73,14 +73,14 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
         (_ENVIRONMENT, variables),
         ("flags", {name: value for name, value in flags.items() if value is not None}),
     ):
-        given = _as_meant(source, values, environ)
-        _check_types(source, given)
-        merged.update(given)
+        parsed = _as_meant(source, values, environ)
+        _check_types(source, parsed)
+        merged.update(parsed)
     return msgspec.convert(merged, NodeSettings, strict=False)
 
 
 def early_log_format(argv: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Reads ``log_format`` alone and unchecked, so that an error in any other setting can be reported in that format."""
+    """Read only ``log_format``, unvalidated, so that config errors can be logged in that format."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for flag in ("--log-format", "--config"):
         parser.add_argument(flag, nargs="?")
@@ -94,7 +94,7 @@ def early_log_format(argv: Sequence[str], environ: Mapping[str, str]) -> str:
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:
-    """A warning for each ``DISTROML_*`` variable that has no effect, with the setting that was probably meant."""
+    """Return a warning for each ``DISTROML_*`` variable without effect, suggesting a likely fix."""
     known = {ENV_PREFIX + name.upper() for name in NodeSettings.__struct_fields__}
     warnings = []
     for key in sorted(without_secrets(environ)):
@@ -109,7 +109,7 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
 
 
 def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
-    """A path as a shell would have understood it: without an env file's quotes, and with variables filled in.
+    """Parse a path setting as a shell would, by removing quotes and expanding variables.
 
     A path that exists exactly as written is taken literally: it may hold this node's data.
 
@@ -119,25 +119,25 @@ def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
     if text and os.path.lexists(os.path.expanduser(text)):
         return text
     plain = unwrapped(text)
-    found = lookalike(plain[:1] + plain[-1:])
+    problem = lookalike(plain[:1] + plain[-1:])
     if plain.startswith(("'", '"')):
-        found = " It has an unterminated quote."
+        problem = " It has an unterminated quote."
     elif _COMMENT.search(plain):
-        found = " It ends in a comment, which env files cannot have after a value."
+        problem = " It ends in a comment, which env files cannot have after a value."
     elif _URL.match(plain):
-        found = " It is a URL; write a path on this machine. Other stores are named by jobs, in checkpointing.store."
-    if found:
-        raise ConfigError(f"{field} {plain!r} is not a path.{found}", field=field)
+        problem = " It is a URL; write a path on this machine. Other stores are named by jobs, in checkpointing.store."
+    if problem:
+        raise ConfigError(f"{field} {plain!r} is not a path.{problem}", field=field)
     try:
-        whole = expanded(plain, environ)
+        path = expanded(plain, environ)
     except Unreadable as error:
         raise ConfigError(f"{field}: {error}.", field=field) from None
-    if _FOR_A_SHELL.search(whole):
+    if _FOR_A_SHELL.search(path):
         raise ConfigError(
             f"{field} {plain!r} contains syntax that only a shell expands; write the path itself. $NAME and ${{NAME}} may be in it.",
             field=field,
         )
-    return whole
+    return path
 
 
 def _from_file(path: Path) -> dict[str, Any]:
@@ -151,16 +151,21 @@ def _from_file(path: Path) -> dict[str, Any]:
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Values of our variables by setting, in whatever case they are named; the usual one wins."""
+    """Return the values of ``DISTROML_*`` variables, keyed by setting name.
+
+    Case is ignored after the prefix. If several spellings are set, the uppercase one wins.
+    """
     names = {
         _plain_name(key): key for key in sorted(environ, key=lambda key: key == _plain_name(key))
     }
-    ours = {name: ENV_PREFIX + name.upper() for name in (*NodeSettings.__struct_fields__, "config")}
-    return {name: environ[names[key]] for name, key in ours.items() if key in names}
+    variable_names = {
+        name: ENV_PREFIX + name.upper() for name in (*NodeSettings.__struct_fields__, "config")
+    }
+    return {name: environ[names[key]] for name, key in variable_names.items() if key in names}
 
 
 def _plain_name(variable: str) -> str:
-    """The name in capitals, if it is one of ours.
+    """Strip and uppercase the name of a ``DISTROML_*`` variable. Return other names unchanged.
 
     An env file that was saved with a byte-order mark has it in the name of its first variable.
     """
@@ -170,21 +175,21 @@ def _plain_name(variable: str) -> str:
 
 def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
     """Convert text values to their settings' types, dropping empty ones that mean "not set"."""
-    found: dict[str, Any] = {}
+    parsed: dict[str, Any] = {}
     for name, value in values.items():
         kind = _TYPES.get(name)
         is_quoted = name == "cluster_id" and source != _ENVIRONMENT  # all nodes compare it
         if kind is None or not isinstance(value, str) or is_quoted:
-            found[name] = value
+            parsed[name] = value
             continue
         if name in _PATHS:
-            meant_so: Any = path_of(value, name, environ)
+            converted: Any = path_of(value, name, environ)
         else:
-            meant_so = _typed(source, name, unwrapped(value), kind)
+            converted = _typed(source, name, unwrapped(value), kind)
         # An empty flag clears the file's value.
-        if meant_so != "" or (_DEFAULTS[name] == "" and source != _ENVIRONMENT):
-            found[name] = meant_so
-    return found
+        if converted != "" or (_DEFAULTS[name] == "" and source != _ENVIRONMENT):
+            parsed[name] = converted
+    return parsed
 
 
 def _typed(source: str, name: str, text: str, kind: type) -> bool | int | float | str:
@@ -207,8 +212,8 @@ def _check_types(source: str, values: dict[str, Any]) -> None:
         field = where.rstrip("`") or None
         unknown = unknown_field(text)
         if unknown is not None:
-            perhaps = meant(unknown.removeprefix(ENV_PREFIX), NodeSettings.__struct_fields__)
-            text = f"'{unknown}' is not a setting{perhaps}"
+            suggestion = meant(unknown.removeprefix(ENV_PREFIX), NodeSettings.__struct_fields__)
+            text = f"'{unknown}' is not a setting{suggestion}"
         value = values.get(field or "")
         if isinstance(value, str | int | float):
             text += f"; {value!r} was given"

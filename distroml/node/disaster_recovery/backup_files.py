@@ -1,6 +1,7 @@
-"""Finds the files that a state names, on this node or on others, and gives them verified, one after the other.
+"""Collects the files that a cluster state refers to, from any node, and yields them verified.
 
-What comes from other nodes passes through a spool directory, so this disk needs space for one file at a time.
+Remote files pass through a spool directory, so the local disk needs space for only one file or one batch of blobs at a
+time.
 """
 
 from __future__ import annotations
@@ -36,20 +37,27 @@ from distroml.runtime.storage.blobs.transfer.download import Transfer
 from distroml.runtime.storage.blobs.transfer.sources import Search
 
 SPOOL_BYTES = 256 * 1024**2
-"""Of the blobs that are fetched together; a larger one comes alone."""
+"""The maximum total size of a batch of fetched blobs. A larger blob is fetched alone."""
 
 Members = AsyncGenerator[tuple[str, IO[bytes]]]
-"""Names in the archive, each with an open file that the reader closes."""
+"""A stream of archive members, each a name and an open file that the consumer must close."""
 
 
 def trees_on_disks(job: Job) -> tuple[str, ...]:
-    """With the folder of an active job in a shared store, which keeps no older versions."""
+    """Return the trees to back up for a job: its code and its working directory.
+
+    A working directory in a shared store is included only while the job is active, because the store keeps no older
+    versions of it.
+    """
     only_in_store = job.terminal and roots.is_shared(job)
     return (*roots.code_of(job), *(() if only_in_store else roots.folder_of(job)))
 
 
 def owners_of_files(state: ClusterState) -> list[Job]:
-    """List the jobs with their removed ones, the active first. Code that is no longer kept is left out."""
+    """Return the jobs that own files, including removed jobs, with active jobs first.
+
+    Code that is no longer stored is cleared from the returned specs.
+    """
     owners = (
         job
         if job.job_id in state.jobs or keeps_code(job)
@@ -60,7 +68,10 @@ def owners_of_files(state: ClusterState) -> list[Job]:
 
 
 class BackupFiles:
-    """The files of one backup. What cannot be had is added to ``missing``; ``aclose`` must be called."""
+    """The source of the files for one backup. The caller must call ``aclose``.
+
+    Files that cannot be read are recorded in ``missing``.
+    """
 
     def __init__(
         self, copies: Copies, blobs: Blobs, store_dir: Path, spool: Path, missing: Missing
@@ -71,7 +82,7 @@ class BackupFiles:
         self._spooled_blobs = Disk(blobs.node, spool / "blobs")
         self._fetcher = Fetcher(self._spooled_copies, copies.exchange)
         self._given: set[str] = set()
-        """Paths and names of blobs: checkpoints and trees share their files."""
+        """The paths and blob names already yielded, since checkpoints and trees can share files."""
 
     async def aclose(self) -> None:
         await self._fetcher.stop()
@@ -80,7 +91,7 @@ class BackupFiles:
         await self._empty_spool()
 
     async def of_job(self, job: Job) -> Members:
-        """Its checkpoints, its code and what its script wrote."""
+        """Yield the files of a job's checkpoints, code and working directory."""
         async for member in self._checkpoints(job.job_id, inventory.checkpoints_on_disks(job)):
             yield member
         for name in trees_on_disks(job):
@@ -88,44 +99,46 @@ class BackupFiles:
                 yield member
 
     async def of_older_leftovers(self, state: ClusterState) -> Members:
-        """Give the checkpoints of the jobs that an earlier version removed without listing them."""
-        for job_id, left in inventory.leftovers_without_list(state).items():
+        """Yield the checkpoint files of jobs that an older version removed without listing them."""
+        for job_id, leftover in inventory.leftovers_without_list(state).items():
             reachable = {self._blobs.node, *self._copies.exchange.connected()}
             try:
-                found = await locate(self._copies.store, job_id, left, state.nodes, reachable)
+                location = await locate(
+                    self._copies.store, job_id, leftover, state.nodes, reachable
+                )
             except StoreError as error:
                 self._missing.add(f"removed job {job_id}: {error}")
                 continue
-            if found.may_be_on:
-                nodes = first_of(list(found.may_be_on), MAX_NAMED)
+            if location.may_be_on:
+                nodes = first_of(list(location.may_be_on), MAX_NAMED)
                 self._missing.add(
                     f"removed job {job_id}: some of its checkpoints can only be on {nodes}"
                 )
-            async for member in self._checkpoints(job_id, found.checkpoints):
+            async for member in self._checkpoints(job_id, location.checkpoints):
                 yield member
 
     async def of_datasets(self, state: ClusterState) -> Members:
-        """Their indexes."""
+        """Yield the files of all dataset indexes."""
         for name in roots.indexes_of(state):
             async for member in self._tree(name, None, f"the dataset index {name[:12]}"):
                 yield member
 
     async def of_loose_files(self, state: ClusterState) -> Members:
-        """Give the loose files that were replicated, and name those that are on one node only."""
-        for name, one in state.loose.items():
-            if one.tree:
-                async for member in self._tree(one.tree, None, f"the loose files {name}"):
+        """Yield replicated loose files, and record those that exist on only one node as missing."""
+        for name, loose in state.loose.items():
+            if loose.tree:
+                async for member in self._tree(loose.tree, None, f"the loose files {name}"):
                     yield member
-        named = [
-            f"{one.directory.path} on {one.node}; 'distroml storage copy {name}' adds it to later backups"
-            for name, one in inventory.only_copies(state).items()
+        descriptions = [
+            f"{loose.directory.path} on {loose.node}; 'distroml storage copy {name}' adds it to later backups"
+            for name, loose in inventory.only_copies(state).items()
         ]
-        if (more := len(named) - MAX_NAMED) > 0:
-            named[MAX_NAMED:] = [f"{more:,} more, which 'distroml storage ls --loose' shows"]
-        self._missing.only_copies = named
+        if (more := len(descriptions) - MAX_NAMED) > 0:
+            descriptions[MAX_NAMED:] = [f"{more:,} more, which 'distroml storage ls --loose' shows"]
+        self._missing.only_copies = descriptions
 
     async def of_history(self, job: Job, files: AsyncIterator[tuple[str, bytes]]) -> Members:
-        """The metrics and logs of a job, from the names and contents of their files."""
+        """Yield a job's metric and log files as archive members."""
         try:
             async for file_name, content in files:
                 if FILE_NAME.match(name := f"{HISTORY}/{job.job_id}/{file_name}"):
@@ -150,12 +163,12 @@ class BackupFiles:
             if not await own.run(partial(own.damage, file)):
                 return await _opened(self._store_dir / file.path)
         except (StoreError, OSError):
-            pass  # another node's disk may be better
+            pass  # fall back to another node's replica
         await self._empty_spool()
         await self._fetcher.fetch(file)
         return await _opened(self._spool / file.path)
 
-    async def _tree(self, name: str, job: Job | None, whose: str) -> Members:
+    async def _tree(self, name: str, job: Job | None, owner: str) -> Members:
         if name in self._given:
             return
         disk, search = self._blobs.disk, self._blobs.fetcher.search(name, job)
@@ -179,10 +192,10 @@ class BackupFiles:
                 for blob in sizes:
                     if await spooled.run(spooled.blobs.has, blob):
                         yield await self._blob(spooled, blob)
-            if lacking := len(elsewhere.keys() - self._given):
-                self._missing.add(f"{whose}, {counted(lacking, 'file')}: {problem}")
+            if missing_count := len(elsewhere.keys() - self._given):
+                self._missing.add(f"{owner}, {counted(missing_count, 'file')}: {problem}")
         except (DistroMLError, OSError) as error:
-            self._missing.add(f"{whose}: {error}")
+            self._missing.add(f"{owner}: {error}")
 
     async def _fetch(self, sizes: Mapping[str, int], search: Search) -> None:
         await self._empty_spool()

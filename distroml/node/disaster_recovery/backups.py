@@ -1,4 +1,4 @@
-"""Makes backups on this node, as streams of bytes (``backup_file``), and keeps their files from being collected meanwhile."""
+"""Streams backups in the ``backup_file`` format, and pauses garbage collection meanwhile."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ from distroml.node.services.history_access import HistoryAccess
 from distroml.node.services.parts import Parts
 
 HOLD_S = 120.0
-"""No garbage is collected for this long after a ``BeginBackup`` with files. It allows for clocks that differ."""
+"""How long a ``BeginBackup`` with files pauses garbage collection, allowing for clock skew."""
 RENEW_S = 20.0
 SPOOL = ".backup"
-"""In the store's directory, which has the space for files of checkpoints."""
+"""The name of the spool directory. It is inside the store, which has room for checkpoints."""
 
 
 def check_not_held(state: ClusterState) -> None:
-    """Raises Unavailable, as collectors expect of a state that they must not act on."""
+    """Raise Unavailable while a backup is reading files, which makes garbage collectors wait."""
     if abs(time.time() - state.files_read_at) < HOLD_S:
         raise Unavailable("a backup reads the files")
 
 
 class NodeBackups:
-    """Implements ``http.services.Backups``."""
+    """The service that streams backups, one at a time. Implements ``http.services.Backups``."""
 
     def __init__(self, parts: Parts, history: HistoryAccess) -> None:
         self._parts, self._history = parts, history
         self._spool = parts.config.store_dir / SPOOL
         self._busy = False
-        shutil.rmtree(self._spool, ignore_errors=True)  # of a process that died
+        shutil.rmtree(self._spool, ignore_errors=True)  # left by a crashed process
 
     async def archive(
         self, begin: Callable[[], Awaitable[object]], *, with_files: bool
     ) -> AsyncGenerator[bytes]:
-        """The bytes of a backup.
+        """Yield a backup archive in chunks. Raise TooManyRequests if another is in progress.
 
         Args:
             begin: returns once this node has applied all that was acknowledged before.
@@ -97,7 +97,7 @@ class NodeBackups:
         parts, config = self._parts, self._parts.config
         files = BackupFiles(parts.copies, parts.blobs, config.store_dir, self._spool, missing)
         async with aclosing(files):
-            # Only active jobs replace their files. They come first, so that garbage piles up for a short time.
+            # Only active jobs replace their files. They come first, so that garbage collection can resume early.
             holding = asyncio.create_task(self._hold(state), name="backup")
             try:
                 for job in owners_of_files(state):
@@ -119,6 +119,7 @@ class NodeBackups:
                         yield member
 
     async def _hold(self, state: ClusterState) -> None:
+        """Keep garbage collection paused by proposing ``BeginBackup`` periodically."""
         while levels.knows(state.level, BeginBackup):
             await asyncio.sleep(RENEW_S)
             with contextlib.suppress(DistroMLError):  # nothing is collected without a leader
@@ -135,15 +136,15 @@ def _encoded(state: ClusterState) -> bytes:
 
 
 async def _in_threads(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """Read and hashed off the event loop; a small member takes one call."""
+    """Consume a blocking iterator in a thread, joining small chunks to save thread switches."""
 
     def some() -> bytes:
-        taken = bytearray()
+        buffer = bytearray()
         for chunk in chunks:
-            taken += chunk
-            if len(taken) >= CHUNK_BYTES:
+            buffer += chunk
+            if len(buffer) >= CHUNK_BYTES:
                 break
-        return bytes(taken)
+        return bytes(buffer)
 
-    while taken := await asyncio.to_thread(some):
-        yield taken
+    while batch := await asyncio.to_thread(some):
+        yield batch

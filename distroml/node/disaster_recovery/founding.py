@@ -1,4 +1,7 @@
-"""What restoring and reviving share: a state of the lost cluster becomes the beginning of this node's log. Blocking."""
+"""Starts a new Raft log from a lost cluster's state, for ``--restore`` and ``--revive``.
+
+The functions here do blocking I/O.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +48,14 @@ def found(
     timeline: int,
     revived: bool = False,
 ) -> None:
-    """Takes effect with its last step, or not at all. The arguments are those of ``successor``, and of the state's log."""
+    """Create a new cluster from a lost cluster's ``state``, with this node as its only voter.
+
+    Saves and jobs that reached the stores after that state are added to it. Nothing takes effect until the last step
+    writes the new Raft log. ``request``, ``reason`` and ``as_of`` are passed to ``successor``. ``term`` and
+    ``timeline`` are the old log's Raft term and cluster timeline.
+    """
     now, stores = time.time(), Stores(config.store_dir, config.stores)
-    named = named_stores(config.settings.restore_stores, state, stores)
+    extra_stores = named_stores(config.settings.restore_stores, state, stores)
     unread: set[str] = set()
     checkpoints = later_checkpoints(state, stores, unread.add)
     saves = later_script_saves(state, stores, unread.add)
@@ -62,7 +70,7 @@ def found(
         as_of=as_of,
         checkpoints=checkpoints,
         saves=saves,
-        later_jobs=later_jobs(state, stores, named),
+        later_jobs=later_jobs(state, stores, extra_stores),
     )
     refound(
         config.data_dir / "raft",
@@ -95,10 +103,12 @@ def warn_if_unconfirmed(state: ClusterState) -> None:
 
 
 def shown(at: float) -> str:
+    """Format a Unix timestamp as a UTC date and time."""
     return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def undone_since(at: float) -> str:
+    """Return the warning that explains what is lost by rolling the cluster back to time ``at``."""
     return (
         f"What the cluster did after {shown(at)} is undone: tokens that were revoked since then work again, later "
         "jobs and versions of datasets are unknown, and jobs that have ended since run and notify their webhooks again."
@@ -106,22 +116,22 @@ def undone_since(at: float) -> str:
 
 
 def not_here(config: NodeConfig, state: ClusterState) -> list[str]:
-    """For people: the files that the state names and this node lacks, and who may have them."""
+    """Return warnings about files in ``state`` that this node is missing, and who may have them."""
     store, blobs = FileStore(config.store_dir), BlobDirectory(config.store_dir / "blobs")
     jobs = [
         job.job_id if job.terminal else f"{job.job_id} ({job.status})"
         for job in owners_of_files(state)
-        if not all(_has_checkpoint(store, one) for one in checkpoints_on_disks(job))
+        if not all(_has_checkpoint(store, checkpoint) for checkpoint in checkpoints_on_disks(job))
         or not all(_has_tree(blobs, name) for name in _only_on_disks(job))
     ]
-    lacking = [f"checkpoints, code or files of {first_of(jobs, MAX_NAMED)}"] if jobs else []
+    missing = [f"checkpoints, code or files of {first_of(jobs, MAX_NAMED)}"] if jobs else []
     if indexes := sum(not _has_tree(blobs, name) for name in roots.indexes_of(state)):
-        lacking.append(f"the index of {counted(indexes, 'dataset')}")
+        missing.append(f"the index of {counted(indexes, 'dataset')}")
     others = first_of(sorted(state.nodes.keys() - {config.name}), MAX_NAMED)
     holders = (
         f"The only copies are on the disks of {others}" if others else "No other node had them"
     )
-    return [f"This node is missing {what}. {holders}." for what in lacking]
+    return [f"This node is missing {what}. {holders}." for what in missing]
 
 
 def _only_on_disks(job: Job) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
-"""Finds in shared stores the jobs that were submitted after a state of the lost cluster. Blocking, and only reads.
+"""Searches shared stores for jobs that were submitted after the state being restored.
 
-Other clusters may use the same stores, so only a job with an ``OwnerRecord`` under this cluster's uid is taken.
+Other clusters may use the same stores, so only jobs with an ``OwnerRecord`` under this cluster's uid are included. The
+search is blocking and read-only.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ _log = logging.getLogger("distroml.node")
 
 
 def named_stores(setting: str, state: ClusterState, stores: Stores) -> list[str]:
-    """Return the URLs in ``--restore-stores``. Raises ConfigError if one cannot be read, since the search is not repeated."""
+    """Parse ``--restore-stores`` into a list of store URLs.
+
+    Raise ConfigError if a store cannot be read, because the search is never repeated.
+    """
     urls = [url.strip() for url in setting.split(",") if url.strip()]
     for url in urls:
         try:
@@ -49,7 +53,10 @@ def named_stores(setting: str, state: ClusterState, stores: Stores) -> list[str]
 
 
 def later_jobs(state: ClusterState, stores: Stores, named: Sequence[str] = ()) -> list[Job]:
-    """Search the stores of ``state`` and the named ones. Each job that is returned has only what locates its files."""
+    """Find the jobs that were submitted after ``state``, in its stores and in the ``named`` ones.
+
+    The returned jobs are stubs with just enough information to locate their files.
+    """
     if not state.uid:
         if named:
             _log.warning(
@@ -57,19 +64,19 @@ def later_jobs(state: ClusterState, stores: Stores, named: Sequence[str] = ()) -
             )
         return []
     urls = {job.spec.checkpointing.store for job in state.jobs.values()}
-    urls |= {one.store for one in state.leftovers.values()}
+    urls |= {leftover.store for leftover in state.leftovers.values()}
     urls |= {url for project in state.projects.values() for url in project.stores}
     urls = set(filter(_may_hold_jobs, urls | set(named)))
     by_store = for_each(partial(_jobs_in, state, stores), sorted(urls))
     # Two URLs may name the same store.
     by_id = {job.job_id: job for jobs in by_store for job in jobs}
-    found = with_stored_files(list(by_id.values()), state, stores)
-    if found:
+    recovered_jobs = with_stored_files(list(by_id.values()), state, stores)
+    if recovered_jobs:
         _log.warning(
             "The files of later jobs are now listed by 'distroml checkpoint leftovers': %s",
-            first_of([job.job_id for job in found], MAX_NAMED),
+            first_of([job.job_id for job in recovered_jobs], MAX_NAMED),
         )
-    return found
+    return recovered_jobs
 
 
 def _may_hold_jobs(url: str) -> bool:
@@ -104,7 +111,7 @@ def _job(state: ClusterState, stores: Stores, url: str, job_id: str) -> Job | No
         _log.warning("%s in %s is damaged, and is ignored: %s", path, url, error)
         return None
     if record.submit_index <= state.index:
-        return None  # the state has dropped it at the limit on leftovers
+        return None  # an older job, dropped at the limit on leftovers
     project = state.project(record.project)
     is_namesake = project is not None and project.uid != record.project_uid
     return Job(
@@ -121,5 +128,5 @@ def _job(state: ClusterState, stores: Stores, url: str, job_id: str) -> Job | No
         changed_at=record.created_at,
         submit_index=record.submit_index,
         change_index=record.submit_index,
-        restored=True,  # or the blobs of a save that was not recorded yet would be garbage
+        restored=True,  # protects the blobs of unrecorded saves from garbage collection
     )

@@ -1,6 +1,7 @@
-"""Finds in the stores what active jobs saved after a state of the lost cluster. Blocking, and only reads.
+"""Searches the stores for saves that active jobs made after the state being restored.
 
-That cluster has deleted the earlier saves in turn, so the ones that the state names may be gone.
+The lost cluster deleted old saves as it made new ones, so those listed in that state may be gone. The search is
+blocking and read-only.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from distroml.spec.store_urls import LOCAL
 
 MAX_RECORD_BYTES = 32 * 1024**2
 MAX_FAILURES = 3
-"""After so many jobs of one store could not be read, the others are not tried: each attempt may take a minute."""
+"""The number of failed reads after which a store is skipped, since each may take a minute."""
 
 OnUnread = Callable[[str], None]
-"""Is called with the URL of a store that could not be searched."""
+"""A callback that receives the URL of a store that could not be searched."""
 
 _TREE_START = trees.encode(Tree()).removesuffix(b"]}")
 _T = TypeVar("_T")
@@ -47,7 +48,7 @@ _log = logging.getLogger("distroml.node")
 def later_checkpoints(
     state: ClusterState, stores: Stores, on_unread: OnUnread | None = None
 ) -> dict[str, tuple[Checkpoint, ...]]:
-    """Find the checkpoints of the adapters that saved or were rolled back after ``state``, by job."""
+    """Return updated checkpoint lists for adapter jobs that saved or rolled back after ``state``."""
     jobs = [job for job in _may_have_saved(state) if job.spec.script is None]
     later = _search(jobs, partial(_checkpoints, stores=stores), on_unread)
     for job_id, checkpoints in later.items():
@@ -68,7 +69,10 @@ def later_script_saves(
 
 
 def with_stored_files(jobs: Sequence[Job], state: ClusterState, stores: Stores) -> list[Job]:
-    """Give jobs that ``state`` does not know their checkpoints and newest save. Those with neither are left out."""
+    """Attach stored checkpoints and the newest script save to jobs that are unknown to ``state``.
+
+    Jobs that have neither are omitted.
+    """
 
     def find(job: Job) -> Job | None:
         save, checkpoints = _script_save(job, state, stores), _checkpoints(job, stores) or ()
@@ -81,7 +85,7 @@ def with_stored_files(jobs: Sequence[Job], state: ClusterState, stores: Stores) 
 
 
 def _may_have_saved(state: ClusterState) -> list[Job]:
-    # A job that awaits another starts anew, since that one runs again and may leave other files.
+    # A job that waits for another starts from scratch, since that job runs again and may produce different files.
     return [
         job
         for job in state.active_jobs()
@@ -92,7 +96,8 @@ def _may_have_saved(state: ClusterState) -> list[Job]:
 def _search(
     jobs: Sequence[Job], find: Callable[[Job], _T | None], on_unread: OnUnread | None = None
 ) -> dict[str, _T]:
-    found: dict[str, _T] = {}
+    """Run ``find`` on all jobs concurrently, and return the results other than None by job id."""
+    results: dict[str, _T] = {}
     failed: list[str] = []
 
     def attempt(job: Job) -> None:
@@ -101,7 +106,7 @@ def _search(
             return
         try:
             if (saved := find(job)) is not None:
-                found[job.job_id] = saved
+                results[job.job_id] = saved
         except (DistroMLError, OSError) as error:
             failed.append(url)
             if on_unread is not None:
@@ -115,44 +120,62 @@ def _search(
             )
 
     for_each(attempt, jobs)
-    return found
+    return results
 
 
 def _checkpoints(job: Job, stores: Stores) -> tuple[Checkpoint, ...] | None:
-    """List an adapter's checkpoints; None if it has neither saved anything later nor been rolled back."""
+    """Return an adapter job's checkpoint list, updated from its store.
+
+    Return None if the store shows neither newer checkpoints nor a rollback.
+    """
     name, metric = job.spec.checkpointing.store, job.spec.checkpointing.best_metric
     store, below = stores.of(name), checkpoints_directory(job.job_id, job.run_id)
-    whole = survey(store, name, thorough=False, stopped=lambda: False, below=below).found
-    there = {one.checkpoint.directory for one in whole}
+    complete = survey(store, name, thorough=False, stopped=lambda: False, below=below).found
+    stored_directories = {entry.checkpoint.directory for entry in complete}
     try:
         cutoffs = cutoffs_of(store, below)
     except ValueError as error:
         raise StoreError(f"{below}: {error}.") from None
-    sound = [one for one in job.checkpoints if not any(cut.covers(one) for cut in cutoffs)]
-    passed = -1 if cutoffs or job.health.cutoffs else job.committed_step
-    newest = max((one.step for one in sound), default=passed)
-    later = [
-        replace(one, committed_at=time.time(), metric=metric_of(read_manifest(store, one), metric))
-        for one in (each.checkpoint for each in whole)
-        if one.step > newest and not job.is_rolled_back(one.generation)
+    valid = [
+        checkpoint
+        for checkpoint in job.checkpoints
+        if not any(cut.covers(checkpoint) for cut in cutoffs)
     ]
-    # In the store "local", other nodes may have what this one lacks.
-    kept = [one for one in sound if name == LOCAL or one.directory in there]
-    return (*kept, *later) if later or len(sound) < len(job.checkpoints) else None
+    passed = -1 if cutoffs or job.health.cutoffs else job.committed_step
+    newest = max((checkpoint.step for checkpoint in valid), default=passed)
+    later = [
+        replace(
+            checkpoint,
+            committed_at=time.time(),
+            metric=metric_of(read_manifest(store, checkpoint), metric),
+        )
+        for checkpoint in (entry.checkpoint for entry in complete)
+        if checkpoint.step > newest and not job.is_rolled_back(checkpoint.generation)
+    ]
+    # In the "local" store, other nodes may have checkpoints that are missing here.
+    retained = [
+        checkpoint
+        for checkpoint in valid
+        if name == LOCAL or checkpoint.directory in stored_directories
+    ]
+    return (*retained, *later) if later or len(valid) < len(job.checkpoints) else None
 
 
 def _script_save(job: Job, state: ClusterState, stores: Stores) -> ScriptSave | None:
+    """Return a script job's newest complete save if it is newer than the one in ``state``."""
     store, own = stores.of(job.spec.checkpointing.store), record_of(state, job)
     recorded = list(_records(store, directory_of(job)))
-    # Listed after the records are read: in a drill, the original cluster goes on saving.
+    # List blobs after reading the records, because during a drill the original cluster keeps saving.
     paths = store.list(directory_of(job))
     blobs = {name: path for path in paths if trees.is_name(name := path.rpartition("/")[2])}
     known = job.folder.index if job.folder else -1
     records = _without_drills([*recorded, *filter(None, [own])])
-    saves = sorted((one.save for one in records), key=lambda save: -save.folder.index)
-    whole = (_whole_save(store, blobs, save) for save in saves if save.folder.index >= known)
-    best = next(filter(None, whole), None)
-    if best is None or not any(one.confirmed for one in recorded):
+    saves = sorted((record.save for record in records), key=lambda save: -save.folder.index)
+    complete_saves = (
+        _whole_save(store, blobs, save) for save in saves if save.folder.index >= known
+    )
+    best = next(filter(None, complete_saves), None)
+    if best is None or not any(record.confirmed for record in recorded):
         nodes = {path.split("/")[-2] for path in blobs.values()}
         resumed = replace(job, folder=best.folder) if best else job
         if unrecorded := _unrecorded_save(resumed, store, blobs, nodes):
@@ -163,10 +186,17 @@ def _script_save(job: Job, state: ClusterState, stores: Stores) -> ScriptSave | 
 def _whole_save(
     store: CheckpointStore, blobs: Mapping[str, str], save: ScriptSave
 ) -> ScriptSave | None:
-    """Return the save if the store has all that a restart needs, without set-aside files that are gone."""
+    """Return ``save`` if the store has all files needed to restart from it, else None.
+
+    Trees of displaced files that are no longer complete are dropped from the result.
+    """
     if not all(_whole_tree(store, blobs, name) for name in save.folder.working_trees):
         return None
-    set_aside = tuple(one for one in save.folder.set_aside if _whole_tree(store, blobs, one.tree))
+    set_aside = tuple(
+        displaced
+        for displaced in save.folder.set_aside
+        if _whole_tree(store, blobs, displaced.tree)
+    )
     return replace(save, folder=replace(save.folder, set_aside=set_aside))
 
 
@@ -181,13 +211,16 @@ def _records(store: CheckpointStore, directory: str) -> Iterator[SaveRecord]:
 
 
 def _without_drills(records: Sequence[SaveRecord]) -> list[SaveRecord]:
-    """Leave out the saves of each unconfirmed cluster beside which an older one went on saving."""
+    """Drop the records that were written by a restore drill.
+
+    An unconfirmed cluster counts as a drill if an older cluster saved after its creation.
+    """
     return [
-        one
-        for one in records
-        if one.confirmed
+        record
+        for record in records
+        if record.confirmed
         or not any(
-            other.founded_at < one.founded_at < (other.save.folder.committed_at or 0.0)
+            other.founded_at < record.founded_at < (other.save.folder.committed_at or 0.0)
             for other in records
         )
     ]
@@ -196,7 +229,9 @@ def _without_drills(records: Sequence[SaveRecord]) -> list[SaveRecord]:
 def _unrecorded_save(
     job: Job, store: CheckpointStore, blobs: Mapping[str, str], nodes: set[str]
 ) -> ScriptSave | None:
-    """Find the complete tree with the newest file, for lack of a usable record: earlier releases wrote none.
+    """Reconstruct a save from the complete tree that has the newest file, or return None.
+
+    This is the fallback when there is no usable ``SaveRecord``. Earlier releases wrote none.
 
     Each tree is one node's whole working directory between two saves. Which trees of several nodes belong together
     is known only from a record.
@@ -212,18 +247,22 @@ def _unrecorded_save(
         )
         return None
     set_aside = re.compile(rf"\d+/({'|'.join(map(re.escape, [*nodes, 'all']))})/")
-    whole = dict(zip(blobs, for_each(partial(_whole_tree, store, blobs), list(blobs)), strict=True))
+    complete_trees = dict(
+        zip(blobs, for_each(partial(_whole_tree, store, blobs), list(blobs)), strict=True)
+    )
     saves = {
         name: tree
-        for name, tree in whole.items()
-        if tree and not all(set_aside.match(one.path) for one in tree.entries)
+        for name, tree in complete_trees.items()
+        if tree and not all(set_aside.match(entry.path) for entry in tree.entries)
     }
     newest = max(
         saves,
-        key=lambda name: sorted((one.modified_ns for one in saves[name].entries), reverse=True),
+        key=lambda name: sorted((entry.modified_ns for entry in saves[name].entries), reverse=True),
         default=None,
     )
-    if newest is None or (newest in known.trees and all(map(whole.get, known.working_trees))):
+    if newest is None or (
+        newest in known.trees and all(map(complete_trees.get, known.working_trees))
+    ):
         return None
     if newest in known.trees and newest not in {part.tree for part in known.parts}:
         return None  # older than the state's save, which the backup or a node may still have
@@ -240,7 +279,10 @@ def _unrecorded_save(
 
 
 def _whole_tree(store: CheckpointStore, blobs: Mapping[str, str], name: str) -> Tree | None:
-    """Read a blob if it is an intact tree whose files are all among ``blobs``, which has their paths by name."""
+    """Return the tree in blob ``name``, or None unless it is intact and all its files are stored.
+
+    ``blobs`` maps blob names to their paths in the store.
+    """
     with contextlib.suppress(MissingFile, InvalidTree):
         size_bytes = store.size(blobs[name]) if name in blobs else 0
         fits = len(_TREE_START) < size_bytes <= trees.MAX_TREE_BYTES

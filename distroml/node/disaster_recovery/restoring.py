@@ -1,6 +1,6 @@
-"""``--restore FILE``: founds a cluster from a backup, unless this directory's log began that way. Blocking.
+"""The implementation of ``--restore FILE``, which creates a cluster from a backup.
 
-The log is written last. A node that dies before has only files to show, and begins again.
+The Raft log is written last, so a node that crashes earlier simply restores again. The functions here do blocking I/O.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 
 RECEIPT = ".restored"
 AGAIN_WITHIN_S = 24 * 3600.0
-"""For so long, a second restore of a backup is taken for another attempt at the first."""
+"""How long restoring the same backup again counts as a retry and is allowed."""
 
 _log = logging.getLogger("distroml.node")
 
 
 def restore(config: NodeConfig, log: StoppedLog | None) -> None:
-    """Raises ConfigError for a file or a directory that cannot be used, and OSError."""
+    """Create a cluster from the ``--restore`` backup, unless ``log`` shows that this was done.
+
+    Raise ConfigError if the backup or the data directory is unusable, and OSError on I/O errors.
+    """
     path = Path(config.settings.restore).expanduser().absolute()
     request = f"--restore {path}"
     if log is not None:
@@ -46,13 +49,13 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
     if config.settings.join:
         raise _refused("restore creates a cluster, and join joins one; set one of them.")
     if config.name != (first := min(config.voters)):
-        # With the flag on all nodes, each would found a cluster of its own.
+        # Otherwise, setting the flag on all nodes would create one cluster per node.
         raise _refused(
             f"A backup is restored on one node, which with these peers is '{first}'. Start this node without --restore, "
             "and it joins that one; or name only this node in --peers."
         )
     try:
-        backup = backup_file.read(path)  # all of it, before anything is written
+        backup = backup_file.read(path)  # verify everything before writing anything
         state = _state_in(backup, path)
         receipt = _check_receipt(path, backup)
         if backup.files:
@@ -63,13 +66,13 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
     if header.cluster_id != config.settings.cluster_id:
         _log.warning("cluster '%s' is now '%s'", header.cluster_id, config.settings.cluster_id)
     _leave_receipt(path, receipt)
-    whole = header.with_files and not backup.missing.count
+    has_all_files = header.with_files and not backup.missing.count
     paused = state.unconfirmed_restore.paused if state.unconfirmed_restore else ()
     found(
         config,
         replace(
             state,
-            last_backup=LastBackup(at=header.at, index=header.index, with_files=whole),
+            last_backup=LastBackup(at=header.at, index=header.index, with_files=has_all_files),
             unconfirmed_restore=UnconfirmedRestore(
                 at=time.time(), backup_at=header.at, paused=paused
             ),
@@ -90,9 +93,10 @@ def _state_in(backup: Backup, path: Path) -> ClusterState:
 
 
 def _check_receipt(path: Path, backup: Backup) -> str:
-    """Returns the text of this backup's receipt.
+    """Return the receipt text for a backup. Raise ConfigError if it was restored long ago.
 
-    A node that loses its disk a year later must not found a second cluster, which would fence the living one.
+    A node that still has the flag and loses its disk a year later must not create a second cluster, which would fence
+    the running one.
     """
     receipt = Path(f"{path}{RECEIPT}")
     text = (

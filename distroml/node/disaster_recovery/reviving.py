@@ -1,7 +1,8 @@
-"""``--revive CODE``: makes the survivor of a cluster that lost its majority the only voter of a new timeline. Blocking.
+"""The implementation of ``--revive CODE``, which recovers a cluster that lost its majority.
 
-The code names the day and the end of this node's log. So it is given by somebody who has seen what may be missing, and a flag
-that stays in the node's settings never revives a second time, also not on an old copy of the directory.
+The surviving node becomes the only voter of a new cluster timeline. The code contains the date and the last position of
+this node's log, so the operator must first have seen what may be missing. A flag left in the settings never revives
+again, even on an old copy of the directory. The functions here do blocking I/O.
 """
 
 from __future__ import annotations
@@ -27,9 +28,13 @@ _log = logging.getLogger("distroml.node")
 
 
 def revive(config: NodeConfig, log: StoppedLog | None) -> None:
-    """Raises ConfigError where it may not be done, OSError, and SystemExit after ``show``."""
-    given, now = config.settings.revive, time.time()
-    request = f"--revive {given}"
+    """Revive the cluster from this node's log, unless that was already done with the same code.
+
+    With ``--revive show``, print a summary and the code, and exit. Raise ConfigError if there is no log, the code is
+    wrong, or the cluster may still have a majority. Raise OSError on I/O errors.
+    """
+    code, now = config.settings.revive, time.time()
+    request = f"--revive {code}"
     if log is None:
         raise _refused(
             f"data_dir {config.data_dir} has no log, so no cluster can be revived from it. Leave out --revive."
@@ -38,13 +43,13 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
         _log.info("the cluster was revived on %s, and is not revived again", shown(earlier.at))
         return
     offer = f"To revive the cluster from this node, start it with --revive {_code(log, now)}"
-    if given == SHOW:
+    if code == SHOW:
         lines = (*_described(config, log), undone_since(log.last_at), *not_here(config, log.state))
         print(*lines, offer, sep="\n")
         sys.exit(0)
-    if given not in (_code(log, now), _code(log, now - DAY_S)):
+    if code not in (_code(log, now), _code(log, now - DAY_S)):
         raise _refused(
-            f"revive '{given}' is not the code of this log and this day, so nothing was done. Leave out --revive to "
+            f"revive '{code}' is not the code of this log and this day, so nothing was done. Leave out --revive to "
             f"start as usual; --revive {SHOW} shows what this node has, and prints the code."
         )
     _check_no_majority(config, log)

@@ -1,6 +1,7 @@
-"""Records in shared stores whose each job is and each script's newest save, for a cluster that is restored from an older state.
+"""Records each job's owning cluster and each script's newest save in the job's shared store.
 
-The store has only blobs otherwise, and the log that says which of them form a save is what a disaster destroys.
+A cluster restored from an older state needs these records. Otherwise the store has only blobs, and the Raft log that
+says which of them form a save is lost in the disaster.
 """
 
 from __future__ import annotations
@@ -25,31 +26,35 @@ from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
 
 PREFIX = "SAVED."
-"""A record's name ends with the index at which its cluster's log began, so a drill never replaces the original's."""
+"""The file name prefix of save records.
+
+The suffix is the index at which the cluster's log started, so a restore drill never overwrites the original cluster's
+record.
+"""
 RECENT_S = 600.0
-"""A new leader also records the saves of jobs that ended this recently, which its predecessor may not have done."""
+"""How far back a new leader records finished jobs' saves, in case its predecessor did not."""
 THREADS = 4
-"""Per store."""
+"""The number of writer threads per store."""
 WRITE_LIMIT_S = 60.0
 RETRY = Backoff(first_s=1.0, limit_s=20.0)
-"""Shorter than the grace of the blobs that the outdated record names."""
+"""The retry backoff, kept below the grace period of the blobs that a stale record refers to."""
 MAX_ATTEMPTS = 1000
 
 _log = logging.getLogger("distroml.node")
 
 
 class SaveRecord(Struct, frozen=True, kw_only=True):
-    """A save, and which cluster made it."""
+    """The stored record of a script's newest save, and of the cluster that made it."""
 
     save: ScriptSave
     founded_at: float = 0.0
-    """When that cluster was last restored or revived."""
+    """The time at which the writing cluster was last restored or revived."""
     confirmed: bool = True
-    """False if it may have been a drill."""
+    """Whether the writing cluster was authoritative. An unconfirmed restore may be a drill."""
 
 
 class OwnerRecord(Struct, frozen=True, kw_only=True):
-    """Says that a job's files are those of the cluster in whose ``owners_directory`` the record is."""
+    """A record in a cluster's ``owners_directory`` that marks a job's files as that cluster's."""
 
     run_id: Annotated[str, Meta(pattern=r"^[\w-]{1,63}$")]
     name: str
@@ -60,7 +65,7 @@ class OwnerRecord(Struct, frozen=True, kw_only=True):
 
 
 def directory_of(job: Job) -> str:
-    """Name the directory in the job's store that has its records, and each node's blobs."""
+    """Return the directory in the job's store that holds its save records and each node's blobs."""
     return f"{job.job_id}/{job.run_id}/files"
 
 
@@ -76,7 +81,7 @@ def record_of(state: ClusterState, job: Job) -> SaveRecord | None:
 
 
 def _owner_of(state: ClusterState, job: Job) -> OwnerRecord | None:
-    # A drill has the uid of the original, which must not take the drill's jobs for its own.
+    # A drill shares the original cluster's uid, and its jobs must not be attributed to the original.
     is_own = state.uid and state.may_act_outside and not job.imported
     project = state.project(state.leftovers.get(job.job_id, job).project)
     if not (is_own and project and (job.folder or job.checkpoints)):
@@ -92,11 +97,15 @@ def _owner_of(state: ClusterState, job: Job) -> OwnerRecord | None:
 
 
 def _began(state: ClusterState) -> int:
+    """Return the log index of the last restore or revival, or 0 if there was none."""
     return state.refoundings[-1].index if state.refoundings else 0
 
 
 class SaveRecorder:
-    """Writes the records while this node leads. No commit waits for it, and commits during a write share the next one."""
+    """The leader's background writer of ``SaveRecord`` and ``OwnerRecord`` files.
+
+    Commits never wait for it. Commits that arrive during a write are coalesced into the next write.
+    """
 
     def __init__(
         self, stores: Stores, state: Callable[[], ClusterState], leads: Callable[[], bool]
@@ -109,7 +118,7 @@ class SaveRecorder:
         self._owned: set[str] = set()
         """The jobs whose ``OwnerRecord`` this process has written."""
         self.writing: dict[str, asyncio.Task[None]] = {}
-        """By job."""
+        """The write tasks in progress, keyed by job id."""
 
     async def stop(self) -> None:
         self._stopped = True
@@ -117,7 +126,7 @@ class SaveRecorder:
         self._threads.close()
 
     def check(self, job_id: str | None = None) -> None:
-        """Begin the writes that are due after a change of role, or after a log entry about this job."""
+        """Start the record writes that are due after a role change or a log entry about ``job_id``."""
         led, self._led = self._led, self._leads() and not self._stopped
         if not self._led:
             return
@@ -126,14 +135,16 @@ class SaveRecorder:
         if len(self._owned) > 2 * len(state.jobs):
             self._owned &= {*state.jobs, *self.writing}
         if self._confirmed and not was_confirmed:
-            for one in state.file_owners():
-                if one.submit_index > _began(state):
-                    self._begin(one)
+            for candidate in state.file_owners():
+                if candidate.submit_index > _began(state):
+                    self._begin(candidate)
         if not led:
             since = time.time() - RECENT_S
-            for one in state.jobs.values():
-                if (one.folder or one.checkpoints) and (one.finished_at or since) >= since:
-                    self._begin(one)
+            for candidate in state.jobs.values():
+                if (candidate.folder or candidate.checkpoints) and (
+                    candidate.finished_at or since
+                ) >= since:
+                    self._begin(candidate)
         elif job := state.jobs.get(job_id or ""):
             has_saved = job.folder and job.folder.index == state.index
             if has_saved or (job.checkpoints and job.job_id not in self._owned):

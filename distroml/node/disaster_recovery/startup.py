@@ -1,4 +1,4 @@
-"""Carries out ``--restore`` or ``--revive``, before the node starts and while it holds its directory. Blocking."""
+"""Runs ``--restore`` or ``--revive`` after the data directory is locked and before the node starts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from distroml.node.exits import directory_errors
 
 
 def recover(config: NodeConfig) -> None:
-    """Does nothing that was done before. A cluster that was once restored may be revived with both flags."""
+    """Restore or revive the cluster if the settings request it. Blocking and idempotent.
+
+    Both flags may be set to revive a cluster that was restored earlier.
+    """
     settings = config.settings
     if not (settings.restore or settings.revive):
         return

@@ -1,4 +1,4 @@
-"""Reads the log of a node that is not running. Blocking."""
+"""Reads the Raft log of a node that is not running, with blocking I/O."""
 
 from __future__ import annotations
 
@@ -22,28 +22,37 @@ _log = logging.getLogger("distroml.node")
 
 
 class StoppedLog(Struct, frozen=True, kw_only=True):
-    """With all of its entries applied: those that it does not know to be committed may have been acknowledged."""
+    """The cluster state and Raft metadata read from a stopped node's log.
+
+    All entries are applied, because even those not known to be committed may have been acknowledged.
+    """
 
     state: ClusterState
     last_index: int
     last_term: int
     last_at: float
-    """When its last command was proposed."""
+    """The time at which the log's last command was proposed."""
     unconfirmed: int
-    """Commands that it does not know to be committed."""
+    """The number of commands that are not known to be committed."""
     timeline: int
     voters: tuple[str, ...]
     addresses: dict[str, Address]
-    """Of the voters, and of all that the flags name."""
+    """The addresses of the voters and of all nodes named in the settings."""
     fenced: bool
-    """The node has found that this log is not the cluster's, and does not start with it."""
+    """Whether the node found that this log is not the cluster's, and refuses to start with it."""
 
     def refounding(self, request: str) -> Refounding | None:
-        return next((one for one in self.state.refoundings if one.request == request), None)
+        """Return the record of an earlier restore or revival made by the same request, if any."""
+        return next(
+            (record for record in self.state.refoundings if record.request == request), None
+        )
 
 
 def stopped_log(config: NodeConfig) -> StoppedLog | None:
-    """None if there is none, or nothing is in it. Raises what a start raises for a damaged one."""
+    """Read and replay this node's Raft log. Return None if it is missing or empty.
+
+    A damaged log raises the same errors as it does at startup.
+    """
     directory = config.data_dir / "raft"
     if not directory.exists():
         return None
@@ -64,8 +73,8 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         except Exception:  # as in a running node
             _log.exception("entry %d could not be applied, and is treated as a no-op", index)
     state = replica.state
-    times = [one.changed_at for one in state.jobs.values()]
-    times += [one.changed_at for one in state.nodes.values()]
+    times = [job.changed_at for job in state.jobs.values()]
+    times += [node.changed_at for node in state.nodes.values()]
     return StoppedLog(
         state=state,
         last_index=log.last_index,

@@ -1,8 +1,8 @@
-"""Keeps what a lost cluster wrote to this node after the state from which the present one was founded.
+"""Preserves local files that a lost cluster wrote after the state that was restored or revived.
 
-Blobs and histories that the state does not name would be deleted as garbage. Once for each refounding, they get a second
-name in a directory ``unlisted``, and the directories of unknown runs get that word as a suffix. Checkpoints stay where
-they are. The node then records all of these as loose files.
+Blobs and histories unknown to that state would be garbage collected. Once per restore or revival, they are hard-linked
+into a directory named ``unlisted``, and the directories of unknown runs get that word as a suffix. Checkpoints stay in
+place. The node then records all of these as loose files.
 """
 
 from __future__ import annotations
@@ -29,40 +29,49 @@ from distroml.runtime.storage.blobs.local.disk import Disk
 from distroml.runtime.workspace.workdir.layout import UNLISTED
 
 _NOTE = "unlisted-for"
-"""In the data directory: the log index of the last refounding for which this was done."""
+"""The file in the data directory with the log index of the last restore or revival handled."""
 
 _log = logging.getLogger("distroml.node")
 
 
 class Unlisted:
-    """Of one node. All methods may be repeated."""
+    """Protects this node's runs, histories and blobs that a restored state does not list.
+
+    All methods are idempotent.
+    """
 
     def __init__(self, config: NodeConfig, disk: Disk) -> None:
         self._config, self._disk = config, disk
         self._note = config.data_dir / _NOTE
         self._started_ns = time.time_ns()
         self._named: list[str] | None = None
-        """The trees of the state at registration, while the blobs are still to do."""
+        """The trees that the state referenced at registration, held until ``blobs`` has run."""
         self._done_for = self._note.read_bytes() if self._note.exists() else b""
         self._turn = asyncio.Lock()
         self.has_kept_runs = False
         """Whether the directories of unknown runs may be swept."""
 
     def runs(self, state: ClusterState) -> None:
-        """Rename the directories of unknown runs. To be called with the first state that is up to date. Raises OSError."""
+        """Rename the directories of unknown runs so that they are not deleted.
+
+        Call this with the first up-to-date state. It may raise OSError.
+        """
         if self._due(state):
             known = {job.run_id for job in state.jobs.values()} | recorded_runs(state).keys()
             for path in sorted((self._config.data_dir / "runs").glob("run-*")):
                 if path.name not in known and not path.suffix:
                     # After a second restore, the same run may be unknown once more.
-                    kept = path.with_suffix(f".{state.refoundings[-1].index}.{UNLISTED}")
-                    path.rename(kept)
-                    sync_directory(kept.parent)
-                    _log.warning("the directory of an unknown run is kept as %s", kept)
+                    target = path.with_suffix(f".{state.refoundings[-1].index}.{UNLISTED}")
+                    path.rename(target)
+                    sync_directory(target.parent)
+                    _log.warning("the directory of an unknown run is kept as %s", target)
         self.has_kept_runs = True
 
     def history(self, state: ClusterState) -> None:
-        """To be called with the first state that is up to date, before unknown histories are swept. Raises OSError."""
+        """Hard-link the histories of unknown jobs into the ``unlisted`` directory.
+
+        Call this with the first up-to-date state, before histories are swept. It may raise OSError.
+        """
         if not self._due(state):
             return
         source, target = self._config.data_dir / "history", self._config.data_dir / UNLISTED
@@ -73,7 +82,10 @@ class Unlisted:
         self._named += roots.indexes_of(state) + loose_trees(state)
 
     async def blobs(self, state: ClusterState) -> None:
-        """To be called before blobs are collected. Raises Unavailable before ``history``, and StoreError."""
+        """Hard-link unreferenced blobs into the ``unlisted`` directory, ahead of garbage collection.
+
+        Raise Unavailable if ``history`` has not run yet, and StoreError on disk errors.
+        """
         async with self._turn:
             if not (due := self._due(state)):
                 return
@@ -93,6 +105,7 @@ class Unlisted:
             self._done_for, self._named = due, None
 
     def _due(self, state: ClusterState) -> bytes:
+        """Return the marker content for a restore or revival that is not handled yet, else b""."""
         newest = b"%d\n" % state.refoundings[-1].index if state.refoundings else b""
         return b"" if newest == self._done_for else newest
 
@@ -104,7 +117,7 @@ def _link(files: Iterable[Path], directory: Path) -> None:
         target.unlink(missing_ok=True)
         try:
             target.hardlink_to(file)
-        except OSError:  # not every file system has them
+        except OSError:  # not every file system supports hard links
             shutil.copyfile(file, target)
     sync_directory(directory)
     sync_directory(directory.parent)

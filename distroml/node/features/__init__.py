@@ -1,1 +1,1 @@
-"""What settings turn on: accounts, the archive, isolation, trackers, traces and log formats."""
+"""Optional node features: accounts, the archive, isolation, trackers, tracing and log formats."""

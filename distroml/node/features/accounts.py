@@ -1,5 +1,8 @@
-"""What a node does for accounts besides serving requests: it turns them on, remembers that on
-disk, replicates when tokens were used, and copies the audit trail to its own log."""
+"""A node's background work for accounts.
+
+The node enables accounts, records that on disk, replicates the tokens' last-use times, and copies the audit trail to
+its log output.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,24 @@ from distroml.model.commands.accounts import InstallAdminToken, RecordTokenUse
 from distroml.node.features import admin_token
 
 MARKER_NAME: Final = "accounts-required"
-"""Keeps a restarted node closed until it has replayed the entry that turned accounts on."""
+"""The file that makes a restarted node require tokens until it has replayed its Raft log."""
 USE_FLUSH_S: Final = 5.0
 MAX_USES_PER_ENTRY: Final = 500
 RETRY_PAUSE_S: Final = 0.5
 VOTERS_FIRST_S: Final = 10.0
-"""How long a learner leaves the first admin token to the voters: its jobs might read the file."""
+"""How long a learner waits for a voter to create the first admin token.
+
+Voters are preferred because jobs on a learner might read the token's file.
+"""
 
 _log = logging.getLogger("distroml.node")
 _audit_log = logging.getLogger("distroml.audit")
 
 
 class NodeAccounts:
-    """Build it before the API listens: it closes the node's authenticator where that is due.
+    """The node component that enables accounts and replicates token usage.
+
+    Create it before the API listens, because the constructor decides whether tokens are required.
 
     Raises:
         ConfigError: ``token_file`` cannot be used.
@@ -52,11 +60,14 @@ class NodeAccounts:
         node.authenticator.closed = auth or self._marker.exists()
 
     def kick(self) -> None:
-        """Check the node again: it has caught up."""
+        """Wake the ``run`` loop after the node has caught up with the Raft log."""
         self._wake.set()
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener. What is replayed at a start is not logged again."""
+        """Handle an applied entry: wake ``run``, and log the entry's audit trail records.
+
+        Entries that are replayed at startup are not logged again.
+        """
         if entry is None or type(entry.command) is not SubmitJob:
             self._wake.set()
         state = self._node.state()
@@ -65,13 +76,13 @@ class NodeAccounts:
                 _audit_log.info("%s", msgspec.json.encode(record).decode())
 
     async def run(self) -> None:
-        """For as long as the node runs."""
+        """Enable accounts if configured. Once they are on, replicate token uses until cancelled."""
         node = self._node
         await self._until(lambda: node.caught_up() or self._required())
         if self._required():
             await self._mark()
         await self._until(node.caught_up)
-        node.authenticator.closed = self._auth  # the marker may be older than a new, open log
+        node.authenticator.closed = self._auth  # the marker may predate a new log without accounts
         if self._auth:
             await self._turn_on()
         await self._until(self._required)
@@ -85,7 +96,7 @@ class NodeAccounts:
             await self.flush_uses()
 
     async def flush_uses(self) -> None:
-        """Replicate recent uses in one entry. If that fails, a token's next use is noted again."""
+        """Replicate recent token uses in one entry. On failure, each token's next use is recorded."""
         if used_at := self._node.authenticator.take_uses(MAX_USES_PER_ENTRY):
             with contextlib.suppress(Unavailable, TooManyRequests):
                 await self._node.propose(RecordTokenUse(used_at=used_at), USE_FLUSH_S)

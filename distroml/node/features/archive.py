@@ -1,4 +1,4 @@
-"""The archive on one node: all nodes read it, and voters write it. Imported only where a database is named."""
+"""Connects a node to the PostgreSQL archive. Imported only if a database is configured."""
 
 from __future__ import annotations
 
@@ -25,13 +25,16 @@ from distroml.runtime.integrations.postgres.reading import CONNECTIONS, Reader
 POLL_S: Final = 0.25
 PROPOSE_TIMEOUT_S: Final = 5.0
 DRAIN_TIMEOUT_S: Final = 2.0
-"""How long a node that stops keeps writing: its cluster may end with it, as in a Slurm allocation."""
+"""How long a stopping node keeps writing, since the whole cluster may be stopping, as on Slurm."""
 
 _log = logging.getLogger(__name__)
 
 
 class NodeArchive:
-    """See ``Archiver`` for the arguments."""
+    """A node's access to the PostgreSQL archive. All nodes read it, and voters also write it.
+
+    See ``Archiver`` for the arguments.
+    """
 
     def __init__(
         self,
@@ -58,11 +61,11 @@ class NodeArchive:
         )
         self.reader = Reader(database(CONNECTIONS), lambda: replica.state.uid)
         self.pending: dict[str, Any] = self.archiver.pending
-        """Jobs whose history has to stay, even if they were removed."""
+        """The jobs not yet fully archived, whose history must be retained even after their removal."""
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Enter it before the log is applied."""
+        """Run the archive writer for the duration of the context. Enter it before the log is applied."""
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(self.reader.close)
             if self.writes:
@@ -75,7 +78,10 @@ class NodeArchive:
                 await asyncio.wait([task])
 
     def begin_to_write(self) -> None:
-        """This node is a voter. One that joined as a learner first compares the database with its state."""
+        """Enable writing to the archive, because this node is a voter.
+
+        A promoted learner first compares the database with its state.
+        """
         self._promoted.set()
 
     async def _open(self, stack: contextlib.AsyncExitStack) -> None:
@@ -99,7 +105,7 @@ class NodeArchive:
         await self.archiver.run()
 
     async def drain(self) -> None:
-        """Wait a little for what is pending, if the database is there."""
+        """Wait up to ``DRAIN_TIMEOUT_S`` for pending writes, if the database is reachable."""
         for _ in range(round(DRAIN_TIMEOUT_S / POLL_S)):
             if self.archiver.up and self.pending:
                 await asyncio.sleep(POLL_S)

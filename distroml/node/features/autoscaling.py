@@ -1,4 +1,4 @@
-"""Gives the autoscaler what it needs of a node."""
+"""Connects the autoscaler to a node's components."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ def autoscaler_for(parts: Parts, forecaster: Forecaster) -> Autoscaler:
 
 
 class _Leader:
+    """The autoscaler's view of this node, which it uses while the node is the leader."""
+
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
         self.name, self.cluster_id = parts.config.name, parts.config.settings.cluster_id
@@ -51,8 +53,9 @@ class _Leader:
         return {name: parts.links.voter(name).address for name in parts.raft.voters}
 
     def only_there(self, draining: Set[str]) -> Callable[[str], str]:
+        """Return a function that describes the data stored only on a draining node, or "" if none."""
         parts = self._parts
-        if self._evacuations_term != parts.raft.term:  # its checks may have been dropped since
+        if self._evacuations_term != parts.raft.term:  # pending checks may have been dropped
             self._evacuations_term = parts.raft.term
             self._evacuations = {
                 "checkpoints": Evacuation(parts.copies.upkeep),
@@ -64,23 +67,33 @@ class _Leader:
             loose[name] = f"files of job {job_id}, which wait for their store"
         # Loose files may yet be committed, so the check of all else begins only when they are settled.
         settled = {name for name in draining if not loose.get(name)}
-        needed = {what: one.still_needed(settled) for what, one in self._evacuations.items()}
+        needed = {
+            what: evacuation.still_needed(settled) for what, evacuation in self._evacuations.items()
+        }
 
         def of(node: str) -> str:
-            left = [what for what, holders in needed.items() if node in holders]
+            remaining = [what for what, holders in needed.items() if node in holders]
             is_up = node in nodes and nodes[node].status not in GONE
             if is_up and not parts.replicator.is_handed_over(node):
-                left.append("history")
-            return loose.get(node) or ", ".join(left)
+                remaining.append("history")
+            return loose.get(node) or ", ".join(remaining)
 
         return of
 
     def _loose_files(self, node: Node) -> str:
-        """Describe the loose files that keep a node; empty if it is known to have none."""
+        """Describe the loose files that block a node's removal, or return "" if it certainly has none."""
         state, upkeep = self.state(), self._parts.blobs.upkeep
-        own = (one for one in state.loose.values() if one.node == node.name and not one.discarded)
-        if left := [one for one in own if not upkeep.is_held_without(one.tree, node.name)]:
-            return f"loose files ({describe(left)}; see 'distroml storage ls --node {node.name}')"
+        own = (
+            loose
+            for loose in state.loose.values()
+            if loose.node == node.name and not loose.discarded
+        )
+        if remaining := [
+            loose for loose in own if not upkeep.is_held_without(loose.tree, node.name)
+        ]:
+            return (
+                f"loose files ({describe(remaining)}; see 'distroml storage ls --node {node.name}')"
+            )
         if node.status in GONE or is_searched(state, node, self.report(node.name)):
             return ""
         return "loose files, if it has any"

@@ -1,4 +1,4 @@
-"""Keeps the log's list of this node's GPUs equal to what the driver tells."""
+"""Keeps this node's GPUs in the replicated state in sync with what the driver reports."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ _log = logging.getLogger("distroml.node")
 
 
 def discovery_for(config: NodeConfig, environ: Mapping[str, str]) -> GpuDiscovery:
-    """A node without slots runs no workers, so the GPUs of its host are not the cluster's."""
+    """Create the node's GPU discovery. A node without slots runs no workers, so it reports no GPUs."""
     return GpuDiscovery(environ if config.slots else {NVIDIA.visibility: ""})
 
 
 async def with_slots_for_gpus(config: NodeConfig, discovery: GpuDiscovery) -> NodeConfig:
-    """Unless ``slots`` is given, each GPU gets one, however few CPUs there are."""
+    """Return ``config`` with at least one slot per GPU, unless ``slots`` was set explicitly."""
     if config.settings.slots >= 0 or discovery.hides_all:
         return config
     with contextlib.suppress(TimeoutError):
-        # The query goes on: a cold driver would begin anew if it were cancelled.
+        # Shield the query, because cancelling it would restart a cold driver's initialization.
         await asyncio.wait_for(asyncio.shield(discovery.refresh()), FIRST_QUERY_S)
     count = (count_gpus() or 0) if discovery.devices is None else len(discovery.devices)
     return replace(config, slots=max(config.slots, count))
 
 
 class NodeGpus:
-    """Proposes ``RegisterGpus`` whenever the two differ."""
+    """The service that proposes ``RegisterGpus`` when discovered and registered GPUs differ."""
 
     def __init__(
         self,
@@ -61,29 +61,29 @@ class NodeGpus:
         self._state, self._proposer = state, proposer
         self._due = asyncio.Event()
         self._is_gone = discovery.hides_all or (not discovery.has_program and count_gpus() == 0)
-        """The host has no driver any more, or the node may use none of its GPUs."""
+        """Whether the node certainly has no GPUs: the driver is gone, or all GPUs are hidden."""
 
     @property
     def settled(self) -> bool:
-        """Whether the log has all that the first query could tell."""
+        """Whether the first GPU query has finished and no change is left to register."""
         if not self.discovery.has_program:
             return True
         return self.discovery.readings is not None and self._command() is None
 
     def counted(self, inventory: Inventory) -> Inventory:
-        """The driver knows better than its files how many there are."""
+        """Return ``inventory`` with the driver's GPU count, which is more reliable than device files."""
         devices, readings = self.discovery.devices, self.discovery.readings
         if devices is None or readings is None or not (devices or readings.driver_version):
-            return inventory  # it may have those of another vendor
+            return inventory  # the host may have another vendor's GPUs
         return replace(inventory, gpus=len(devices))
 
     def check(self) -> None:
-        """The state or the GPUs may have changed."""
+        """Schedule a registration if the discovered GPUs differ from the registered ones."""
         if self._command() is not None:
             self._due.set()
 
     async def run(self, interval_s: float) -> None:
-        """Query the driver at this interval, and register what it tells, until cancelled."""
+        """Poll the driver every ``interval_s`` and register changes, until cancelled."""
         self.discovery.listeners.append(self.check)
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -108,7 +108,8 @@ class NodeGpus:
             _log.info("the GPUs are not registered yet: %s", error)
 
     def _command(self) -> RegisterGpus | None:
-        state, found = self._state(), self.discovery.devices
+        """Return the command that updates this node's registered GPUs, or None if none is due."""
+        state, discovered = self._state(), self.discovery.devices
         node = state.nodes.get(self._node)
         if (
             node is None
@@ -116,11 +117,13 @@ class NodeGpus:
             or state.level < Feature.GPU_ASSIGNMENT
         ):
             return None
-        if node.gpus is None and not found:
-            return None  # it may have those of another vendor
-        if found is None and not self._is_gone:
+        if node.gpus is None and not discovered:
+            return None  # the host may have another vendor's GPUs
+        if discovered is None and not self._is_gone:
             return None  # a failed query does not mean that there are none
-        listed = tuple(one.device for one in node.gpus or () if not one.missing)
-        if listed == (found or ()):
+        registered = tuple(gpu.device for gpu in node.gpus or () if not gpu.missing)
+        if registered == (discovered or ()):
             return None
-        return RegisterGpus(node=self._node, incarnation=self._incarnation, devices=found or ())
+        return RegisterGpus(
+            node=self._node, incarnation=self._incarnation, devices=discovered or ()
+        )

@@ -1,4 +1,4 @@
-"""Builds what keeps jobs apart from a node's settings, or refuses to start a node that could not do it."""
+"""Sets up job isolation from a node's settings, and refuses to start if it cannot be enforced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _log = logging.getLogger("distroml.node")
 
 @dataclass(frozen=True)
 class Isolation:
-    """All None on a node whose workers run as its own user."""
+    """The components that isolate jobs. All are None if workers run as the node's own user."""
 
     sandboxes: Sandboxes | None = None
     checkpoints: CheckpointHandover | None = None
@@ -37,7 +37,7 @@ class Isolation:
 
 
 def isolate(config: NodeConfig) -> Isolation:
-    """Close the node's files to the users of projects, if it has any.
+    """Set up per-project sandboxes if ``project_users`` is set, and make the node's files private.
 
     Raises:
         ConfigError: a setting is wrong, or the node lacks the privilege.
@@ -70,9 +70,10 @@ def isolate(config: NodeConfig) -> Isolation:
 async def warn_if_sandboxes_break_nccl(
     sandboxes: Sandboxes, discovery: GpuDiscovery, environ: Mapping[str, str]
 ) -> None:
-    """Try NVML in a sandbox with one GPU, as soon as the node knows of any, and log what is wrong.
+    """Once GPUs are discovered, test NVML in a one-GPU sandbox and warn if NCCL would fail there.
 
-    It only warns: jobs on all GPUs or without NCCL still work, and to open the other GPUs would end their isolation.
+    This is only a warning, since jobs that use all GPUs or no NCCL still work. Exposing the other GPUs would break
+    isolation.
     """
     queried = asyncio.Event()
     discovery.listeners.append(queried.set)
@@ -82,7 +83,7 @@ async def warn_if_sandboxes_break_nccl(
             queried.clear()
     finally:
         discovery.listeners.remove(queried.set)
-    if (gpu := next((one for one in discovery.devices if not one.mig), None)) is None:
+    if (gpu := next((device for device in discovery.devices if not device.mig), None)) is None:
         return  # MIG instances have no device files to close
     try:
         with sandboxes.trial_with_gpu(gpu.uuid) as sandbox:
@@ -100,14 +101,16 @@ async def warn_if_sandboxes_break_nccl(
 
 
 def _settings(config: NodeConfig) -> IsolationSettings:
-    given = config.settings
-    private = [value for name, value in asdict(given).items() if name.endswith(("_file", "_key"))]
+    settings = config.settings
+    private = [
+        value for name, value in asdict(settings).items() if name.endswith(("_file", "_key"))
+    ]
     return IsolationSettings(
-        users=parse_users(given.project_users),
-        variables=tuple(given.worker_variables.replace(",", " ").split()),
+        users=parse_users(settings.project_users),
+        variables=tuple(settings.worker_variables.replace(",", " ").split()),
         hidden=tuple(
             os.path.abspath(os.path.expanduser(path))
-            for path in (*private, key_file_of(given), config.secrets_dir)
+            for path in (*private, key_file_of(settings), config.secrets_dir)
             if path
         ),
     )

@@ -1,4 +1,4 @@
-"""A node's log as JSON: one object a line, also for what Python would print by itself."""
+"""JSON Lines logging for a node, including warnings and uncaught exceptions."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ from distroml.http.views.jobs import timestamp
 from distroml.security import tokens
 
 _JOB_ID: Final = re.compile(r"\bjob-[0-9a-f]{16}\b")
-"""Messages about a job name it anyway, for those who read them as text."""
+"""The pattern that extracts a job id from a message. Messages about a job already name it."""
 
 _log = logging.getLogger("distroml.node")
 
 
 class JsonFormatter(logging.Formatter):
-    """Lines are ASCII, so nothing in a message can end one or control a terminal."""
+    """A log formatter that emits one JSON object per record.
+
+    Output is escaped to ASCII, so no message can break a line or control a terminal.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.node = ""
-        """Empty until the settings are read."""
+        """The node's name, which is empty until the settings are read."""
         self.state: Callable[[], ClusterState] = ClusterState
-        """Where the trace of a job is looked up."""
+        """The source of the cluster state, used to look up a job's trace ids."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line."""
+        """Format a record as one line of JSON, with tokens redacted."""
         message = message_of(record)
         line = {
             "time": timestamp(record.created),
@@ -51,11 +54,11 @@ class JsonFormatter(logging.Formatter):
         return tokens.redacted(json.dumps(line))
 
     def ids(self, message: str) -> dict[str, str]:
-        """The node, and the request, job and trace that a message belongs to."""
+        """Return the ids of the node, request, job and trace that a message belongs to."""
         ids = {"node": self.node} if self.node else {}
         ids |= REQUEST_IDS.get({})
-        if named := _JOB_ID.search(message):
-            ids["job_id"] = named[0]
+        if match := _JOB_ID.search(message):
+            ids["job_id"] = match[0]
         job = self.state().jobs.get(ids.get("job_id", ""))
         if job and "trace_id" not in ids and (context := job.span_context):
             ids |= context.hex_ids
@@ -63,7 +66,7 @@ class JsonFormatter(logging.Formatter):
 
 
 def message_of(record: logging.LogRecord) -> str:
-    """The record's text, also if its arguments do not fit."""
+    """Return a record's formatted message, or its raw template if formatting fails."""
     try:
         return record.getMessage().rstrip()
     except (TypeError, ValueError):  # logging would report the wrong arguments in plain text
@@ -71,7 +74,7 @@ def message_of(record: logging.LogRecord) -> str:
 
 
 def log_as_json(formatter: JsonFormatter | None = None) -> JsonFormatter:
-    """From now on the log, warnings and uncaught exceptions go to stderr as JSON."""
+    """Send logs, warnings and uncaught exceptions to stderr as JSON, and return the formatter."""
     handler, formatter = logging.StreamHandler(sys.stderr), formatter or JsonFormatter()
     handler.setFormatter(formatter)
     logging.basicConfig(handlers=[handler])

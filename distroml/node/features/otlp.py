@@ -1,4 +1,4 @@
-"""Spans on their way to an OpenTelemetry collector, by OTLP over HTTP; needs the extra ``tracing``.
+"""Exports spans to an OpenTelemetry collector over OTLP/HTTP. Requires the ``tracing`` extra.
 
 Only ``tracing`` imports this, once a user has asked for it. Spans wait in the SDK's bounded queue,
 from which its own thread sends them: the event loop never waits for a collector, and what the queue
@@ -31,9 +31,9 @@ from distroml.runtime.coordinator.traces.incidents import IncidentTrace, Span
 from distroml.runtime.coordinator.traces.jobs import JobSpan
 
 SHUTDOWN_S = 2.0
-"""How long a stopping node waits for its last traces to be taken."""
+"""How long a stopping node waits for the collector to accept its last spans."""
 BATCH_DELAY_MS: Final = 500
-"""In place of the SDK's five seconds: a node that is killed loses the spans that still wait."""
+"""The export delay, shorter than the SDK's five seconds because a killed node loses queued spans."""
 
 _log = logging.getLogger(__name__)
 # It warns of each malformed ``tracestate``, with which any caller could fill the log.
@@ -54,12 +54,12 @@ class TraceExport:
     def __init__(self, endpoint: str | None, resource: Mapping[str, str], version: str) -> None:
         self._ids = _GivenIds()
         # A queue each, so that a flood of requests cannot push out the spans of jobs.
-        of_log = _provider(endpoint, resource, self._ids)
-        of_requests = _provider(endpoint, resource, None)
-        self._providers = (of_log, of_requests)
-        self._recoveries = of_log.get_tracer("distroml.recovery", version)
-        self._jobs = of_log.get_tracer("distroml.job", version)
-        self._requests = of_requests.get_tracer("distroml.http", version)
+        job_provider = _provider(endpoint, resource, self._ids)
+        request_provider = _provider(endpoint, resource, None)
+        self._providers = (job_provider, request_provider)
+        self._recoveries = job_provider.get_tracer("distroml.recovery", version)
+        self._jobs = job_provider.get_tracer("distroml.job", version)
+        self._requests = request_provider.get_tracer("distroml.http", version)
 
     def send(self, trace: IncidentTrace) -> None:
         """Queue all spans of a recovery."""
@@ -77,7 +77,7 @@ class TraceExport:
     def begin_request(
         self, name: str, attributes: dict[str, str], headers: dict[str, str]
     ) -> RequestSpan:
-        """A server span, in the caller's trace if the headers name one."""
+        """Start a server span for a request, continuing the caller's trace if the headers name one."""
         caller = TraceContextTextMapPropagator().extract(headers, Context())
         return _ServerSpan(
             self._requests.start_span(name, caller, otel.SpanKind.SERVER, attributes)
@@ -106,7 +106,7 @@ class TraceExport:
             span.name,
             otel.set_span_in_context(parent, Context()),
             attributes=span.attributes,
-            links=[otel.Link(_remote(one)) for one in span.links],
+            links=[otel.Link(_remote(link)) for link in span.links],
             start_time=_ns(span.began_at),
         )
 
@@ -117,7 +117,7 @@ class _ServerSpan:
 
     @property
     def context(self) -> SpanContext | None:
-        """None with ``OTEL_SDK_DISABLED``, which leaves no span, or the caller's."""
+        """The span's context, or None if ``OTEL_SDK_DISABLED`` prevented creating a local span."""
         own = self._span.get_span_context()
         if not own.is_valid or own.is_remote:
             return None
@@ -133,7 +133,7 @@ class _ServerSpan:
 
 
 class _GivenIds(IdGenerator):
-    """Ids follow from the replicated state, so the SDK does not choose them."""
+    """An id generator that returns preset ids, since ours are derived from the replicated state."""
 
     trace_id = 0
     span_id = 0

@@ -1,4 +1,4 @@
-"""Whether requests, jobs and incidents become traces, and where those go: off unless ``otlp_endpoint`` is set."""
+"""Sets up tracing of requests, jobs and incidents if ``otlp_endpoint`` is set."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EXTRA_HINT: Final = (
 def start_tracing(
     config: NodeConfig, incarnation: int, replica: Replica, environ: Mapping[str, str]
 ) -> TraceExport | None:
-    """Trace jobs and recoveries from now on; None if tracing is off.
+    """Start tracing jobs and recoveries. Return the exporter, or None if tracing is off.
 
     Args:
         environ: where the protocol is looked for; the SDK reads its other variables by itself.
@@ -57,7 +57,7 @@ def _open(endpoint: str, environ: Mapping[str, str], resource: Mapping[str, str]
         from distroml.node.features.otlp import TraceExport
     except ImportError:
         raise ConfigError(EXTRA_HINT, field="otlp_endpoint") from None
-    name = next((one for one in _PROTOCOL_VARIABLES if environ.get(one)), None)
+    name = next((variable for variable in _PROTOCOL_VARIABLES if environ.get(variable)), None)
     if name is not None and environ[name] != PROTOCOL:
         raise ConfigError(
             f"{name} is '{environ[name]}', but traces are exported by {PROTOCOL} only; "
@@ -72,7 +72,7 @@ def _open(endpoint: str, environ: Mapping[str, str], resource: Mapping[str, str]
 
 
 def traces_url(endpoint: str) -> str | None:
-    """Where spans are posted, as the OTLP specification says for a base URL; None: as ``OTEL_*`` variables say."""
+    """Return the OTLP traces URL for a base URL, or None to defer to the ``OTEL_*`` variables."""
     if endpoint == AS_OTEL_SAYS:
         return None
     return endpoint.rstrip("/").removesuffix(TRACES_PATH) + TRACES_PATH

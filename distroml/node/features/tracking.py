@@ -1,4 +1,4 @@
-"""What the feeding of experiment trackers is given of a node."""
+"""Connects the experiment tracking service to a node's components."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Termination notices of spot hosts, by signal, file or command, and the program that fetches a cloud's."""
+"""Host termination notices from signals, files and drains, and a poller for cloud notices."""

@@ -24,17 +24,17 @@ def main() -> None:
     parser.add_argument("--metadata", required=True, metavar="URL", help="the metadata service")
     parser.add_argument("--file", required=True, type=Path, help="the node's --notice-file")
     parser.add_argument("--vm-name", default="", help="the node's --notice-vm-name")
-    given = parser.parse_args()
+    args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
     try:
-        copier = Copier(Service(CLOUDS[given.cloud], given.metadata), given.file, given.vm_name)
+        copier = Copier(Service(CLOUDS[args.cloud], args.metadata), args.file, args.vm_name)
         while True:
             copier.turn()
             time.sleep(POLL_S)
     except ConfigError as error:
         parser.error(error.detail)
     except OSError as error:
-        parser.exit(1, f"--file {given.file} cannot be written: {error.strerror}.\n")
+        parser.exit(1, f"--file {args.file} cannot be written: {error.strerror}.\n")
     except KeyboardInterrupt:
         parser.exit(130)
 

@@ -1,4 +1,4 @@
-"""The file into which the operator's own command writes that this host is about to go."""
+"""Reads the notice file, in which an external command announces this host's termination."""
 
 from __future__ import annotations
 
@@ -16,26 +16,32 @@ from distroml.runtime.control.host_clock import host_time, since_boot_s
 
 MAX_BYTES: Final = 64 * 1024
 LEAD_S: Final = 3600.0
-"""How long before its deadline a notice begins to count. Maintenance is announced weeks ahead."""
+"""How long before its deadline a notice takes effect. Maintenance is announced weeks ahead."""
 OVERDUE_S: Final = 900.0
-"""How long after the end of its window it still counts: clouds may be late."""
+"""How long a notice stays in effect after its window ends, because clouds may be late."""
 WITHDRAWN_S: Final = 3.0
-"""How long the file must be without a notice: ``command > FILE`` empties it each time."""
+"""How long a notice must be absent to count as withdrawn.
+
+The delay is needed because ``command > FILE`` briefly empties the file on each run.
+"""
 
 _log = logging.getLogger("distroml.node")
 
 
 def has_gpus() -> bool:
-    """Whether this host has a GPU's driver loaded. A cloud goes by the machine, not by the GPUs that a node may use."""
+    """Return whether a GPU driver is loaded on this host.
+
+    A cloud's notice period depends on the machine, regardless of which GPUs the node may use.
+    """
     return any(os.path.exists(path) for vendor in VENDORS for path in vendor.drivers)
 
 
 class NoticeFile:
-    """Keeps the file's deadline on a clock that nobody sets.
+    """A reader of the notice file that tracks the termination deadline on a monotonic clock.
 
     Args:
-        vm_name: see ``notice_in``.
-        clock: gives the times of ``look``.
+        vm_name: this machine's Azure name, used to filter events. See ``notice_in``.
+        clock: the clock in which ``look`` returns deadlines.
     """
 
     def __init__(
@@ -45,11 +51,11 @@ class NoticeFile:
         self._began_at = self._confirmed_at = clock()
         self._text = self._warned = ""
         self._ends_at: float | None = None
-        """The deadline that ``_text`` gives."""
+        """The deadline parsed from ``_text``."""
         self._lapses_at = -math.inf
 
     def look(self) -> float | None:
-        """Read the file, which may block. Returns the deadline of a notice that counts now."""
+        """Read the file and return the deadline of the notice in effect, or None. This may block."""
         now = self._clock()
         try:
             self._take(*self._read(), now)
@@ -76,7 +82,7 @@ class NoticeFile:
             os.close(descriptor)
 
     def _take(self, text: str, written_at: float, now: float) -> None:
-        if text == self._text:  # to write "120" again and again does not put the deadline off
+        if text == self._text:  # rewriting "120" must not postpone the deadline
             self._confirmed_at = now
             return
         wall = time.time()

@@ -1,4 +1,4 @@
-"""What a notice file may contain: seconds, a time, or what AWS, GCP and Azure tell a machine. Pure."""
+"""Pure parsing of termination notices: a duration, a time, or a notice from AWS, GCP or Azure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
 USUAL_S: Final = 30.0
-"""What a notice leaves that names no time; the least that a cloud gives."""
+"""The notice period assumed if a notice names no time. No cloud grants less."""
 FIRST_UNIX_TIME: Final = 1e9
-"""A number from here on is a time, not a count of seconds."""
+"""The threshold from which a number is read as a Unix time instead of a duration."""
 MAINTENANCE_S: Final = 60.0
 GPU_MAINTENANCE_S: Final = 3600.0
-"""What GCP's ``maintenance-event`` leaves a machine with GPUs. The text is the same as without."""
+"""The notice period of GCP's ``maintenance-event`` on GPU machines. The event's text is the same."""
 
 _MAINTENANCE: Final = "TERMINATE_ON_HOST_MAINTENANCE"
 _WORDS_S: Final[dict[str, float | None]] = {
@@ -25,7 +25,10 @@ _WORDS_S: Final[dict[str, float | None]] = {
     "MIGRATE_ON_HOST_MAINTENANCE": None,
     "TRUE": USUAL_S,
 }
-"""GCP's ``preempted`` and ``maintenance-event``. A machine that is migrated keeps running."""
+"""The notice period for each value of GCP's ``preempted`` and ``maintenance-event``.
+
+None means no termination: a migrated machine keeps running.
+"""
 _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
 
 
@@ -34,20 +37,20 @@ class Notice(NamedTuple):
 
     deadline: float
     latest: float
-    """Infinite if the cloud names no end, and withdraws the notice itself."""
+    """The end of the window. It is infinite if the cloud names none and withdraws the notice itself."""
 
 
 def notice_in(
     text: str, written_at: float, vm_name: str = "", *, has_gpus: bool = False
 ) -> Notice | None:
-    """When the host terminates; None if the text says that it stays.
+    """Parse a notice and return its earliest termination window, or None if it announces none.
 
     Args:
-        written_at: when the text appeared, from which its seconds count.
-        vm_name: Azure notifies each machine of the events of its whole group. Empty: all of them count.
+        written_at: the Unix time from which durations in the text are counted.
+        vm_name: if set, ignore Azure events for other machines. Azure sends those of a whole group.
 
     Raises:
-        ValueError: the text is none of these.
+        ValueError: the text is in none of the supported formats.
     """
     text = text.strip()
     if text.strip('"').upper() == _MAINTENANCE:
@@ -59,24 +62,24 @@ def notice_in(
         windows = _windows_in(json.loads(text), vm_name)
     except (KeyError, TypeError, AttributeError, RecursionError):
         raise ValueError("this JSON is no notice of AWS, GCP or Azure") from None
-    found = (_notice_of(start, end, written_at) for start, end in windows)
-    return min((one for one in found if one is not None), default=None)
+    notices = (_notice_of(start, end, written_at) for start, end in windows)
+    return min((notice for notice in notices if notice is not None), default=None)
 
 
 def _windows_in(document: Any, vm_name: str) -> list[tuple[object, object]]:
-    """The start and end of each event, as the cloud writes them."""
+    """Return the unparsed start and end of each termination event in a cloud's JSON notice."""
     if isinstance(document, list):  # AWS: scheduled events
         return [
-            (one["NotBefore"], one.get("NotAfter"))
-            for one in document
-            if one.get("State", "active") == "active"
+            (event["NotBefore"], event.get("NotAfter"))
+            for event in document
+            if event.get("State", "active") == "active"
         ]
     if "Events" in document:  # Azure. An event that has started has no time.
         return [
-            (one["NotBefore"] or USUAL_S, math.inf)
-            for one in document["Events"]
-            if one["EventType"] != "Freeze"
-            and (not vm_name or vm_name.lower() in map(str.lower, one["Resources"]))
+            (event["NotBefore"] or USUAL_S, math.inf)
+            for event in document["Events"]
+            if event["EventType"] != "Freeze"
+            and (not vm_name or vm_name.lower() in map(str.lower, event["Resources"]))
         ]
     if "noticeTime" in document or not document:  # AWS only recommends a move
         return []
@@ -100,6 +103,7 @@ def _notice_of(start: object, end: object, written_at: float) -> Notice | None:
 
 
 def _plain(text: str, written_at: float) -> float | None:
+    """Parse a GCP keyword, duration or time as a Unix deadline, or None for no termination."""
     if text.upper() in _WORDS_S:
         left_s = _WORDS_S[text.upper()]
         return None if left_s is None else written_at + left_s

@@ -1,6 +1,6 @@
-"""Asks a cloud's metadata service about this host's end, and keeps the notice file up to date.
+"""Polls a cloud's metadata service for termination notices, and updates the notice file.
 
-It runs as a program of its own, so a node never queries a cloud.
+This runs as a separate program, so the node itself never queries a cloud.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _log = logging.getLogger("distroml.notices")
 
 
 class Cloud(Struct, frozen=True):
-    """How to ask one cloud."""
+    """The paths, headers and timeout for querying one cloud's metadata service."""
 
     paths: Mapping[str, tuple[int, ...]]
-    """Each with the statuses that mean "no notice"."""
+    """The paths to poll, each with the HTTP statuses that mean there is no notice."""
     headers: Mapping[str, str] = {}
     has_sessions: bool = False
     first_timeout_s: float = TIMEOUT_S
@@ -64,7 +64,7 @@ CLOUDS: Final = {
 
 
 class Service:
-    """A metadata service. ``http.client`` uses no proxy and follows no redirect."""
+    """A client for a cloud's metadata service. It uses no proxy and follows no redirects."""
 
     def __init__(self, cloud: Cloud, url: str) -> None:
         self.cloud, self._address = cloud, _address_of(url)
@@ -72,7 +72,10 @@ class Service:
         self._timeout_s = cloud.first_timeout_s
 
     def ask(self, path: str) -> str:
-        """The text at ``path``; empty without a notice. Raises OSError or ValueError if that is unknown."""
+        """Return the response body for ``path``, or "" if its status means there is no notice.
+
+        Raise OSError or ValueError if the request fails.
+        """
         if self.cloud.has_sessions and not self._headers:
             self._begin_session()
         status, text = self._request("GET", path, self._headers)
@@ -86,8 +89,8 @@ class Service:
         return text
 
     def _begin_session(self) -> None:
-        asked = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_S)}
-        status, token = self._request("PUT", "/latest/api/token", asked)
+        headers = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_S)}
+        status, token = self._request("PUT", "/latest/api/token", headers)
         if status != 200 or not token.isprintable():
             raise ValueError(f"HTTP {status} and no session token")
         self._headers = {"X-aws-ec2-metadata-token": token}
@@ -104,13 +107,15 @@ class Service:
         self._timeout_s = TIMEOUT_S
         if len(content) > MAX_BYTES:
             raise ValueError(f"more than {MAX_BYTES} bytes")
-        if response.length:  # or an empty half of a response would withdraw a notice
+        if response.length:  # a truncated response must not withdraw a notice
             raise ValueError("an incomplete response")
         return response.status, content.decode()
 
 
 class Copier:
-    """Copies the earliest of a cloud's notices into a file. A failed request withdraws none.
+    """A poller that writes a cloud's earliest termination notice to a file.
+
+    A failed request never withdraws a notice.
 
     Args:
         vm_name: see ``notice_in``.
@@ -119,11 +124,11 @@ class Copier:
     def __init__(self, service: Service, file: Path, vm_name: str = "") -> None:
         self._service, self._file, self._vm_name = service, file, vm_name
         self._notices: dict[str, tuple[Notice | None, str]] = {}
-        """The notice and text of each path that has ever answered."""
+        """The latest parsed notice and raw text of each path that has responded."""
         self._problems: dict[str, str] = {}
 
     def turn(self) -> None:
-        """Ask once. Raises OSError if the file cannot be written."""
+        """Poll each metadata path once and update the file. Raise OSError if it cannot be written."""
         for path in self._service.cloud.paths:
             self._ask(path)
             self._publish()  # at once: the next request may have to time out
@@ -155,11 +160,11 @@ class Copier:
         if pending:
             self._write(min(pending)[1])
         elif len(self._notices) == len(self._service.cloud.paths):
-            # Not before all have answered: the file may be from before a restart.
+            # Clear the file only once all paths have responded, since it may hold a valid notice from before a restart.
             self._write("")
 
     def _write(self, text: str) -> None:
-        """Only a change, because seconds count from the file's time."""
+        """Write the notice file only if its content changes, since durations count from its mtime."""
         with contextlib.suppress(FileNotFoundError):
             if self._file.read_bytes() == text.encode():
                 return

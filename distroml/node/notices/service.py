@@ -1,7 +1,7 @@
-"""When this node's host terminates: the earliest of what a signal, the notice file and a drain say.
+"""Tracks this host's termination deadline: the earliest from a signal, the notice file or a drain.
 
-Only the node itself keeps the deadline, on its own clock. Its reports carry the seconds that are
-left, so neither a new leader nor the clocks of others change them.
+Only the node itself tracks the deadline, on its own clock. Its reports carry the remaining seconds, so neither a leader
+change nor other nodes' clocks affect it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _log = logging.getLogger("distroml.node")
 
 
 class Notices:
-    """The notices that this node has."""
+    """The termination notices that currently apply to this node."""
 
     def __init__(self, config: NodeConfig, state: Callable[[], ClusterState]) -> None:
         self._config, self._state = config, state
@@ -32,29 +32,35 @@ class Notices:
         self._by_file: float | None = None
 
     def left_s(self) -> float | None:
-        """Seconds until its ranks must be gone; None without a notice."""
+        """Return the seconds until this node's ranks must be gone, or None if there is no notice."""
         own = self._state().nodes.get(self._config.name)
         ends = (self._by_signal, self._by_file, own.drain_deadline if own else None)
-        return min((max(0.0, one - host_time()) for one in ends if one is not None), default=None)
+        return min(
+            (max(0.0, deadline - host_time()) for deadline in ends if deadline is not None),
+            default=None,
+        )
 
     @property
     def closes(self) -> bool:
-        """Whether it has one that the log does not know, so that its reports must prevent new ranks."""
+        """Whether a signal or the notice file requires this node to refuse new ranks.
+
+        Unlike a drain, these notices are not in the Raft log, so the node's reports must carry them.
+        """
         return self._by_signal is not None or self._by_file is not None
 
     def signalled(self, left_s: float) -> None:
-        """The process was asked to stop."""
+        """Record a stop signal that leaves the ranks ``left_s`` seconds."""
         self._by_signal = host_time() + left_s
 
     async def watch(self, changed: Callable[[], None]) -> None:
-        """Follow the notice file for as long as the node runs."""
+        """Poll the notice file until cancelled, and call ``changed`` when its deadline changes."""
         settings = self._config.settings
         file = NoticeFile(Path(settings.notice_file), settings.notice_vm_name)
         while True:
             ends_at = await asyncio.to_thread(file.look)
             if ends_at != self._by_file:
                 self._by_file = ends_at
-                told = "has ended" if ends_at is None else f"leaves {ends_at - host_time():.0f} s"
-                _log.warning("the notice in %s %s", settings.notice_file, told)
+                status = "has ended" if ends_at is None else f"leaves {ends_at - host_time():.0f} s"
+                _log.warning("the notice in %s %s", settings.notice_file, status)
                 changed()
             await asyncio.sleep(POLL_S)

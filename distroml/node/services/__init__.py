@@ -1,1 +1,1 @@
-"""What the HTTP layer gets from a node: the implementations of ``http.services``."""
+"""A node's implementations of the interfaces in ``http.services``."""

@@ -1,4 +1,4 @@
-"""What ``http`` sees of a node: ``NodeServices``, as ``http.services`` asks for it."""
+"""``NodeServices``, the facade through which the HTTP layer uses a node."""
 
 from __future__ import annotations
 
@@ -68,13 +68,13 @@ class NodeServices:
         self.backups = NodeBackups(parts, self.history)
         self.datasets = parts.datasets
         self.inspection = parts.inspection
-        chosen = parts.config.settings
+        node_settings = parts.config.settings
         settings = HttpSettings(
-            token_rate_per_s=chosen.token_rate_limit,
-            address_rate_per_s=chosen.address_rate_limit
-            if chosen.address_rate_limit >= 0
+            token_rate_per_s=node_settings.token_rate_limit,
+            address_rate_per_s=node_settings.address_rate_limit
+            if node_settings.address_rate_limit >= 0
             else None,
-            trusted_proxies=parse_proxies(chosen.trusted_proxies),
+            trusted_proxies=parse_proxies(node_settings.trusted_proxies),
             allowed_hosts=parts.config.allowed_hosts,
             certificate=parts.config.certificate,
             oidc=parts.config.oidc,
@@ -91,7 +91,7 @@ class NodeServices:
             browser_sign_in = BrowserSignIn(oidc, verifier) if oidc.client_id else None
         self.authenticator = Authenticator(
             self,
-            stale_reads_s=chosen.stale_reads_ms / 1000,
+            stale_reads_s=node_settings.stale_reads_ms / 1000,
             verify_jwt=verify_jwt,
             browser_sign_in=browser_sign_in,
         )
@@ -108,8 +108,10 @@ class NodeServices:
         return self._parts.replica.state
 
     async def state_digest(self) -> tuple[int, str]:
-        """The state's digest, computed in a thread, one at a time, and cached for the same
-        index."""
+        """Return the applied log index and the digest of the state at that index.
+
+        Digests are computed in a thread, one at a time, and the latest is cached.
+        """
         async with self._digesting:
             state = self.state()
             if self._digest[0] != state.index:
@@ -124,6 +126,7 @@ class NodeServices:
         return job is not None and job.imported
 
     def _is_undone(self, key: StreamKey) -> bool:
+        """Return whether a history stream belongs to a run that a restore has discarded."""
         job = self.state().jobs.get(key.job_id)
         return job is not None and job.run_id != key.run_id
 
@@ -189,11 +192,10 @@ class NodeServices:
         return self._parts.raft.failure or self._parts.agreement.doubt
 
     def caught_up(self) -> bool:
-        """True once this node's registration was applied here: all that was acknowledged before it
-        started is then part of its state.
+        """Return whether the local state includes everything acknowledged before this node started.
 
-        Finding this incarnation in the state is not enough: a node that lost its directory counts
-        from 1 again.
+        That holds once the node's own registration is applied. Finding its incarnation number in the state is not
+        enough, because a node that lost its directory counts from 1 again.
         """
         return self._parts.proposer.registered
 

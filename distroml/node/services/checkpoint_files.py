@@ -1,6 +1,6 @@
-"""What the API does with the files of checkpoints: show, verify, export, survey. I/O in threads, few at once.
+"""Describes, verifies, exports and surveys checkpoint files for the API.
 
-Implements ``http.services.CheckpointFiles`` over this node's stores.
+This implements ``http.services.CheckpointFiles``. I/O runs in threads, with limited concurrency.
 """
 
 from __future__ import annotations
@@ -25,21 +25,20 @@ from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
 from distroml.runtime.storage.stores.opening import LOCAL, Stores
 
 MAX_AT_ONCE = 2
-"""Verifications, exports and surveys that run at a time. Each reads as fast as the store allows."""
+"""The limit on concurrent verifications, exports and surveys. Each can saturate the store."""
 DESCRIBE_THREADS = 4
 DESCRIBE_TIMEOUT_S = 5.0
-"""How long a manifest may take to be read; less than a client waits for the first byte."""
+"""The timeout for reading a manifest, shorter than a client's wait for the first byte."""
 
 _T = TypeVar("_T")
 
 
 class CheckpointFiles:
-    """The files of checkpoints, through one node's stores.
+    """The API's access to checkpoint files in this node's stores.
 
     Args:
-        spool: directory for exports under way; what an earlier process left there is removed.
-        gatherer: replaces broken files in this node's ``local`` store with another node's copy;
-            None: there is no other node.
+        spool: the directory for temporary export files.
+        gatherer: repairs files in the ``local`` store from other nodes. None disables repair.
     """
 
     def __init__(
@@ -51,12 +50,12 @@ class CheckpointFiles:
         self._busy = 0
 
     def close(self) -> None:
-        """Wait for nothing; work under way ends with the process."""
+        """Shut down the thread pools without waiting. Running work stops when the process exits."""
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._workers.shutdown(wait=False, cancel_futures=True)
 
     async def describe(self, checkpoint: Checkpoint) -> Manifest:
-        """The verified manifest.
+        """Read and verify a checkpoint's manifest, repairing it from another node if it is corrupt.
 
         Raises:
             CorruptCheckpoint, StoreError: see ``read_manifest``.
@@ -98,15 +97,18 @@ class CheckpointFiles:
     async def _repair(
         self, checkpoint: Checkpoint, others: Collection[Checkpoint], broken: Collection[str]
     ) -> bool:
-        """Fetch good copies of the ``broken`` files from other nodes. Returns whether all are good now."""
+        """Fetch valid copies of the ``broken`` files from other nodes. Return whether that succeeded."""
         gatherer = self._gatherer
         if gatherer is None or checkpoint.store != LOCAL:
             return False
-        needed = [checkpoint, *(one for one in others if one.directory in checkpoint.refers_to)]
-        return all([await gatherer.mend(one, broken) for one in needed])
+        needed = [
+            checkpoint,
+            *(other for other in others if other.directory in checkpoint.refers_to),
+        ]
+        return all([await gatherer.mend(target, broken) for target in needed])
 
     async def survey(self, store: str, *, thorough: bool) -> Survey:
-        """What a store has; see ``inspection.survey``."""
+        """Scan a store for the checkpoints that it contains. See ``inspection.survey``."""
         opened = self._stores.of(store)
         return await self._bounded(
             lambda stopped: survey(opened, store, thorough=thorough, stopped=stopped)
@@ -116,8 +118,10 @@ class CheckpointFiles:
     async def export(
         self, checkpoint: Checkpoint, *, everything: bool, values: bool = False
     ) -> AsyncIterator[Path]:
-        """One verified safetensors file, which exists until the context exits; see
-        ``export``."""
+        """Export a checkpoint to one verified safetensors file, and yield its path.
+
+        The file is deleted when the context exits. See ``write_plain`` for the options.
+        """
         store = self._stores.of(checkpoint.store)
         target = self._spool / f"{secrets.token_hex(8)}.safetensors"
 
@@ -161,15 +165,18 @@ class CheckpointFiles:
             file.unlink(missing_ok=True)
 
     async def _bounded(self, work: Callable[[Callable[[], bool]], _T]) -> _T:
-        """``work`` in a thread; it is told to stop when its caller is cancelled."""
+        """Run ``work`` in a thread, or raise TooManyRequests if ``MAX_AT_ONCE`` are running.
+
+        ``work`` receives a function that returns True once the caller has been cancelled.
+        """
         stop = threading.Event()
         with self._place():
-            doing = asyncio.get_running_loop().run_in_executor(self._workers, work, stop.is_set)
+            future = asyncio.get_running_loop().run_in_executor(self._workers, work, stop.is_set)
             try:
-                return await asyncio.shield(doing)
+                return await asyncio.shield(future)
             except asyncio.CancelledError:
                 stop.set()
-                await asyncio.wait([doing])
+                await asyncio.wait([future])
                 raise
 
     @contextmanager

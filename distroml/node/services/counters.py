@@ -1,4 +1,4 @@
-"""What the parts of a node have counted, for ``/metrics``."""
+"""Collects the counters and gauges of a node's components for ``/metrics``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def counters_of(parts: Parts) -> Iterable[Counter]:
-    """All of it, as it is now."""
+    """Yield the current values of the counters and gauges of all components."""
     yield from _labelled(parts)
     yield from _plain(parts)
     yield from _blob_counters(parts)
@@ -169,7 +169,7 @@ def _blob_counters(parts: Parts) -> Iterable[Counter]:
     )
     yield _counter(
         "only_copy_bytes",
-        sum(one.directory.size_bytes for one in only_copies(state, parts.config.name).values()),
+        sum(loose.directory.size_bytes for loose in only_copies(state, parts.config.name).values()),
         "Size of the loose files that would be lost with this node.",
     )
     handovers = missing_handovers(state, parts.observations.report) if parts.raft.is_leader else 0

@@ -1,4 +1,4 @@
-"""The previews of datasets that one node makes: few at a time, and none twice at once."""
+"""Creates dataset previews with limited concurrency, sharing work between identical requests."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ if TYPE_CHECKING:  # a node without slots may have no numpy
 MAX_AT_ONCE = 2
 MAX_WAITING = 6
 SLOW_S = 4.0
-"""Clients give up on a node that is silent for six seconds, and ask again."""
+"""The duration above which a preview is cached, since clients time out after 6 s and retry."""
 KEPT_S = 15.0
-"""How long the outcome of a slow preview waits for that."""
+"""How long a slow preview's result is cached for the client's retry."""
 _THREADS: Final = 16
 
 _Key = tuple[DatasetVersion, Wanted]
 
 
 class Previews:
+    """A node's queue of dataset previews, in which identical requests share one task."""
+
     def __init__(
         self,
         index: Callable[[DatasetVersion], Awaitable[Index]],
@@ -36,12 +38,16 @@ class Previews:
     ) -> None:
         self._index, self._supply = index, supply
         self._turns = asyncio.Semaphore(MAX_AT_ONCE)
-        # Not the loop's own threads, which a store that stalls must not use up.
+        # A separate pool, so that a stalled store cannot exhaust the event loop's default executor.
         self._threads = ThreadPoolExecutor(_THREADS, "dataset-preview")
         self._tasks: dict[_Key, asyncio.Task[Preview]] = {}
 
     async def preview(self, version: DatasetVersion, wanted: Wanted) -> Preview:
-        """Raises ``TooManyRequests``, and what ``make_preview`` and reading an index raise."""
+        """Return a preview of a dataset version, joining an identical request if one is running.
+
+        Raise ``TooManyRequests`` if the queue is full. Errors from reading the index and from ``make_preview``
+        propagate.
+        """
         key = version, wanted
         if key not in self._tasks:
             if sum(not task.done() for task in self._tasks.values()) >= MAX_AT_ONCE + MAX_WAITING:

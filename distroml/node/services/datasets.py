@@ -23,11 +23,13 @@ if TYPE_CHECKING:
 
 
 class NodeDatasets:
-    """Implements ``http.services.Datasets``.
+    """A node's dataset indexes, chunk cache, previews and task finisher.
+
+    This implements ``http.services.Datasets``.
 
     Args:
-        current: whether ``state`` has all that was acknowledged before this node began.
-        leader: its name, if one is known.
+        current: returns whether ``state`` has everything acknowledged before this node started.
+        leader: returns the leader's name, or None if it is unknown.
     """
 
     def __init__(

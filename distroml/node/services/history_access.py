@@ -1,4 +1,4 @@
-"""The history of all jobs at any node: from its own disk if it keeps all history, otherwise from a voter."""
+"""Reads job history from the local disk if this node stores all of it, and otherwise from a voter."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from distroml.runtime.history.newest import Newest
 from distroml.runtime.history.placement import Placement
 
 NEWEST_WAIT_S, NEWEST_WAIT_PER_JOB_S = 1.0, 0.005
-"""How long the documents of jobs wait for their newest values, which a voter may have to read from disk."""
+"""The base and per-job timeouts for fetching jobs' newest metrics, which a voter may read from disk."""
 MAX_REMEMBERED = 4096
-"""Jobs whose newest values are kept for the case that no voter answers."""
+"""The number of jobs whose newest metrics are cached as a fallback if no voter responds."""
 
 _A = TypeVar("_A")
 
 
 class HistoryAccess:
-    """Implements ``http.services.History``, and answers the queries of other nodes.
+    """The router of history queries, which runs them locally or forwards them to a voter.
+
+    It implements ``http.services.History``, and also serves queries forwarded by other nodes.
 
     Args:
-        is_behind: whether this node knows that it lacks records of a job that others have.
+        is_behind: returns whether this node is known to be missing some of a job's records.
     """
 
     def __init__(
@@ -54,14 +56,14 @@ class HistoryAccess:
         self._remembered: dict[str, Newest] = {}
         self._wakes = Wakes()
         self._listening: dict[str, asyncio.Task[None]] = {}
-        """By job that is watched here and kept elsewhere."""
+        """The tasks that long-poll a voter for new records, keyed by the watched job's id."""
 
     async def close(self) -> None:
         await cancel_all(self._listening.values())
         await self._forwarding.close()
 
     def forget(self, job_id: str) -> None:
-        """Drop what is kept of a job that was removed."""
+        """Drop the cached data of a removed job."""
         self._view.forget(job_id)
         self._remembered.pop(job_id, None)
 
@@ -75,6 +77,7 @@ class HistoryAccess:
         return query.decoded_answer((await self._forwarding.ask(_encoded(query))).data)
 
     async def _serve(self, data: bytes) -> bytes | None:
+        """Run a forwarded query, or return None if the local history is incomplete or stale."""
         if not (self._keeps_all and self._placement().is_current):
             return None
         query = queries.decode(data)
@@ -116,11 +119,13 @@ class HistoryAccess:
         return await self._ask(queries.Page(job_id, request))
 
     async def files(self, job_id: str) -> AsyncIterator[tuple[str, bytes]]:
-        """Names and contents of a job's files, all from one node: each cuts its segments elsewhere.
+        """Yield the name and contents of each of a job's history files.
+
+        All files come from the same node, because segment boundaries differ between nodes.
 
         Raises:
             StoreError: a file cannot be read.
-            Unavailable: the voter has stopped answering.
+            Unavailable: the voter has stopped responding.
         """
         if self._keeps_all:
             await self._view.caught_up(job_id)
@@ -134,8 +139,8 @@ class HistoryAccess:
             if voter is None:
                 content = await query.answer(self._view)
             else:
-                answer = await self._forwarding.ask(_encoded(query), only=voter)
-                content = query.decoded_answer(answer.data)
+                response = await self._forwarding.ask(_encoded(query), only=voter)
+                content = query.decoded_answer(response.data)
             if content is not None:
                 yield name, content
 
@@ -151,17 +156,19 @@ class HistoryAccess:
     ) -> list[Newest]:
         if self._keeps_all:
             return await self._view.newest_of_all(job_ids, one_of_many=one_of_many)
-        found: list[Newest] = []
-        # Jobs can be listed and changed whether or not a voter answers.
+        results: list[Newest] = []
+        # Listing and changing jobs must work even if no voter responds.
         with contextlib.suppress(Unavailable, TimeoutError):
-            while len(found) < len(job_ids) and self._forwarding.voters():
-                some = tuple(job_ids[len(found) : len(found) + queries.MAX_JOBS])
-                async with asyncio.timeout(NEWEST_WAIT_S + NEWEST_WAIT_PER_JOB_S * len(some)):
-                    answer = await self._ask(queries.NewestOf(some, one_of_many))
-                found += answer
-        for job_id, newest in zip(job_ids[:MAX_REMEMBERED], found, strict=False):
+            while len(results) < len(job_ids) and self._forwarding.voters():
+                batch = tuple(job_ids[len(results) : len(results) + queries.MAX_JOBS])
+                async with asyncio.timeout(NEWEST_WAIT_S + NEWEST_WAIT_PER_JOB_S * len(batch)):
+                    response = await self._ask(queries.NewestOf(batch, one_of_many))
+                results += response
+        for job_id, newest in zip(job_ids[:MAX_REMEMBERED], results, strict=False):
             put_newest(self._remembered, job_id, newest, MAX_REMEMBERED)
-        return found + [self._remembered.get(one, Newest()) for one in job_ids[len(found) :]]
+        return results + [
+            self._remembered.get(job_id, Newest()) for job_id in job_ids[len(results) :]
+        ]
 
     # --- following ---------------------------------------------------------------------------------------------
 
@@ -184,7 +191,10 @@ class HistoryAccess:
             yield
 
     async def _listen(self, job_id: str) -> None:
-        """Wake the readers of a job whenever a voter has news. If this fails, their next read begins it anew."""
+        """Long-poll a voter, and wake a job's readers whenever it may have new records.
+
+        If polling fails, the next read restarts it.
+        """
         seen = -1
         try:
             with contextlib.suppress(Unavailable):

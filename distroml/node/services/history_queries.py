@@ -1,4 +1,7 @@
-"""What a learner may ask a voter about history. Each query has the type of its answer, and gets it from a node's own history."""
+"""The history queries that a learner can forward to a voter.
+
+Each query declares its response type and can run itself against a local ``HistoryView``.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,14 @@ from distroml.runtime.history.newest import Newest
 from distroml.runtime.history.records import Id
 
 MAX_JOBS = 1024
-"""Jobs whose newest values one query asks for."""
+"""The maximum number of jobs in one ``NewestOf`` query."""
 
 _A = TypeVar("_A")
 _ERRORS = {kind.slug: kind for kind in all_kinds()}
 
 
 class Refusal(Struct, frozen=True, array_like=True):
-    """An error that any node would raise."""
+    """A serialized query error, which retrying on another node would not fix."""
 
     slug: str
     detail: str
@@ -43,12 +46,12 @@ class Query(Struct, Generic[_A], frozen=True, array_like=True, tag=True):
             return msgspec.msgpack.encode((Refusal(error.slug, error.detail, error.field), None))
 
     def decoded_answer(self, data: bytes) -> _A:
-        """Raises what the voter refused the query with."""
+        """Parse a voter's response and return its result, or raise the error that it carries."""
         refusal, raw = _reply_decoder.decode(data)
         if refusal is not None:
             raise _ERRORS.get(refusal.slug, DistroMLError)(refusal.detail, field=refusal.field)
-        answer: _A = msgspec.msgpack.decode(raw, type=self.answer_type)
-        return answer
+        result: _A = msgspec.msgpack.decode(raw, type=self.answer_type)
+        return result
 
 
 class NewestOf(Query[list[Newest]], frozen=True):
@@ -61,7 +64,7 @@ class NewestOf(Query[list[Newest]], frozen=True):
 
 
 class JobQuery(Query[_A], frozen=True):
-    """Only a node that has caught up with the job may answer it."""
+    """A query about one job, which only a node with that job's complete history may serve."""
 
     job_id: Id
 
@@ -121,7 +124,7 @@ class End(JobQuery[str], frozen=True):
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """A ``HistoryBatch`` that can be decoded: each record is a metric or a line, and a position."""
+    """The wire form of a ``HistoryBatch``. Each record has a metric or a log line, and a position."""
 
     records: Sequence[tuple[MetricPoint | None, LogLine | None, str]]
     position: str
@@ -145,14 +148,14 @@ class After(JobQuery[Batch], frozen=True):
         except ValueError as error:
             raise InvalidRequest(str(error)) from None
         records = [
-            (None, one, position) if isinstance(one, LogLine) else (one, None, position)
-            for one, position in batch.records
+            (None, record, position) if isinstance(record, LogLine) else (record, None, position)
+            for record, position in batch.records
         ]
         return Batch(records, batch.position, batch.more)
 
 
 class News(JobQuery[int], frozen=True):
-    """Waits a while for the number of a job's records to differ from ``seen``."""
+    """A long-poll query that returns a job's record count once it differs from ``seen`` or times out."""
 
     answer_type = int
     seen: int
@@ -184,5 +187,5 @@ _reply_decoder = msgspec.msgpack.Decoder(tuple[Refusal | None, msgspec.Raw])
 
 
 def decode(data: bytes) -> AnyQuery:
-    """Raises one of ``UNDECODABLE``."""
+    """Parse a serialized query. Raise one of ``UNDECODABLE`` if it is malformed."""
     return _query_decoder.decode(data)

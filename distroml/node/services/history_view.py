@@ -1,4 +1,4 @@
-"""The history on this node's disk, in the API's types."""
+"""Reads metrics and logs from this node's disk, and converts them to the API's types."""
 
 from __future__ import annotations
 
@@ -26,13 +26,14 @@ _NO_JOB = "none"
 
 
 class HistoryView:
-    """The history of jobs in the API's types.
+    """A read-only view of the locally stored metrics and logs, in the API's types.
 
     Args:
-        caught_up: returns once this node has what others recorded of a job while it was down.
-        is_imported: such a job has no history. What is stored under its id waits for the archive, and is
-            that of a removed job, perhaps of another project.
-        is_undone: whether a stream is of a run that a lost cluster began after its backup. Its metrics do not count.
+        caught_up: waits until this node has the records of a job that it missed while down.
+        is_imported: returns whether a job was imported, and so has no history. Records under its
+            id await archiving and belong to a removed job, possibly of another project.
+        is_undone: returns whether a stream belongs to a run that a lost cluster started after its
+            backup. The metrics of such a stream are ignored.
     """
 
     def __init__(
@@ -60,12 +61,14 @@ class HistoryView:
     async def newest_of_all(
         self, job_ids: Sequence[str], *, one_of_many: bool = False
     ) -> list[Newest]:
-        found = []
+        results = []
         for job_id in job_ids:
-            found.append(await self._newest.find(self._stored_as(job_id), one_of_many=one_of_many))
-            if len(found) % JOBS_PER_TURN == 0:
+            results.append(
+                await self._newest.find(self._stored_as(job_id), one_of_many=one_of_many)
+            )
+            if len(results) % JOBS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        return found
+        return results
 
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
@@ -89,24 +92,24 @@ class HistoryView:
         rank: int | None = None,
     ) -> Series:
         await self.caught_up(job_id)
-        found = await self._queries.metric_series(
+        series = await self._queries.metric_series(
             self._stored_as(job_id), name, from_step, to_step, max_points, rank
         )
         return Series(
-            steps=tuple(point.step for point in found.points),
-            values=tuple(point.value for point in found.points),
-            times=tuple(point.at for point in found.points),
-            means=tuple(found.means),
-            total=found.total,
-            whole_from_step=found.whole_from_step,
+            steps=tuple(point.step for point in series.points),
+            values=tuple(point.value for point in series.points),
+            times=tuple(point.at for point in series.points),
+            means=tuple(series.means),
+            total=series.total,
+            whole_from_step=series.whole_from_step,
         )
 
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]:
         await self.caught_up(job_id)
         page = await self._queries.log_lines(self._stored_as(job_id), rank=rank, tail=tail)
         return [
-            LogLine(generation=one.generation, rank=one.rank, at=one.at, line=one.line)
-            for one in page.lines
+            LogLine(generation=entry.generation, rank=entry.rank, at=entry.at, line=entry.line)
+            for entry in page.lines
         ]
 
     async def log_page(self, job_id: str, request: LogRequest) -> LogPage:
@@ -122,12 +125,12 @@ class HistoryView:
         except InvalidRequest as error:
             raise ValueError(error.detail) from None
         records: list[tuple[MetricPoint | LogLine, str]] = []
-        taken = 0
+        reads = 0
         more = True
         try:
             while len(records) < limit:
-                taken += 1
-                if taken % RECORDS_PER_TURN == 0:
+                reads += 1
+                if reads % RECORDS_PER_TURN == 0:
                     await asyncio.sleep(0)
                 entry = await follower.stored()
                 if entry is None:
@@ -144,7 +147,7 @@ class HistoryView:
         return self._wakes.watch(job_id, wake)
 
     async def records_other_than(self, job_id: str, seen: int) -> int:
-        """How many records a job has had, once that differs from ``seen``, or after ``NEWS_WAIT_S``."""
+        """Wait up to ``NEWS_WAIT_S`` for a job's record count to differ from ``seen``, and return it."""
         wake = asyncio.Event()
         with self.watch(job_id, wake), suppress(TimeoutError):
             if self._records(job_id) == seen:
@@ -156,14 +159,14 @@ class HistoryView:
         return sum(self._store.heads(job_id).values())
 
     async def file_names(self, job_id: str) -> list[str]:
-        """Of a job's directory. Its files are small, and may grow or go meanwhile."""
+        """List a job's history files. They are small, and may grow or be deleted at any time."""
         directory = self._store.path(job_id)
         return await asyncio.to_thread(
             lambda: sorted(path.name for path in directory.glob("[!.]*"))
         )
 
     async def file(self, job_id: str, name: str) -> bytes | None:
-        """None if it was evicted for newer records. Raises StoreError."""
+        """Read one history file, or return None if it was evicted. Raise StoreError on I/O errors."""
         try:
             return await asyncio.to_thread((self._store.path(job_id) / name).read_bytes)
         except FileNotFoundError:
@@ -172,7 +175,7 @@ class HistoryView:
             raise StoreError(str(error)) from None
 
     def forget(self, job_id: str) -> None:
-        """Drop what is kept of a job that was removed."""
+        """Drop the cached data of a removed job."""
         self._queries.forget(job_id)
         self._newest.forget(job_id)
 

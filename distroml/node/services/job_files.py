@@ -1,4 +1,4 @@
-"""Jobs' code and what scripts have written, as the API reaches it from this node."""
+"""Serves jobs' code and scripts' output files to the API."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from distroml.runtime.workspace.workdir.merge import as_listed
 
 
 class JobFiles:
-    """Implements ``http.services.JobFiles``."""
+    """Read access to jobs' code, output and loose files. Implements ``http.services.JobFiles``."""
 
     def __init__(self, blobs: Blobs) -> None:
         self._blobs = blobs
         self._last: tuple[tuple[KeptFolder, bool], Tree] | None = None
-        """Cached because a directory download asks for the same tree once per file."""
+        """The last merged tree, cached because a directory download requests it once per file."""
         self._last_loose = ("", Tree())
 
     async def tree(self, job: Job) -> Tree:
@@ -42,7 +42,7 @@ class JobFiles:
         return tree
 
     async def code(self, job: Job) -> Tree:
-        """With all of its files on this node."""
+        """Return the tree of a job's code, after fetching all of its files to this node."""
         fetcher, name = self._blobs.fetcher, job.spec.code
         return await fetcher.whole(name, fetcher.search(name, job)) if name else Tree()
 

@@ -1,4 +1,4 @@
-"""What the services of a node are given."""
+"""``Parts``, the bundle of node components that is passed to the API's services."""
 
 from __future__ import annotations
 

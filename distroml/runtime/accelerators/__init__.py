@@ -1,1 +1,1 @@
-"""A node's GPUs, without torch: what differs between vendors, which GPUs there are, and whether they work."""
+"""GPU discovery, health checks and vendor differences, without importing torch."""

@@ -19,7 +19,7 @@ from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.accelerators.visibility import AmbiguousIndexes, hides_all, visible
 
 MAX_RETRY_S: Final = 300.0
-"""Between queries that have never found a GPU: many images have ``nvidia-smi`` on hosts without one."""
+"""The longest polling interval while no GPU is found. Many images have ``nvidia-smi`` regardless."""
 _BREAKS_NCCL: Final = (
     "the driver cannot open one of this host's GPUs, so NCCL cannot start on the others: "
     "jobs with several workers on GPUs get no new ranks here until it is reset, or the host is rebooted"
@@ -29,23 +29,23 @@ _log = logging.getLogger("distroml.node")
 
 
 class GpuDiscovery:
-    """Asks the driver now and then. Where there is no ``nvidia-smi``, it does nothing.
+    """A poller that finds and samples GPUs with ``nvidia-smi``, and is idle without that program.
 
-    A GPU that it has seen stays among ``devices`` when the driver loses it, and its sample says so.
+    A GPU that the driver loses remains in ``devices``, and its sample is marked as lost.
     """
 
     def __init__(self, environ: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> None:
         self._environ = environ
         self.hides_all = hides_all(environ)
-        """The node may use no GPU, whichever its host has."""
+        """Whether the environment hides all GPUs from this node."""
         program = None if self.hides_all else find_program(environ)
         self._smi = Smi(program, environ, timeout_s) if program else None
         self.devices: tuple[GpuDevice, ...] | None = None
-        """Those that this node may use. None: not known."""
+        """The GPUs that this node may use, or None until a query has succeeded."""
         self.readings: GpuReadings | None = None
-        """None until the first query has ended."""
+        """The result of the latest query, or None until the first has finished."""
         self.listeners: list[Callable[[], None]] = []
-        """Called after each query."""
+        """The callbacks to run after each query."""
         self._cards: dict[str, Card] = {}
         """The physical GPU of each device, as it was last seen."""
         self._links: dict[int, tuple[int, ...]] = {}
@@ -58,11 +58,11 @@ class GpuDiscovery:
         return self._smi is not None
 
     def bus_id(self, device: GpuDevice) -> str:
-        """Return the PCI address of one of ``devices``; empty for a MIG instance, and if the driver does not tell it."""
+        """Return a device's PCI address, or "" for a MIG instance or if the driver reports none."""
         return "" if device.mig else self._cards[device.uuid].bus_id
 
     async def run(self, interval_s: float) -> None:
-        """Query until cancelled."""
+        """Poll the GPUs every ``interval_s`` until cancelled, backing off while there are none."""
         pause_s = interval_s
         while self._smi is not None:
             await self.refresh()
@@ -70,7 +70,10 @@ class GpuDiscovery:
             await asyncio.sleep(pause_s)
 
     async def refresh(self) -> GpuReadings | None:
-        """Query now, after any query that is under way."""
+        """Query the GPUs, notify listeners and return the readings, or None without ``nvidia-smi``.
+
+        A query that is already running finishes first.
+        """
         if self._smi is None:
             return None
         async with self._querying:
@@ -98,37 +101,43 @@ class GpuDiscovery:
         instances = await smi.listed() if any(card.is_partitioned for card in cards) else {}
         if cards and self._cuda_version is None:
             await self._describe_host(smi, cards)
-        found = {
+        discovered = {
             device.uuid: (device, card)
             for card in cards
             for device in self._devices_of(card, instances)
         }
-        known = {one.uuid: one for one in self.devices or ()}
-        for device in self._allowed(found):
+        known = {gpu.uuid: gpu for gpu in self.devices or ()}
+        for device in self._allowed(discovered):
             if device.uuid not in known:
                 _log.info("GPU %d: %s, %s", device.index, device.model, device.uuid)
-            # A sick GPU tells neither its name nor its size, and those behind a lost one may be renumbered.
+            # Keep the first description: a failing GPU reports neither its name nor its size, and losing a GPU may
+            # renumber those after it.
             if device.uuid not in known or not known[device.uuid].model:
                 known[device.uuid] = device
-            self._cards[device.uuid] = found[device.uuid][1]
+            self._cards[device.uuid] = discovered[device.uuid][1]
         responding = {card.device.uuid for card in cards}
-        kept = [  # without what MIG has replaced
-            one
-            for one in known.values()
-            if one.uuid in found or self._cards[one.uuid].device.uuid not in responding
+        retained = [  # drop devices that a MIG reconfiguration has replaced
+            gpu
+            for gpu in known.values()
+            if gpu.uuid in discovered or self._cards[gpu.uuid].device.uuid not in responding
         ]
-        self.devices = tuple(sorted(kept, key=lambda one: one.index)[:MAX_GPUS])
-        self._cards = {one.uuid: self._cards[one.uuid] for one in self.devices}
+        self.devices = tuple(sorted(retained, key=lambda gpu: gpu.index)[:MAX_GPUS])
+        self._cards = {gpu.uuid: self._cards[gpu.uuid] for gpu in self.devices}
         driver = next((card.driver_version for card in cards), "")
         return GpuReadings(
             driver_version=driver,
             misfit=self._misfit(driver),
             cuda_version=self._cuda_version or "",
-            samples=tuple(self._sample(one, is_found=one.uuid in found) for one in self.devices),
+            samples=tuple(
+                self._sample(gpu, is_found=gpu.uuid in discovered) for gpu in self.devices
+            ),
         )
 
     async def _describe_host(self, smi: Smi, cards: Sequence[Card]) -> None:
-        """Once, and without insisting: GPUs can be used without these facts."""
+        """Read the torch build, CUDA version and NVLink topology, once.
+
+        Failures are ignored, because GPUs are usable without this information.
+        """
         self._cuda_version = ""
         self._build = await asyncio.to_thread(installed_build)
         with contextlib.suppress(QueryFailed):
@@ -160,26 +169,26 @@ class GpuDiscovery:
             for uuid, profile in instances[whole.uuid].items()
         ]
 
-    def _allowed(self, found: Mapping[str, tuple[GpuDevice, Card]]) -> list[GpuDevice]:
-        devices = [device for device, _ in found.values()]
+    def _allowed(self, discovered: Mapping[str, tuple[GpuDevice, Card]]) -> list[GpuDevice]:
+        devices = [device for device, _ in discovered.values()]
         if self.devices and NVIDIA.visibility in self._environ:
-            # After a loss the same index may name a GPU of somebody else.
-            return [one for one in devices if one.uuid in self._cards]
-        parents = {uuid: card.device.uuid for uuid, (one, card) in found.items() if one.mig}
+            # After a GPU is lost, an allowed index may refer to a GPU that is not ours.
+            return [gpu for gpu in devices if gpu.uuid in self._cards]
+        parents = {uuid: card.device.uuid for uuid, (gpu, card) in discovered.items() if gpu.mig}
         return visible(devices, parents, self._environ)
 
     def _sample(self, device: GpuDevice, *, is_found: bool) -> GpuSample:
         if not is_found:
             return GpuSample(uuid=device.uuid, lost=True)
         sample = self._cards[device.uuid].sample
-        if device.mig:  # it shares the faults of its GPU; its own use is not told
+        if device.mig:  # shares its parent's faults; its own usage is not reported
             return replace(
                 sample, uuid=device.uuid, utilization_percent=None, memory_used_bytes=None
             )
         return sample
 
     def _lost(self, output: str) -> tuple[GpuSample, ...]:
-        """All that a failed query tells."""
+        """Return a sample marked as lost for each known GPU that a failed query's output reports lost."""
         return tuple(
             GpuSample(uuid=uuid, lost=True)
             for uuid, card in self._cards.items()

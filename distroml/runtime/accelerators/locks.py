@@ -1,7 +1,8 @@
-"""The lock by which a process has a GPU to itself.
+"""File locks that give a process exclusive use of a GPU.
 
-The scheduler gives no GPU twice. The lock guards against what it cannot see: the workers of another agent on the host, and a
-process that was killed and is not gone yet. The kernel lets go of it with the last process that has it, however that ends.
+The scheduler never assigns a GPU twice. The locks guard against what it cannot see: workers of another agent on the
+same host, and killed processes that have not exited yet. The kernel releases a lock when its last holder exits, for
+whatever reason.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from typing import Final, NamedTuple
 from distroml.errors import DistroMLError
 
 DIRECTORY_VARIABLE = "DISTROML_GPU_LOCKS"
-"""Names the node's directory of locks in a container, which may have another user id and TMPDIR."""
+"""The variable that passes the lock directory to a container, whose uid and TMPDIR may differ."""
 CLAIM_TIMEOUT_S: Final = 30.0
-"""A process that was killed keeps its GPU for as long as the driver needs to clean up."""
+"""How long to wait for a GPU's lock. A killed process holds it until the driver has cleaned up."""
 CLAIM_POLL_S: Final = 0.05
 
 
 class Claim(NamedTuple):
     place: int
-    """Among the GPUs that were asked for."""
+    """The index of the claimed GPU among the requested UUIDs."""
     descriptor: int
-    """It stays open, and the lock with it."""
+    """The lock file's descriptor. The lock is held for as long as it stays open."""
 
 
 def lock_directory() -> Path:
@@ -43,7 +44,9 @@ def claim(
     timeout_s: float = CLAIM_TIMEOUT_S,
     check: Callable[[], None] = lambda: None,
 ) -> Claim:
-    """Claim the first of ``uuids`` that no other process holds, until this one ends; what ``check`` raises ends the wait.
+    """Lock the first free GPU in ``uuids``, waiting up to ``timeout_s`` for one.
+
+    The lock lasts until this process exits. ``check`` runs between attempts, and may raise to abort the wait.
 
     Raises:
         DistroMLError: none became free in time.
@@ -75,13 +78,16 @@ def _taken(uuids: Sequence[str], timeout_s: float) -> str:
 
 
 def _lock(path: Path) -> int | None:
-    """The file may be another user's: isolated workers of all projects see the same directory."""
+    """Try to lock a file. Return its descriptor, or None if another process holds it.
+
+    The file is world-writable, because isolated workers of different users share the directory.
+    """
     with contextlib.suppress(FileExistsError):
         path.touch(exist_ok=False)
         path.chmod(0o666)
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-    except PermissionError:  # its maker is about to take it
+    except PermissionError:  # its creator is about to lock it
         return None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,4 +1,7 @@
-"""Asks ``nvidia-smi``. A sick driver blocks its callers, even beyond SIGKILL, so the agent never loads its library."""
+"""Queries GPUs by running ``nvidia-smi``.
+
+The agent never loads the driver's library, since a faulty driver can block callers even after SIGKILL.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +17,16 @@ from distroml.runtime.accelerators import smi_output
 from distroml.runtime.accelerators.smi_output import Card
 
 TIMEOUT_S: Final = 30.0
-"""Without persistence mode each call initializes all GPUs, which takes seconds for each."""
+"""The timeout of one call. Without persistence mode, initializing each GPU takes seconds."""
 MAX_OUTPUT_BYTES: Final = 2**20
 MAX_ERROR_CHARS: Final = 200
 _OTHER_PLACES: Final = ("/usr/local/nvidia/bin", "/usr/lib/wsl/lib")
-"""Where GKE and WSL put it."""
+"""The directories in which GKE and WSL install ``nvidia-smi``."""
 _NEEDED: Final = ("uuid", "index", "name")
 
 
 class QueryFailed(Exception):
-    """The driver did not tell which GPUs there are."""
+    """``nvidia-smi`` failed to report the host's GPUs."""
 
     def __init__(self, problem: str, output: str = "") -> None:
         super().__init__(problem)
@@ -31,7 +34,7 @@ class QueryFailed(Exception):
 
 
 class QueryHangs(QueryFailed):
-    """The driver did not even respond."""
+    """``nvidia-smi`` timed out or is stuck in the driver."""
 
 
 def find_program(environ: Mapping[str, str]) -> str | None:
@@ -40,35 +43,38 @@ def find_program(environ: Mapping[str, str]) -> str | None:
 
 
 class Smi:
-    """Makes one call at a time. Each raises ``QueryFailed`` if it cannot start or does not end."""
+    """An async wrapper around ``nvidia-smi`` that runs one call at a time.
+
+    Its methods raise ``QueryFailed`` if the program cannot start or times out.
+    """
 
     def __init__(self, program: str, environ: Mapping[str, str], timeout_s: float) -> None:
         self._program, self._environ, self._timeout_s = program, environ, timeout_s
         self._fields = list(smi_output.FIELDS)
         self._child: asyncio.subprocess.Process | None = None
         self.lacks_handle = False
-        """Whether the last query that ended could not open some GPU of the host."""
+        """Whether the last completed query failed to open one of the host's GPUs."""
 
     async def cards(self) -> list[Card]:
-        """All physical GPUs that respond.
+        """Return all physical GPUs that respond, ordered by index.
 
         Raises:
-            QueryFailed: also if it printed none, and did not say that there are none.
+            QueryFailed: the call failed, or listed no GPU without stating that there are none.
         """
         output = await self._query()
         self.lacks_handle = smi_output.NO_HANDLE in output
-        found = smi_output.cards(output, self._fields)
+        cards = smi_output.cards(output, self._fields)
         if smi_output.tells_of_loss(output):
-            # Older drivers give up at the first lost GPU, but list and answer for the others.
-            rest = (await self.listed()).keys() - {card.device.uuid for card in found}
+            # Older drivers stop at the first lost GPU, but the others can still be queried by id.
+            rest = (await self.listed()).keys() - {card.device.uuid for card in cards}
             if rest:
                 more = await self._query(f"--id={','.join(sorted(rest))}")
-                found += smi_output.cards(more, self._fields)
-            if not found or rest - {card.device.uuid for card in found}:
+                cards += smi_output.cards(more, self._fields)
+            if not cards or rest - {card.device.uuid for card in cards}:
                 raise _failure(output)
-        if not found and smi_output.NO_DEVICES not in output:
+        if not cards and smi_output.NO_DEVICES not in output:
             raise _failure(output)
-        return sorted(found, key=lambda card: card.device.index)
+        return sorted(cards, key=lambda card: card.device.index)
 
     async def listed(self) -> dict[str, dict[str, str]]:
         return smi_output.listed(await self._run("-L"))
@@ -77,7 +83,10 @@ class Smi:
         return smi_output.nvlinks(await self._run("topo", "-m"))
 
     async def cuda_version(self) -> str:
-        """Not from the summary, which can wait 20 s for the Fabric Manager on a host with NVSwitch."""
+        """Return the newest CUDA version that the driver supports, or "".
+
+        This avoids the default summary, which can wait 20 s for the Fabric Manager on NVSwitch hosts.
+        """
         return smi_output.cuda_version(await self._run("-q", "-d", "COMPUTE"))
 
     async def _query(self, *arguments: str) -> str:
@@ -90,7 +99,10 @@ class Smi:
             self._fields.remove(unknown)
 
     async def _run(self, *arguments: str) -> str:
-        """What it printed. Its exit code is of no use: one sick GPU sets it, whatever was told of the others."""
+        """Run ``nvidia-smi`` and return its output.
+
+        A nonzero exit code is ignored, because one faulty GPU causes it even if the others respond.
+        """
         if self._child is not None and self._child.returncode is None:
             raise QueryHangs(f"nvidia-smi (pid {self._child.pid}) hangs in the driver")
         try:
@@ -142,5 +154,5 @@ async def _read_all(pipe: BinaryIO) -> bytes:
 
 
 def _failure(output: str) -> QueryFailed:
-    said = " ".join(output.split())[:MAX_ERROR_CHARS] or "(no output)"
-    return QueryFailed(f"nvidia-smi lists no GPU: {said}", output)
+    excerpt = " ".join(output.split())[:MAX_ERROR_CHARS] or "(no output)"
+    return QueryFailed(f"nvidia-smi lists no GPU: {excerpt}", output)

@@ -1,4 +1,4 @@
-"""Reads what ``nvidia-smi`` prints, for drivers from 450 on."""
+"""Parsers for the output of ``nvidia-smi``, for driver versions 450 and newer."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ FIELDS: Final = (
     "gpu_recovery_action",
     "name",
 )
-"""Of ``--query-gpu``. The name is last, since it may contain commas. Older drivers lack some."""
+"""The fields for ``--query-gpu``, some of which older drivers do not support.
+
+The name comes last because it may contain commas.
+"""
 NO_DEVICES: Final = "No devices were found"
 MIB: Final = 2**20
 
 NO_HANDLE: Final = "Unable to determine the device handle"
-"""NVML counts a GPU, but cannot open it."""
+"""The error text for a GPU that NVML counts but cannot open."""
 _LOST: Final = re.compile(rf"GPU is lost|{NO_HANDLE}|fallen off the bus")
 _NEEDS_RESET: Final = "[GPU requires reset]"
 _UNKNOWN_FIELD: Final = re.compile(r'Field "([^"]+)" is not a valid field')
@@ -39,7 +42,7 @@ _ESCAPE: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
-    """One row of a query: a physical GPU."""
+    """A physical GPU, as described by one row of ``--query-gpu`` output."""
 
     device: GpuDevice
     sample: GpuSample
@@ -47,19 +50,19 @@ class Card:
     driver_version: str
     capability: tuple[int, int] | None
     is_partitioned: bool
-    """MIG is enabled, so only its instances can be used."""
+    """Whether MIG is enabled, in which case only the GPU's instances can be used."""
 
 
 def cards(output: str, fields: Sequence[str]) -> list[Card]:
-    """The rows of ``--query-gpu`` with ``--format=csv,noheader,nounits``, among any warnings and errors."""
+    """Parse ``--query-gpu`` output in ``csv,noheader,nounits`` format, skipping warnings and errors."""
     rows = (line.split(",", len(fields) - 1) for line in output.splitlines())
-    named = (
+    records = (
         dict(zip(fields, map(str.strip, row), strict=True))
         for row in rows
         if len(row) == len(fields)
     )
     return [
-        _card(row) for row in named if row["uuid"].startswith("GPU-") and row["index"].isdecimal()
+        _card(row) for row in records if row["uuid"].startswith("GPU-") and row["index"].isdecimal()
     ]
 
 
@@ -94,14 +97,14 @@ def _number(value: str) -> int | None:
 
 
 def _text(value: str) -> str:
-    """Empty for ``[N/A]``, ``[Not Supported]``, ``[Insufficient Permissions]`` and the like."""
+    """Return a field's value, or "" for a placeholder such as ``[N/A]`` or ``[Not Supported]``."""
     return "" if value.startswith("[") or value in ("N/A", "ERR!") else value
 
 
 def unknown_field(output: str) -> str | None:
-    """The field for which the driver has refused a whole query."""
-    found = _UNKNOWN_FIELD.search(output)
-    return found[1] if found else None
+    """Return the unsupported field that made the driver reject a query, if any."""
+    match = _UNKNOWN_FIELD.search(output)
+    return match[1] if match else None
 
 
 def tells_of_loss(output: str) -> bool:
@@ -109,32 +112,38 @@ def tells_of_loss(output: str) -> bool:
 
 
 def names_as_lost(output: str, bus_id: str) -> bool:
-    """Errors have a PCI domain of four digits, and queries one of eight."""
+    """Return whether ``output`` reports the GPU at ``bus_id`` as lost.
+
+    The address is shortened, because its PCI domain has eight digits in queries but four in errors.
+    """
     address = bus_id[-len("0000:00:00.0") :].lower()
     lines = filter(tells_of_loss, output.splitlines())
     return bool(address) and any(address in line.lower() for line in lines)
 
 
 def listed(output: str) -> dict[str, dict[str, str]]:
-    """From ``-L``: the UUID of each GPU that responds, with the UUID and profile of each of its MIG instances."""
-    found: dict[str, dict[str, str]] = {}
+    """Parse ``nvidia-smi -L`` into ``{GPU UUID: {MIG instance UUID: profile}}``."""
+    gpus: dict[str, dict[str, str]] = {}
     instances: dict[str, str] = {}
     for line in output.splitlines():
         if gpu := _LISTED_GPU.match(line):
-            instances = found.setdefault(gpu[1], {})
+            instances = gpus.setdefault(gpu[1], {})
         elif instance := _LISTED_INSTANCE.match(line):
             instances[instance[2]] = instance[1]
-    return found
+    return gpus
 
 
 def profile_bytes(profile: str) -> int:
-    """The nominal memory of a MIG profile such as ``3g.40gb``. A container may not read the exact size."""
-    found = re.search(r"(\d+)gb", profile)
-    return int(found[1]) * 10**9 if found else 0
+    """Return the nominal memory size of a MIG profile such as ``3g.40gb``.
+
+    Containers are not permitted to read the exact size.
+    """
+    match = re.search(r"(\d+)gb", profile)
+    return int(match[1]) * 10**9 if match else 0
 
 
 def nvlinks(output: str) -> dict[int, tuple[int, ...]]:
-    """From ``topo -m``: by index, the GPUs that each one reaches over NVLink."""
+    """Parse ``nvidia-smi topo -m`` into a map from each GPU's index to those of its NVLink peers."""
     rows = [line.split() for line in _ESCAPE.sub("", output).splitlines()]
     header, *matrix = [row for row in rows if row and re.fullmatch(r"GPU\d+", row[0])] or [[]]
     columns = [int(name[3:]) for name in header if re.fullmatch(r"GPU\d+", name)]
@@ -149,6 +158,9 @@ def nvlinks(output: str) -> dict[int, tuple[int, ...]]:
 
 
 def cuda_version(output: str) -> str:
-    """From ``-q``: the newest CUDA that the driver supports. Drivers from 610 on call it the UMD version."""
-    found = re.search(r"CUDA (?:UMD )?Version\s*:\s*(\d+\.\d+)", output)
-    return found[1] if found else ""
+    """Parse the newest supported CUDA version from ``nvidia-smi -q``, or return "".
+
+    Drivers 610 and newer label it as the UMD version.
+    """
+    match = re.search(r"CUDA (?:UMD )?Version\s*:\s*(\d+\.\d+)", output)
+    return match[1] if match else ""

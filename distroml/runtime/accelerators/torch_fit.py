@@ -1,4 +1,4 @@
-"""Whether the installed build of torch can use a host's GPUs. Found out without importing it."""
+"""Checks whether the installed torch build can use a host's GPUs, without importing torch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Capability = tuple[int, int]
 
 INDEX: Final = "https://download.pytorch.org/whl"
 OLDEST_DRIVERS: Final = {11: 450, 12: 525, 13: 580}
-"""By CUDA's major version, within which minor ones are compatible (CUDA's release notes)."""
+"""The minimum driver for each major CUDA version. Minor versions are compatible (CUDA's release notes)."""
 _TO_HOPPER: Final = (5, 0), (9, 9)
 _FROM_VOLTA: Final = (7, 0), (12, 9)
 _FROM_TURING: Final = (7, 5), (12, 9)
@@ -28,28 +28,30 @@ PUBLISHED: Final[dict[str, dict[str, tuple[Capability, Capability]]]] = {
     "2.13": {"13.0": _FROM_TURING, "12.6": _TO_HOPPER, "12.9": _FROM_TURING, "13.2": _FROM_TURING},
     "2.14": {"13.0": _FROM_TURING, "12.6": _TO_HOPPER, "13.2": _FROM_TURING, "13.4": _FROM_TURING},
 }
-"""PyTorch's own builds of each release, by CUDA's version and in the order in which they are recommended: the oldest and the
-newest compute capability that has kernels. Recent releases list theirs in ``torch.cuda.PYTORCH_RELEASES_CODE_CC``."""
+"""The compute capability range of each official torch build, by release and CUDA version.
+
+Builds are in order of preference. Recent releases list their ranges in ``torch.cuda.PYTORCH_RELEASES_CODE_CC``.
+"""
 
 
 @dataclass(frozen=True)
 class Build:
-    """As in ``torch.version``."""
+    """A torch build's version and CUDA version, as found in ``torch.version``."""
 
     version: str
     cuda: str = ""
     has_plugin: bool = False
-    """Another package adds a device to it."""
+    """Whether another installed package registers a device backend with torch."""
 
     @property
     def published(self) -> dict[str, tuple[Capability, Capability]]:
-        """PyTorch's builds of this version; none for a nightly, a vendor's pre-release or an unknown release."""
+        """The official builds of this torch release. Empty for nightlies and unknown releases."""
         release = re.fullmatch(r"(\d+\.\d+)\.\d+(\+.*)?", self.version)
         return PUBLISHED.get(release[1], {}) if release else {}
 
 
 def installed_build() -> Build | None:
-    """None where there is no torch, or it does not tell."""
+    """Read the installed torch build from its ``version.py``. Return None if that is not possible."""
     try:
         spec = find_spec("torch")
         if spec is None or spec.origin is None:
@@ -69,11 +71,13 @@ def installed_build() -> Build | None:
 def misfit(
     build: Build, driver: str, driver_cuda: str, gpus: Iterable[tuple[str, Capability | None]]
 ) -> str:
-    """Why the build cannot use the GPUs, and what to do; empty if it can, or if that is not known.
+    """Explain why a torch build cannot use the GPUs and how to fix it, or return "".
+
+    The result is also empty if compatibility is unknown.
 
     Args:
-        driver_cuda: the newest CUDA that the driver supports. A compatibility package raises it above the driver's own.
-        gpus: model and compute capability of each.
+        driver_cuda: the newest CUDA that the driver supports, including a compatibility package.
+        gpus: the model and compute capability of each GPU.
     """
     known = {model: capability for model, capability in gpus if capability is not None}
     supported = _major(driver_cuda) or max(
@@ -111,18 +115,18 @@ def _remedy(build: Build, supported: int, capabilities: Collection[Capability]) 
     suitable = [
         cuda
         for cuda in build.published
-        if all(_has_kernels(build, cuda, one) for one in capabilities)
+        if all(_has_kernels(build, cuda, capability) for capability in capabilities)
     ]
     if not suitable:
         return "No published build suits all of these GPUs: hide some with CUDA_VISIBLE_DEVICES, or build torch for them."
-    cuda = next((one for one in suitable if _major(one) <= supported), None)
+    cuda = next((version for version in suitable if _major(version) <= supported), None)
     first = ""
     if cuda is None:
         cuda = build.cuda if build.cuda in suitable else suitable[0]
         first = f"Install driver {OLDEST_DRIVERS[_major(cuda)]} or newer. "
         if cuda == build.cuda:
             return first.strip()
-    # With the local version, or pip takes the requirement to be met by the build that is there.
+    # Include the local version label, or pip would consider the installed build sufficient.
     wanted = f"torch=={build.version.partition('+')[0]}+{_tag(cuda)}"
     pip = shlex.join(
         [sys.executable, "-m", "pip", "install", wanted, "--index-url", f"{INDEX}/{_tag(cuda)}"]

@@ -1,4 +1,4 @@
-"""What differs between the makers of accelerators. All other code asks only whether a device is the CPU."""
+"""The differences between accelerator vendors. Other code only checks whether a device is the CPU."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import Final
 
 @dataclass(frozen=True, kw_only=True)
 class Vendor:
-    """What ``torch.accelerator`` does not tell."""
+    """The properties of one accelerator vendor that ``torch.accelerator`` does not expose."""
 
     name: str
     device_type: str
-    """As in ``torch.device``."""
+    """The device type in ``torch.device``, such as ``cuda``."""
     visibility: str
     """The variable that lists the devices which a process may use."""
     collectives: str | None
-    """Torch's name of its backend, as in ``ProcessGroupNCCL``. None: a job has one worker."""
+    """Torch's name for the collective backend, such as ``NCCL``. None limits jobs to one worker."""
     is_nonblocking: bool = False
-    """Whether that backend has NCCL's option ``blocking``."""
+    """Whether the collective backend supports NCCL's ``blocking`` option."""
     drivers: tuple[str, ...] = ()
-    """Files that exist where its driver is loaded."""
+    """The device files that exist when the vendor's driver is loaded."""
     defaults: Mapping[str, str] = field(default_factory=dict)
-    """Variables that a worker sets unless the user has."""
+    """The environment variables that a worker sets unless the user has set them."""
     required: Mapping[str, str] = field(default_factory=dict)
-    """Variables that a worker sets in any case: images and job scripts for other runtimes have other values."""
+    """The variables that a worker always overrides, since images and scripts may set unsafe values."""
     unset: tuple[str, ...] = ()
-    """Variables that a worker removes, for the same reason."""
+    """The environment variables that a worker always removes, since inherited values are unsafe."""
 
     def configure(self, environ: MutableMapping[str, str]) -> None:
-        """Set what its libraries read when they first use a device."""
+        """Apply the vendor's variables to ``environ``. Libraries read them on first use of a device."""
         for name, value in self.defaults.items():
             environ.setdefault(name, value)
         environ.update(self.required)
@@ -45,7 +45,7 @@ _NO_WATCHDOG: Final = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     # The watchdog still runs. After an error it sleeps four times this long, with a lock that all collectives need.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
-    # It would end the process before the thread that trains could report the error of the GPU.
+    # Rethrowing would kill the process before the training thread could report the GPU error.
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
 }
 _ABORTABLE: Final = {
@@ -85,12 +85,14 @@ INTEL: Final = Vendor(
     name="Intel", device_type="xpu", visibility="ZE_AFFINITY_MASK", collectives="XCCL"
 )
 VENDORS: Final = (NVIDIA, AMD, INTEL)
-"""Those whose devices a node can tell apart and hand out."""
+"""The vendors whose devices a node can identify and assign individually."""
 APPLE: Final = Vendor(name="Apple", device_type="mps", visibility="", collectives=None)
 
 
 def vendor_of(device_type: str, *, is_rocm: bool = False) -> Vendor:
-    """A device that a plugin adds to torch is taken to follow NVIDIA's conventions."""
+    """Return the vendor of a torch device type. Plugin devices are assumed to behave like NVIDIA's."""
     if is_rocm:
         return AMD
-    return next((one for one in (*VENDORS, APPLE) if one.device_type == device_type), NVIDIA)
+    return next(
+        (vendor for vendor in (*VENDORS, APPLE) if vendor.device_type == device_type), NVIDIA
+    )

@@ -1,5 +1,5 @@
-"""The protocol between an agent and its workers: neither side's decisions, and never torch.
+"""The protocol between an agent and its workers. This package never imports torch.
 
-``framing``, ``messages`` and ``forkserver_messages`` define it, ``worker_side`` is the worker's end, and ``barrier``
-is where ranks meet. What an agent does about a message belongs to ``agent``, what a worker does to ``worker``.
+``framing``, ``messages`` and ``forkserver_messages`` define the protocol, ``worker_side`` is the worker's end of it,
+and ``barrier`` synchronizes ranks. The logic that reacts to messages belongs in ``agent`` and ``worker``.
 """

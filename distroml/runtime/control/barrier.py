@@ -1,15 +1,15 @@
-"""Where all ranks of a generation meet in the control plane: who has arrived, and when all may continue. Pure.
+"""The pure state machines of control-plane barriers, which synchronize a generation's ranks.
 
-A rank *arrives* at a named barrier with a value. Once every rank of its generation has, all are
-*released* with the largest value, so a barrier is also how ranks agree on a step. An agent speaks
-for its ranks (``Standing``), and the leader collects the arrivals (``Gatherings``);
-``agent.barrier_relay`` carries the messages.
+A rank *arrives* at a named barrier with a value. Once every rank has arrived, all are *released* with the largest
+value, so ranks can also use a barrier to agree on a step. Each agent tracks its own ranks (``Standing``), the leader
+collects the arrivals (``Gatherings``), and ``agent.barrier_relay`` carries the messages.
 
-Both facts, "these ranks have arrived" and "all have arrived", stay true for ever. So any message
-may be lost, repeated, late or sent by a deposed leader, and only the generation has to fence them.
-It is level-triggered: an agent repeats what it waits for until it gets a reply, and a leader that
-still misses ranks asks their agents, who also report barriers that they have passed. That is all a
-new leader needs. A name stands for one meeting: of the same ranks in the same generation, once.
+Both facts, "these ranks have arrived" and "all have arrived", stay true forever. So any message may be lost,
+duplicated, delayed or sent by a deposed leader, and only the generation is needed for fencing.
+
+The protocol is level-triggered. An agent resends its arrivals until they are released. The leader queries the agents of
+missing ranks, which also report barriers that they have already passed. A new leader needs nothing else. Each barrier
+name may be used once per generation.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from distroml.spec import MAX_WORKERS
 
 MAX_NAME_CHARS: Final = 128
 MAX_OPEN: Final = 16
-"""Barriers of one generation at which one rank may wait at the same time."""
+"""The most barriers of one generation at which a rank may wait concurrently."""
 MAX_GATHERED: Final = 64
-"""Barriers of one generation that a leader gathers at the same time."""
+"""The most barriers of one generation that may be open on the leader."""
 MAX_EARLY: Final = 1024
-"""Arrivals that an agent keeps of generations of which it has yet to learn."""
+"""The most arrivals that an agent buffers for generations that it does not know yet."""
 MAX_KEPT: Final = 256
-"""Released barriers that are remembered of one generation, the newest ones; see ``Standing``."""
+"""The number of recently released barriers remembered per generation. See ``Standing``."""
 MAX_NAMED: Final = 16
-"""Most missing ranks that an agent is notified of."""
+"""The most missing ranks listed in one ``Awaited`` message."""
 ASK_S: Final = 0.2
-"""How often a leader asks for the ranks that one barrier still misses."""
+"""The minimum interval between the leader's queries for a barrier's missing ranks."""
 
 BarrierName = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
 BarrierValue = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -47,7 +47,7 @@ _Ranks = Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MAX_WORKERS)]
 
 
 class RunGeneration(Struct, frozen=True, array_like=True, gc=False):
-    """The ranks that meet."""
+    """The identity of one generation of a job's run, which is the scope of a barrier."""
 
     job_id: _Text
     run_id: _Text
@@ -55,14 +55,14 @@ class RunGeneration(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Barrier(Struct, frozen=True, array_like=True, gc=False):
-    """One meeting of one generation."""
+    """The identity of a barrier: its generation and its name."""
 
     generation: RunGeneration
     name: BarrierName
 
 
 class Arrived(Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """agent -> leader: these of its ranks have arrived; ``value`` is their largest."""
+    """agent -> leader: the local ranks that have arrived at a barrier, and their largest value."""
 
     barrier: Barrier
     ranks: _Ranks
@@ -70,20 +70,20 @@ class Arrived(Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Asked(Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """leader -> agent: some of your ranks are missing at this barrier; report its state."""
+    """leader -> agent: a query for the state of a barrier at which the agent's ranks are missing."""
 
     barrier: Barrier
 
 
 class Released(Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """leader -> agent, and back where the agent was asked: all ranks have arrived."""
+    """leader -> agent: all ranks have arrived. An agent may also send it in response to ``Asked``."""
 
     barrier: Barrier
     value: BarrierValue
 
 
 class Awaited(Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """leader -> an agent that repeats: the first ``MAX_NAMED`` of the ranks that have not arrived."""
+    """leader -> agent: up to ``MAX_NAMED`` missing ranks, in response to a repeated ``Arrived``."""
 
     barrier: Barrier
     missing: _Ranks
@@ -97,38 +97,44 @@ Roster = Mapping[str, frozenset[int]]
 
 
 class Rosters:
-    """Who belongs to present generations, read off the replicated state once per generation."""
+    """A cache of each active generation's ranks by node, built from the replicated state."""
 
     def __init__(self) -> None:
         self._known: dict[RunGeneration, Roster] = {}
 
     def of(self, state: ClusterState, generation: RunGeneration) -> Roster | None:
-        """The roster of a generation; None if it is not a present one of a run that continues."""
-        known = self._known.get(generation)
-        if known is None and is_present(state.jobs.get(generation.job_id), generation):
+        """Return a generation's ranks by node, or None if the generation is not active."""
+        roster = self._known.get(generation)
+        if roster is None and is_present(state.jobs.get(generation.job_id), generation):
             by_node: dict[str, set[int]] = {}
             job = state.jobs[generation.job_id]
             formed = job.generation if generation.number == job.generation_number else job.outgoing
             for member in formed.members if formed else ():
                 by_node.setdefault(member.node, set()).add(member.rank)
-            known = {node: frozenset(ranks) for node, ranks in by_node.items()}
-            self._known[generation] = known
-        return known
+            roster = {node: frozenset(ranks) for node, ranks in by_node.items()}
+            self._known[generation] = roster
+        return roster
 
     def forget(self, state: ClusterState) -> list[RunGeneration]:
-        """Drop what is over; returns it."""
-        over = [one for one in self._known if not is_present(state.jobs.get(one.job_id), one)]
-        for generation in over:
+        """Evict the generations that are no longer active, and return them."""
+        finished = [
+            cached
+            for cached in self._known
+            if not is_present(state.jobs.get(cached.job_id), cached)
+        ]
+        for generation in finished:
             del self._known[generation]
-        return over
+        return finished
 
     def __len__(self) -> int:
         return len(self._known)
 
 
 def is_present(job: Job | None, generation: RunGeneration) -> bool:
-    """Whether it is the newest generation of a run that has not ended, or trains until that one
-    replaces it."""
+    """Return whether ``generation`` is an active generation of an unfinished job.
+
+    That is the newest generation, or an outgoing one that trains until the newest replaces it.
+    """
     return (
         job is not None
         and job.status not in TERMINAL
@@ -138,7 +144,7 @@ def is_present(job: Job | None, generation: RunGeneration) -> bool:
 
 
 def is_to_come(job: Job | None, generation: RunGeneration) -> bool:
-    """Whether it is newer than what is known here, as with an agent that came back to its workers."""
+    """Return whether ``generation`` is newer than the local state, as after an agent's restart."""
     return job is None or (
         job.status not in TERMINAL
         and job.run_id == generation.run_id
@@ -147,25 +153,26 @@ def is_to_come(job: Job | None, generation: RunGeneration) -> bool:
 
 
 class Standing:
-    """An agent's part: at which barriers its ranks wait, and which they have passed.
+    """An agent's barrier state: where its ranks are waiting, and which barriers they have passed.
 
-    A passed barrier is needed only while some other rank has not heard of its release. It can be pushed out by
-    ``MAX_KEPT`` later ones, all of which that rank took part in, while its agent repeats.
+    A passed barrier is needed only until every other rank has received its release. Evicting it takes ``MAX_KEPT``
+    later barriers, all of which such a rank must join while its agent keeps resending.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[Barrier, dict[int, int]] = {}
         """The value of each rank that arrived and was not released."""
         self._due: set[Barrier] = set()
-        """Those that waited already when ``repeat`` was last asked."""
+        """The barriers that were already pending at the last call to ``repeat``."""
         self._passed = _Passed()
 
     def arrive(self, barrier: Barrier, rank: int, value: int) -> Released | Arrived:
-        """A rank of this agent arrives; only its first value counts. Returns its release, or what
-        to send to the leader.
+        """Record a local rank's arrival at a barrier. Only its first value counts.
+
+        Return ``Released`` if the barrier was already passed, else the ``Arrived`` to send to the leader.
 
         Raises:
-            NotTaken: it is waiting at ``MAX_OPEN`` other barriers.
+            NotTaken: the rank is already waiting at ``MAX_OPEN`` other barriers.
         """
         passed = self._passed.value(barrier)
         if passed is not None:
@@ -178,7 +185,7 @@ class Standing:
         return _arrived(barrier, ranks)
 
     def release(self, message: Released) -> tuple[int, ...]:
-        """All have arrived; returns the ranks that may continue now."""
+        """Mark a pending barrier as passed, and return the local ranks that were waiting at it."""
         ranks = self._waiting.pop(message.barrier, None)
         if ranks is None:
             return ()
@@ -186,7 +193,7 @@ class Standing:
         return tuple(sorted(ranks))
 
     def answer(self, asked: Asked) -> Arrived | Released | None:
-        """What a leader should know of a barrier; None: nothing."""
+        """Return the response to the leader's query about a barrier, or None if no rank has arrived."""
         value = self._passed.value(asked.barrier)
         if value is not None:
             return Released(asked.barrier, value)
@@ -194,15 +201,15 @@ class Standing:
         return _arrived(asked.barrier, ranks) if ranks else None
 
     def waiting(self, barrier: Barrier) -> tuple[int, ...]:
-        """Ranks of this agent that are waiting at the barrier."""
+        """Return the local ranks that are waiting at a barrier."""
         return tuple(self._waiting.get(barrier, ()))
 
     def unanswered(self) -> list[Arrived]:
-        """All that has no reply yet."""
+        """Return an ``Arrived`` message for each barrier that is still pending."""
         return [_arrived(barrier, ranks) for barrier, ranks in self._waiting.items()]
 
     def repeat(self) -> list[Arrived]:
-        """The arrivals still unanswered since the previous call; newer ones get more time."""
+        """Return the arrivals to resend, which are those pending since the previous call."""
         due, self._due = self._due, set(self._waiting)
         return [_arrived(barrier, self._waiting[barrier]) for barrier in due & self._due]
 
@@ -231,18 +238,18 @@ class _Gathering(Struct):
 
 
 class Gatherings:
-    """A leader's part: which ranks have arrived at which barrier."""
+    """The leader's barrier state, which collects arrivals and releases complete barriers."""
 
     def __init__(self) -> None:
         self._open: dict[RunGeneration, dict[Barrier, _Gathering]] = {}
         self._released = _Passed()
 
     def arrived(self, roster: Roster, node: str, message: Arrived, now_s: float) -> list[Outgoing]:
-        """Take what an agent reports about its ranks; returns what is to be sent.
+        """Record the arrival of a node's ranks, and return the messages to send.
 
         Args:
-            roster: of the message's generation.
-            now_s: monotonic seconds.
+            roster: the ranks of the message's generation, by node.
+            now_s: the current monotonic time.
 
         Raises:
             NotTaken: the ranks are not that node's, or too many barriers are open.
@@ -261,29 +268,32 @@ class Gatherings:
         if not gathering.missing:
             return self._release(barrier, gathering.value)
         missing = tuple(sorted(gathering.missing)[:MAX_NAMED])
-        answer: list[Outgoing] = [(node, Awaited(barrier, missing))] if repeats else []
+        responses: list[Outgoing] = [(node, Awaited(barrier, missing))] if repeats else []
         if now_s - gathering.asked_s < ASK_S:
-            return answer
+            return responses
         gathering.asked_s = now_s
         absent = (name for name, ranks in roster.items() if ranks & gathering.missing)
-        return [*answer, *((name, Asked(barrier)) for name in absent)]
+        return [*responses, *((name, Asked(barrier)) for name in absent)]
 
     def released(self, message: Released) -> list[Outgoing]:
-        """Somebody has passed the barrier, so all ranks had arrived: whoever waits here is notified."""
+        """Release an open barrier that an agent reports as passed, and return the messages to send.
+
+        An agent can only have passed it if all ranks had arrived.
+        """
         if message.barrier not in self._open.get(message.barrier.generation, {}):
             return []
         return self._release(message.barrier, message.value)
 
     def missing(self) -> dict[Barrier, tuple[int, ...]]:
-        """Ranks that each open barrier still waits for."""
+        """Return the ranks that each open barrier is still waiting for."""
         return {
-            barrier: tuple(sorted(one.missing))
+            barrier: tuple(sorted(gathering.missing))
             for barriers in self._open.values()
-            for barrier, one in barriers.items()
+            for barrier, gathering in barriers.items()
         }
 
     def forget(self, over: Iterable[RunGeneration]) -> None:
-        """Those generations have ended."""
+        """Drop all barrier state of the given finished generations."""
         gone = set(over)
         for generation in gone:
             self._open.pop(generation, None)
@@ -291,13 +301,13 @@ class Gatherings:
 
     def _gathering(self, roster: Roster, message: Arrived, now_s: float) -> _Gathering:
         barriers = self._open.setdefault(message.barrier.generation, {})
-        found = barriers.get(message.barrier)
-        if found is None:
+        gathering = barriers.get(message.barrier)
+        if gathering is None:
             if len(barriers) >= MAX_GATHERED:
                 raise NotTaken("too_many_open")
-            found = _Gathering(set().union(*roster.values()), message.value, set(), now_s)
-            barriers[message.barrier] = found
-        return found
+            gathering = _Gathering(set().union(*roster.values()), message.value, set(), now_s)
+            barriers[message.barrier] = gathering
+        return gathering
 
     def _release(self, barrier: Barrier, value: int) -> list[Outgoing]:
         gathering = self._open.get(barrier.generation, {}).pop(barrier, None)
@@ -307,7 +317,7 @@ class Gatherings:
 
 
 class NotTaken(Exception):
-    """An invalid or impossible message; ``reason`` is a counter's name."""
+    """The rejection of a barrier message. ``reason`` names the counter that records it."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -315,7 +325,7 @@ class NotTaken(Exception):
 
 
 class _Passed:
-    """Values of released barriers, ``MAX_KEPT`` of each generation."""
+    """A cache of the values of each generation's last ``MAX_KEPT`` released barriers."""
 
     def __init__(self) -> None:
         self._values: dict[RunGeneration, dict[str, int]] = {}

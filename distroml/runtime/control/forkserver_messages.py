@@ -1,8 +1,8 @@
-"""Messages between an agent and its forkserver, in the frames of ``messages``.
+"""Messages between an agent and its forkserver, framed as in ``messages``.
 
-The forkserver inherits one end of a Unix socket pair. End of file without ``Close`` means that the agent died: the
-forkserver then waits a while at its own Unix socket for the next one, notifies it of the workers that there are and of
-those that ended meanwhile, and then ``Ready``. If none comes it kills every worker with its process group and exits.
+The forkserver inherits one end of a Unix socket pair. EOF without ``Close`` means that the agent died. The forkserver
+then waits on its own Unix socket for a new agent, reports the workers that are running or have exited, and sends
+``Ready``. If no agent connects in time, it kills every worker's process group and exits.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ class Spawn(Struct, frozen=True, tag=True, kw_only=True):
     plan: WorkerPlan
     env: dict[str, str] = {}
     sealed: str = ""
-    """A file with the real message, which only the new process reads: later workers inherit the forkserver's memory."""
+    """The path of a file with the real message, which only the new process reads.
+
+    This keeps its contents out of the forkserver's memory, which later workers inherit.
+    """
     needs_starter: bool = False
-    """The worker comes from the forkserver of a stack (``worker.startup.stacks``)."""
+    """Whether the worker must be forked by its stack's own forkserver (``worker.startup.stacks``)."""
 
 
 class Close(Struct, frozen=True, tag=True, kw_only=True):
-    """agent -> forkserver: kill all workers and exit. Every version of a forkserver takes this frame from an agent of any."""
+    """agent -> forkserver: kill all workers and exit. This message works across all versions."""
 
 
 class Ready(Struct, frozen=True, tag=True, kw_only=True):
@@ -32,23 +35,23 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
 
     pid: int
     level: int = 3
-    """The newest level whose specifications it can read (``distroml.model.levels``)."""
+    """The newest cluster level whose job specs the forkserver can read (``distroml.model.levels``)."""
     isolation: str = ""
-    """Fingerprint of the settings by which its workers are kept apart; empty: they are not."""
+    """A fingerprint of the workers' isolation settings, or "" if they are not isolated."""
     torch_warning: str = ""
-    """Which private names are missing from its torch, or that it is an untested release, and what to install."""
+    """A warning, with a fix, if torch is an untested release or is missing private APIs that we use."""
     without_torch: str = ""
-    """Why it has not imported what adapters need; empty if it has."""
+    """The reason why the modules that adapters need were not imported, or "" if they were."""
 
 
 class Unfit(Struct, frozen=True, tag=True, kw_only=True):
-    """forkserver -> agent, instead of ``Ready``: what workers need cannot be imported; it exits."""
+    """forkserver -> agent: required imports failed, so it exits instead of sending ``Ready``."""
 
     reason: str
 
 
 class Spawned(Struct, frozen=True, tag=True, kw_only=True):
-    """forkserver -> agent: the worker runs; it leads the process group ``pid``."""
+    """forkserver -> agent: a worker has started as the leader of process group ``pid``."""
 
     run_id: str
     worker: int
@@ -56,7 +59,7 @@ class Spawned(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Running(Struct, frozen=True, tag=True, kw_only=True):
-    """forkserver -> an agent that restarted: a worker that an earlier one spawned."""
+    """forkserver -> restarted agent: a worker spawned for an earlier agent is still running."""
 
     job_id: str
     run_id: str
@@ -66,7 +69,7 @@ class Running(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class SpawnFailed(Struct, frozen=True, tag=True, kw_only=True):
-    """forkserver -> agent: no process was made for this plan."""
+    """forkserver -> agent: the worker's process could not be created."""
 
     run_id: str
     worker: int
@@ -78,7 +81,7 @@ class Exited(Struct, frozen=True, tag=True, kw_only=True):
 
     pid: int
     status: int
-    """As in ``subprocess``: negative for a signal."""
+    """The exit code, or the negated signal number, as in ``subprocess``."""
 
 
 FromForkserver = Ready | Unfit | Spawned | Running | SpawnFailed | Exited

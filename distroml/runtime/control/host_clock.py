@@ -10,22 +10,22 @@ import os
 import time
 
 VARIABLE = "_DISTROML_CLOCK_AHEAD_S"
-"""Gives a forkserver the offset of its agent's clock from the time since boot."""
+"""The variable that passes the offset between ``host_time`` and boot time to a forkserver."""
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Keeps running while the host sleeps."""
+"""A monotonic clock that, where supported, keeps running while the host is suspended."""
 _AHEAD_S = float(os.environ.get(VARIABLE) or time.time() - time.clock_gettime(_CLOCK))
 
 
 def host_time() -> float:
-    """Unix seconds."""
+    """Return the current Unix time from a monotonic clock shared by an agent and its workers."""
     return time.clock_gettime(_CLOCK) + _AHEAD_S
 
 
 def since_boot_s() -> float:
-    """How long ago the host was started."""
+    """Return the seconds since the host booted."""
     return time.clock_gettime(_CLOCK)
 
 
 def clock_environment() -> dict[str, str]:
-    """What a process of this host needs to have the same clock."""
+    """Return the environment variables that make a child process use the same ``host_time``."""
     return {VARIABLE: repr(_AHEAD_S)}

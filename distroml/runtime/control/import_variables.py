@@ -1,4 +1,7 @@
-"""Chooses the variables of an adapter's ``env`` that must be set before torch is imported, and so before a worker's fork."""
+"""Selects the variables in an adapter job's ``env`` that torch reads at import time.
+
+They must be set before the forkserver imports torch, and so before a worker is forked.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,16 @@ from distroml.runtime.control.messages import WorkerPlan
 from distroml.spec.scripts import variables_of
 
 SINCE_ARITHMETIC: Final = 4
-"""Older jobs keep ignoring them, since some change the result."""
+"""The first arithmetic version that honors these variables, some of which change the result."""
 _OF_TORCH: Final = ("TORCH", "PYTORCH_")
 _READ_LATER: Final = ("TORCH_HOME", "TORCH_NCCL_", "PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF")
 
 
 def read_at_import(plan: WorkerPlan, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return those of torch's variables in which a job differs from its node. Such a job needs a forkserver of its own."""
+    """Return the job's import-time torch variables whose values differ from ``inherited``.
+
+    A job that has any needs its own forkserver.
+    """
     if plan.arithmetic < SINCE_ARITHMETIC:
         return {}
     return {

@@ -1,6 +1,7 @@
-"""Keeps the values of secrets out of what a worker prints and reports.
+"""Masks secret values in a worker's output and messages.
 
-The agent masks all that it receives. A worker masks a text before it cuts one, since half a secret would not be recognized later.
+The agent masks everything it receives. A worker also masks a string before truncating it, since a partial secret would
+not be recognized later.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 
 MASKED = "***"
 SHORTEST_PART_CHARS = 4
-"""Shorter lines of a multi-line secret, such as a JSON brace, reveal nothing."""
+"""The shortest line of a multi-line secret to mask. Shorter ones, like a brace, reveal nothing."""
 MAX_HELD_CHARS = 1024 * 1024
 """Limit on the text held back for an endless chain of overlapping secrets."""
 
@@ -23,7 +24,10 @@ _Value = TypeVar("_Value")
 
 
 class Mask:
-    """Replaces secrets in text, also where they are quoted or encoded in the usual ways. False while it has none."""
+    """A redactor that replaces secrets in text, including their quoted, URL and base64 forms.
+
+    It is falsy while it has no secrets.
+    """
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         self._forms: set[str] = set()
@@ -33,12 +37,12 @@ class Mask:
         return bool(self._forms)
 
     def add(self, secrets: Iterable[str]) -> None:
-        """Mask these as well from now on."""
+        """Add secrets to the set that is masked."""
         for secret in secrets:
             self._forms |= _forms_of(secret)
 
     def text(self, text: str) -> str:
-        """The text with ``MASKED`` in the place of each secret."""
+        """Return ``text`` with each secret replaced by ``MASKED``."""
         parts, at = [], 0
         for begin, end in self._spans(text):
             parts += [text[at:begin], MASKED]
@@ -55,7 +59,7 @@ class Mask:
         return self.text(text[:cut]), text[cut:]
 
     def within(self, value: _Value) -> _Value:
-        """A message with all of its texts masked, the names of metrics too."""
+        """Return a message with secrets masked in its strings, including keys such as metric names."""
         return cast(_Value, self._walk(value)) if self else value
 
     def _walk(self, value: Any) -> Any:
@@ -65,19 +69,19 @@ class Mask:
             fields = {name: self._walk(getattr(value, name)) for name in value.__struct_fields__}
             return msgspec.structs.replace(value, **fields)
         if isinstance(value, dict):
-            return {self._walk(key): self._walk(one) for key, one in value.items()}
+            return {self._walk(key): self._walk(item) for key, item in value.items()}
         return tuple(map(self._walk, value)) if isinstance(value, tuple) else value
 
     def _spans(self, text: str) -> list[tuple[int, int]]:
-        """Where secrets are, in order; those that overlap are one."""
-        found = []
+        """Return the sorted ``(start, end)`` offsets of secrets in ``text``, merging overlaps."""
+        matches = []
         for form in self._forms:
             at = text.find(form)
             while at >= 0:
-                found.append((at, at + len(form)))
+                matches.append((at, at + len(form)))
                 at = text.find(form, at + len(form))
         spans: list[tuple[int, int]] = []
-        for begin, end in sorted(found):
+        for begin, end in sorted(matches):
             if spans and begin < spans[-1][1]:
                 spans[-1] = spans[-1][0], max(end, spans[-1][1])
             else:
@@ -86,11 +90,14 @@ class Mask:
 
 
 OWN_SECRETS = Mask()
-"""In a worker: the secrets of its job."""
+"""The process-wide mask that a worker fills with its job's secrets."""
 
 
 def _forms_of(secret: str) -> set[str]:
-    """What a secret looks like when it is printed. No form spans lines: loggers put a prefix before each."""
+    """Return the plain, quoted and encoded forms in which a secret may be printed.
+
+    No form spans lines, because loggers put a prefix before each line.
+    """
     lines = [line.strip() for line in secret.splitlines()]
     data = secret.encode(errors="replace")
     quoted = [repr(secret)[1:-1], repr(data)[2:-1], json.dumps(secret)[1:-1]]
@@ -101,8 +108,7 @@ def _forms_of(secret: str) -> set[str]:
 
 
 def _beginning(form: str, text: str) -> int:
-    """The offset at which the text ends in a prefix of ``form``; the text's length if it
-    does not."""
+    """Return the offset of an incomplete ``form`` at the end of ``text``, or ``len(text)`` if none."""
     at = text.find(form[0], max(0, len(text) - len(form) + 1))
     while at >= 0 and not form.startswith(text[at:]):
         at = text.find(form[0], at + 1)

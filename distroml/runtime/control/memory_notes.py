@@ -1,4 +1,7 @@
-"""The lines in which a worker logs its memory estimate. Its agent keeps that of the host, since a killed process reports nothing."""
+"""Formats and parses the log lines that carry a worker's memory estimate.
+
+The agent stores the host memory estimate to explain an OOM kill, which the worker cannot report.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ _INFO, _WARNING = "distroml: {} memory: ", "distroml: warning: {} memory may run
 
 
 class MemoryNote(NamedTuple):
-    """An estimate in sentences."""
+    """A human-readable memory estimate, and whether it warns that memory may run out."""
 
     text: str
     is_warning: bool
@@ -30,7 +33,7 @@ def host_note_in(lines: Iterable[str]) -> MemoryNote | None:
 
 
 def explain_kill(error: str, note: MemoryNote | None) -> str:
-    """Add the estimate to what the agent knows of a SIGKILL that it did not send, if memory was the likely cause."""
+    """Return the error for an external SIGKILL, adding the estimate if memory is the likely cause."""
     if note is not None and error.startswith("out of memory"):
         return f"{error}. {note.text}"
     if note is not None and note.is_warning and not error:

@@ -1,4 +1,4 @@
-"""The wire between an agent and each of its workers: plan, messages, framing.
+"""The messages that an agent exchanges with each of its workers, and their framing.
 
 A worker is forked with a ``WorkerPlan`` and connects to the agent's Unix socket; both sides then exchange
 length-prefixed MessagePack frames. Imported by the agent and by the worker; imports neither asyncio nor torch.
@@ -39,19 +39,19 @@ from distroml.spec.store_urls import LOCAL, StoreSettings
 MAX_FRAME_BYTES = 4 * 1024 * 1024
 HEADER = struct.Struct(">I")
 AGENT_GRACE_S = 10.0
-"""How long workers and their forkserver live on without an agent: one that crashed may come back to them."""
+"""How long workers and their forkserver wait for a crashed agent to restart before they exit."""
 PULSE_S = 0.5
 """A worker's control thread sends a heartbeat at least this often."""
 MAX_METRIC_NAMES = 64
-"""Limit per metric record; with more, the first in name order are kept."""
+"""The most metric names in one record. If there are more, the first in sorted order are kept."""
 MAX_METRIC_NAME_CHARS = 128
 
 
 class Join(Struct, frozen=True, tag=True, kw_only=True):
-    """agent -> worker: be this rank of this generation, with the state that you have.
+    """agent -> worker: take a rank in a generation, keeping the current training state.
 
-    The ranks find out among themselves who has gone furthest; ``checkpoint`` is what they read if none of them has
-    a state, or only an older one.
+    The ranks determine among themselves which has the newest state. They load ``checkpoint`` only if none has a state
+    that is at least as new.
     """
 
     generation: int
@@ -59,62 +59,70 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     local_rank: int
     world_size: int
     checkpoint: Checkpoint | None
-    """The newest committed one; None: from scratch. The same for all ranks of a generation."""
+    """The newest committed checkpoint, the same for all ranks, or None to start from scratch."""
     weights_only: bool = False
-    """Load only the model from the checkpoint: the run begins at step 0 with it."""
+    """Whether to load only the model weights from the checkpoint and start at step 0."""
     resume_step: int = 0
-    """The step that the coordinator assumes a rank or the checkpoint has reached; no late commit
-    goes beyond it. If the last holder of that state is gone, the generation ends before it begins.
+    """The step that the coordinator expects some rank or the checkpoint to have reached.
+
+    No late checkpoint commit goes beyond it. If the last holder of that state is gone, the generation ends without
+    training.
     """
     at_boundary: bool = False
-    """A planned change: the ranks leave the present generation together after a complete step. Otherwise at once."""
+    """Whether this is a planned change, in which ranks switch together after a step instead of at once."""
     host: str = ""
-    """Where the rank listens for others; empty: at the plan's ``host``."""
+    """The address on which the rank listens for its peers. If empty, ``WorkerPlan.host`` is used."""
     local_world_size: int = 1
-    """Ranks on its node; this and what follows are sent to scripts only."""
+    """The number of ranks on this node. Like ``node_rank`` and ``node_count``, it is only for scripts."""
     node_rank: int = 0
-    """Index of its node among the nodes that have ranks, in rank order."""
+    """The index of this node among the generation's nodes, in rank order."""
     node_count: int = 1
     nodes: tuple[str, ...] = ()
     """The node of each rank, for adapters and scripts alike; empty if that is not known."""
     owners: tuple[int, ...] = ()
-    """The rank that computes each logical shard; empty: they are dealt out in order."""
+    """The rank that computes each logical shard. If empty, shards are assigned in order."""
     visible_gpus: tuple[str, ...] | None = None
-    """The UUIDs that a script sees, by local rank if they are its job's; None: all that the node sees."""
+    """The UUIDs of the GPUs that a script sees, or None for all of the node's.
+
+    GPUs assigned to the job are ordered by local rank.
+    """
     gpu_note: str = ""
-    """What the script's log is to say about that."""
+    """A note about ``visible_gpus`` to print in the script's log."""
     locations: dict[str, Location] = {}
-    """As in ``Generation``."""
+    """The topology location of each node, copied from ``Generation``."""
     health: RunHealth | None = None
-    """As in ``Generation``."""
+    """The run's health record, copied from ``Generation``."""
     given_up: str = ""
-    """Why recovery in place was given up, so that no script may stay; empty if it was not."""
+    """The reason why in-place recovery was abandoned and all scripts must restart, or ""."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:
-        """``locations`` by rank."""
+        """The topology location of each rank's node, indexed by rank."""
         return by_rank(self.locations, self.nodes)
 
     def drops_state_of(self, generation: int) -> bool:
-        """Whether the run was rolled back since that earlier generation."""
+        """Return whether a rollback has invalidated the state from an earlier ``generation``."""
         return self.health is not None and generation < self.health.valid_since
 
     @property
     def steps_done(self) -> int:
-        """Steps of this run that are done in the checkpoint."""
+        """The number of this run's steps that ``checkpoint`` contains."""
         return 0 if self.checkpoint is None or self.weights_only else self.checkpoint.step
 
 
 class WorkerPlan(Struct, frozen=True, kw_only=True):
-    """All that a worker process needs to start. It outlives generations: ``Join`` moves it to the next one."""
+    """The startup configuration of a worker process.
+
+    A worker outlives generations, and each ``Join`` moves it to the next one.
+    """
 
     job_id: str
     run_id: str
     worker: int
-    """Names the process on its node, for good; never used twice in a run."""
+    """The worker's permanent id on its node, which is never reused within a run."""
     node: str
     host: str
-    """How other nodes know this one; ranks listen there unless something better is known (``Join.host``)."""
+    """The node's advertised host, on which ranks listen unless ``Join.host`` overrides it."""
     spec: JobSpec
     store_dir: str
     control_path: str
@@ -122,46 +130,49 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     log_path: str
     """stdout and stderr of the worker are appended here."""
     stores: StoreSettings = StoreSettings()
-    """What the node says of stores that all nodes share."""
+    """The node's settings for shared stores such as S3."""
     threads: int = 1
     join: Join | None = None
-    """Its first generation; None: a hot spare, which prepares everything and waits."""
+    """The worker's first rank assignment, or None for a spare, which initializes and then waits."""
     run_dir: str = ""
-    """What belongs to the run on this node: its code, and what its script writes."""
+    """The run's directory on this node, which holds its code and its script's output."""
     blob_dir: str = ""
-    """This node's copies of code and of the files of scripts."""
+    """The directory of this node's blobs, which hold code and scripts' files."""
     script_dir: str = ""
     """The user's folder in which this node runs scripts; empty if each run has its own."""
     script_dir_set_aside: bool = False
     environments_dir: str = ""
     secrets_dir: str = ""
     secrets: dict[str, str] = {}
-    """Those that the job names, as far as the node has them."""
+    """The values of the job's secrets that are available on this node, keyed by name."""
     cgroups: tuple[str, ...] = ()
-    """Directories of the control groups that limit it."""
+    """The directories of the cgroups that limit the worker's resources."""
     sandbox: Sandbox | None = None
-    """None: it runs as the node's user."""
+    """The sandbox to run in, or None to run as the node's user."""
     traceparent: str = ""
-    """The job's span, not a generation's: the process may outlive those."""
+    """The trace context of the job's span. A generation's span could end before the process does."""
     datasets: tuple[PinnedDataset, ...] = ()
     """The registered datasets that the job trains on."""
     arithmetic: int = NEWEST_ARITHMETIC
     gpu: str = ""
-    """UUID of the GPU that it has for all of its life; empty if none is assigned."""
+    """The UUID of the GPU assigned for the worker's lifetime, or "" if there is none."""
     visible_gpus: tuple[str, ...] | None = None
-    """What an adapter sees, as in ``Join``. CUDA reads that once."""
+    """The GPUs that an adapter sees, as in ``Join``. They are fixed, since CUDA reads them only once."""
     initial_store: str = LOCAL
     """The store of the checkpoint that the job starts from, which its container has to mount."""
     starter: int = 0
-    """The pid of the process that has built its stack, and whose process group it joins; 0: there is none."""
+    """The pid of the process that built the worker's stack and leads its process group, or 0."""
 
     def store_for(self, name: str) -> str:
-        """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""
+        """Return the store that the worker accesses in place of the store ``name``.
+
+        A sandboxed worker always uses the local store, and the agent copies to and from the real one.
+        """
         return name if self.sandbox is None else LOCAL
 
 
 class MetricRecord(Struct, frozen=True, array_like=True):
-    """Values of one step, 1-based: ``step`` completed steps gave ``values``."""
+    """The metric values of one step. ``step`` is the number of completed steps, so it starts at 1."""
 
     step: int
     epoch: int
@@ -173,34 +184,41 @@ class MetricRecord(Struct, frozen=True, array_like=True):
 
 
 class Hello(Struct, frozen=True, tag=True, kw_only=True):
-    """First frame of a worker, and of each of its connections: where it stands, so that an agent that restarted
-    can adopt it."""
+    """The first message on each connection, which identifies the worker and its position.
+
+    It has what a restarted agent needs to adopt the worker.
+    """
 
     run_id: str
     worker: int
     pid: int
     generation: int
-    """0 before the first one."""
+    """The worker's current generation, or 0 if it has not joined one."""
     rank: int
     step: int = 0
     secrets: tuple[str, ...] = ()
-    """What is to be masked in its output; the node may have other values by now."""
+    """The secret values to mask in the worker's output. The node's own may have changed since."""
     gpu: str = ""
-    """As in its plan."""
+    """The UUID of the assigned GPU, from ``WorkerPlan.gpu``."""
     starter: int = 0
-    """As in its plan. If it equals ``pid``, the starter itself speaks, and the worker will connect later."""
+    """The pid from ``WorkerPlan.starter``.
+
+    If it equals ``pid``, the starter sent this message and the worker will connect later.
+    """
 
 
 class Rendezvous(Struct, frozen=True, tag=True, kw_only=True):
-    """A key of the process group's store that the other ranks wait for."""
+    """A key and value that this rank publishes to the other ranks through the rendezvous store."""
 
     key: str
     value: bytes
 
 
 class Progress(Struct, frozen=True, tag=True, kw_only=True):
-    """Phase and position in ``generation``, with the metrics since the last one; every 100 ms at most, and every
-    ``PULSE_S`` at least."""
+    """A worker's phase and position, with the metrics recorded since its previous report.
+
+    Between phase changes, it is sent at most every 100 ms and at least every ``PULSE_S``.
+    """
 
     generation: int
     phase: WorkerPhase
@@ -209,43 +227,43 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     total_steps: int | None = None
     metrics: tuple[MetricRecord, ...] = ()
     marks: Marks | None = None
-    """Only with changes of phase."""
+    """The times at which the worker passed each recovery stage, sent only when the phase changes."""
     timing: StepTiming | None = None
     waiting_s: float = 0.0
-    """For how long it has been in its present collective; 0 outside of one."""
+    """The time spent so far in the current collective, or 0 outside of one."""
     evaluating: bool = False
-    """Between two steps, in the adapter's ``evaluate`` or in a transfer of state."""
+    """Whether the worker is between steps, in the adapter's ``evaluate`` or in a state transfer."""
     program_pid: int | None = None
-    """Process id of the script that it runs."""
+    """The pid of the script that the worker runs."""
     signs_of_life: int = 0
-    """Grows while that script does something, and while an adapter's state is being transferred."""
+    """A counter that increases while a script is active or an adapter's state is being transferred."""
     standby: Standby | None = None
     gpu: str = ""
-    """UUID of the GPU that it has claimed."""
+    """The UUID of the GPU that the worker has claimed."""
     data_waiting_s: float = 0.0
-    """For how long it has been waiting for a registered dataset."""
+    """The time spent so far in the current wait for a registered dataset."""
     data_problem: str = ""
     not_finite_step: int | None = None
     """The first step of the run whose loss was NaN or infinite."""
     script: ScriptFact | None = None
     state_risk: Risk | None = None
-    """Names the variables of an adapter that a failure would lose."""
+    """A warning that names the adapter's variables that a failure would lose."""
 
 
 class Parked(Struct, frozen=True, tag=True, kw_only=True):
-    """It has left the collectives of ``generation`` and waits, with its state, for the next ``Join``."""
+    """A report that the worker has left ``generation`` and holds its state for the next ``Join``."""
 
     generation: int
     step: int
     at: float
     reason: str
-    """What broke, or that the agent asked."""
+    """The reason for leaving: a failure, or a request from the agent."""
     has_state: bool = True
-    """False if it never received any state; ``step`` is then the step that it was to start from."""
+    """Whether the worker has any training state. If not, ``step`` is the step it should have started at."""
     bereft: bool = False
-    """It left since no rank had the state that the generation was to resume from."""
+    """Whether the worker left because no rank had the state to resume from."""
     program_end: ProgramEnd | None = None
-    """It left because its script failed."""
+    """The way in which the script exited, if the worker left because the script failed."""
 
 
 class ShardDurable(Struct, frozen=True, tag=True, kw_only=True):
@@ -264,7 +282,7 @@ class ShardAbandoned(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class AnomalyFound(Struct, frozen=True, tag=True, kw_only=True):
-    """The ranks have found a failure that does not crash."""
+    """A report of a silent failure that the ranks' health checks have detected."""
 
     anomaly: Anomaly
 
@@ -278,48 +296,47 @@ class Arrive(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class NeedCheckpoint(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank is about to read a checkpoint of the store ``local``: its files are to be on this node."""
+    """A request to fetch a checkpoint in the ``local`` store to this node, so the rank can read it."""
 
     number: int
     """Request id, echoed in the reply."""
     checkpoint: Checkpoint
     manifest_only: bool = False
     mend: bool = False
-    """The rank has read corrupt bytes: verify the local files and replace bad ones from other
-    nodes."""
+    """Whether to verify the local files and replace corrupt ones, after the rank read bad data."""
 
 
 class NeedCode(Struct, frozen=True, tag=True, kw_only=True):
-    """The blobs of the job's code are to be on this node."""
+    """A request to fetch the blobs of the job's code to this node."""
 
     number: int = 0
     """Request id, echoed in the reply."""
 
 
 class NeedFolder(Struct, frozen=True, tag=True, kw_only=True):
-    """The blobs of the run's working directory are to be on this node, as of log index ``index`` or later."""
+    """A request to fetch the run's working directory to this node, as of log ``index`` or later."""
 
     number: int = 0
     index: int
     with_blobs: bool = True
-    """False: the worker only asks what the log says of it."""
+    """Whether to fetch the blobs. If False, only the committed metadata is returned."""
     ranks: tuple[int, ...] = ()
-    """Those of this node, if it may do without the shards that other ranks have written."""
+    """This node's ranks, set if the shards written by other ranks need not be fetched."""
 
 
 class KeepFolder(Struct, frozen=True, tag=True, kw_only=True):
-    """The trees of ``commit`` are on this node: they are to be made durable, and committed."""
+    """A request to make the locally stored trees of ``commit`` durable and then commit them."""
 
     number: int = 0
     commit: CommitFolder
     is_final: bool = False
-    """The script has ended."""
+    """Whether the script has exited."""
     is_result: bool = False
-    """It has succeeded, so its job completes with this commit."""
+    """Whether the script succeeded, so that this commit completes the job."""
 
 
 class CannotKeep(Struct, frozen=True, tag=True, kw_only=True):
-    """The script has left files that no commit has, and the log is to say so; see ``NoteUnstored``."""
+    """A request to record that some of a script's files could not be stored. See ``NoteUnstored``."""
 
     number: int = 0
     generation: int
@@ -330,7 +347,7 @@ class CannotKeep(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class NeedImagePin(Struct, frozen=True, tag=True, kw_only=True):
-    """Asks which container image the job is pinned to. If there is none yet, ``found`` is proposed."""
+    """A request for the job's pinned container image. If there is none yet, ``found`` is proposed."""
 
     number: int = 0
     found: ImagePin | None = None
@@ -379,40 +396,45 @@ class RendezvousKeys(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Stop(Struct, frozen=True, tag=True, kw_only=True):
-    """Agree with the other ranks on the next step boundary, save a final checkpoint there, finish."""
+    """A request to agree on the next step boundary, save a final checkpoint there, and finish."""
 
 
 class Save(Struct, frozen=True, tag=True, kw_only=True):
-    """While it is in ``generation``: save a checkpoint at the first step boundary at which all ranks can."""
+    """A request for the ranks of ``generation`` to save a checkpoint at their next common step boundary."""
 
     generation: int
     request: int
-    """The request's number within the run; one that was already answered is ignored."""
+    """The request's number within the run, used to ignore requests that were already served."""
 
 
 class Vacate(Struct, frozen=True, tag=True, kw_only=True):
-    """If in ``generation``: agree with the others on the next step boundary, save a checkpoint there, even where
-    checkpoints are off, and finish. The run resumes elsewhere."""
+    """A request for the ranks of ``generation`` to checkpoint and exit, so the run can move elsewhere.
+
+    They save at the next step boundary that they agree on, even if checkpointing is disabled.
+    """
 
     generation: int
     notice_s: float | None = None
-    """Seconds until the first of the generation's nodes goes, if one has a notice. Sent again when that changes."""
+    """The seconds until the first of the generation's hosts terminates, if any has a notice.
+
+    The message is resent when that deadline changes.
+    """
 
 
 class Committed(Struct, frozen=True, tag=True, kw_only=True):
-    """The run has a different newest good checkpoint; later ones may refer to its tensors."""
+    """A notification of the run's newest valid checkpoint, whose tensors later ones may reference."""
 
     checkpoint: Checkpoint | None
 
 
 class Abort(Struct, frozen=True, tag=True, kw_only=True):
-    """``generation`` is over: leave its collectives at once, keep the state, wait for a ``Join``."""
+    """A request to leave ``generation``'s collectives immediately, keep the state and await a ``Join``."""
 
     generation: int
 
 
 class Released(Struct, frozen=True, tag=True, kw_only=True):
-    """All ranks of ``generation`` have arrived at a barrier; ``value`` is the largest that they came with."""
+    """A notification that all ranks have arrived at a barrier, with the largest of their values."""
 
     generation: int
     name: str
@@ -429,7 +451,7 @@ class Awaited(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class CheckpointHere(Struct, frozen=True, tag=True, kw_only=True):
-    """What this rank asked for by ``NeedCheckpoint`` is on this node, or cannot be."""
+    """The response to ``NeedCheckpoint``. The files are on this node unless ``problem`` is set."""
 
     number: int
     problem: str = ""
@@ -438,32 +460,41 @@ class CheckpointHere(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
-    """The reply to a ``FilesRequest``, with the run's working directory as the log has it."""
+    """The response to a ``FilesRequest``, with the run's committed working directory."""
 
     number: int
     folder: KeptFolder = KeptFolder()
     problem: str = ""
     former_code: str = ""
-    """If ``folder`` is that of the job that this one starts from: that job's code, whose blobs are here too."""
+    """The code tree of the job that this job starts from, if ``folder`` is inherited from that job.
+
+    Its blobs have been fetched too.
+    """
     warning: str = ""
-    """What that job's files lack."""
+    """A warning about files that are missing from an inherited ``folder``."""
     is_noted: bool = False
-    """The log knows that files are not stored. After a ``KeepFolder`` the agent then retries the commit by itself."""
+    """Whether the Raft log records that files are not stored.
+
+    For a ``KeepFolder``, the agent then keeps retrying the commit on its own.
+    """
     image_pin: ImagePin | None = None
-    """The answer to ``NeedImagePin``."""
+    """The job's pinned image, in response to ``NeedImagePin``."""
     omits_shards: bool = False
-    """The shards that ``NeedFolder.ranks`` do without were not fetched."""
+    """Whether shards that ``NeedFolder.ranks`` do not need were skipped."""
 
 
 class Exec(Struct, frozen=True, tag=True, kw_only=True):
-    """Start a command of ``distroml exec``, and confirm it with an ``ExecReply``."""
+    """A request to start a ``distroml exec`` command and confirm it with an ``ExecReply``."""
 
     ticket: str
     command: tuple[str, ...]
 
 
 class ExecReply(Struct, frozen=True):
-    """A line of JSON with which a worker opens a connection at ``exec_path``. The command's runner has it from then on."""
+    """The JSON line that a worker sends first when it connects to ``exec_path``.
+
+    The command's runner then takes over the connection.
+    """
 
     ticket: str
     problem: str = ""
@@ -492,14 +523,14 @@ _Message = TypeVar("_Message")
 
 
 class FrameReader(Generic[_Message]):
-    """Cuts a byte stream into messages of ``kind`` (a Struct or a union of them); does no I/O."""
+    """An incremental parser, without I/O, for framed messages of ``kind`` (a Struct or a union)."""
 
     def __init__(self, kind: type[_Message] | UnionType) -> None:
         self._decoder: msgspec.msgpack.Decoder[_Message] = msgspec.msgpack.Decoder(kind)
         self._buffer = bytearray()
 
     def feed(self, data: bytes | memoryview) -> list[_Message]:
-        """Take what arrived, return the messages that are now complete.
+        """Append received bytes, and return the messages that are now complete.
 
         Raises:
             ValueError: a frame announces more than ``MAX_FRAME_BYTES``.
@@ -523,7 +554,7 @@ class FrameReader(Generic[_Message]):
 
 
 def encode_frame(message: Struct) -> bytes:
-    """Length prefix (4 bytes, big-endian) and MessagePack body.
+    """Serialize a message as a 4-byte big-endian length followed by a MessagePack body.
 
     Raises:
         ValueError: the body is over ``MAX_FRAME_BYTES``.

@@ -1,9 +1,8 @@
-"""The version of the worker protocol, and how nodes of different versions keep their workers apart.
+"""Worker protocol versions, which keep incompatible workers apart during a rolling upgrade.
 
-During an upgrade some nodes run older workers than others. Ranks of different versions would send each other what the
-other one cannot read, or compute a step differently, so a generation has workers of one version only. Whoever leads sees to it
-(``monitoring.worker_versions``). As a last guard, ranks of another version never find each other: the keys
-through which they meet have the version in them.
+Ranks of different versions could misread each other's messages or compute a step differently, so the leader forms each
+generation from workers of one version (``monitoring.worker_versions``). As a last safeguard, rendezvous keys contain
+the version, so incompatible ranks never find each other.
 """
 
 from __future__ import annotations
@@ -28,28 +27,31 @@ then tell operators to stop a node before they install."""
 
 
 FILLED_IN: Final = "DISTROML_FILLED_IN"
-"""Lists the variables that the agent set for its workers because the node did not. Scripts are run
-without them."""
+"""The variable that lists the defaults which the agent added to its workers' environment.
+
+Those defaults are removed before a script runs.
+"""
 
 
 def rendezvous_prefix(generation: int) -> str:
-    """Prefix of the keys through which the ranks of a generation find each other."""
+    """Return the prefix of the rendezvous keys through which a generation's ranks find each other."""
     return f"g{generation}/v{RANK_PROTOCOL}/"
 
 
 def address_key(generation: int, rank: int) -> str:
-    """The key under which Gloo publishes a rank's address."""
+    """Return the rendezvous key under which Gloo publishes a rank's address."""
     return f"{rendezvous_prefix(generation)}0/{rank}"
 
 
 def forkserver_name(protocol: int = WORKER_PROTOCOL) -> str:
-    """Name of the socket at which a forkserver waits for the next agent. An agent continues with workers of its own
-    version only.
+    """Return the name of the socket on which a forkserver waits for a restarted agent.
+
+    The name depends on the protocol, so an agent adopts only workers of its own version.
     """
     return "forkserver" if protocol == FIRST_PROTOCOL else f"forkserver-{protocol}"
 
 
 def generation_in_key(key: str) -> int:
-    """The generation of a key such as ``g12/v3/0/3``; 0 if it names none."""
+    """Return the generation number in a rendezvous key such as ``g12/v3/0/3``, or 0 if it has none."""
     number = key.partition("/")[0].removeprefix("g")
     return int(number) if number.isdigit() else 0

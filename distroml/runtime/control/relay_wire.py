@@ -1,7 +1,7 @@
-"""Messages between a worker and its script while that is in the loop of ``distroml.elastic``.
+"""Messages between a worker and a script that runs the ``distroml.elastic`` loop.
 
-The script asks for each generation with ``Waiting`` and gets one ``Join`` in reply. So the worker always knows whether its
-script may be doing something, whichever messages cross.
+The script requests each generation with ``Waiting`` and receives exactly one ``Join``. So the worker always knows
+whether its script may be active, even if messages cross.
 """
 
 from __future__ import annotations
@@ -33,35 +33,34 @@ READ_BYTES = 65_536
 
 
 class Waiting(Struct, frozen=True, tag=True, kw_only=True):
-    """script -> worker: it does nothing until the next ``Join``."""
+    """script -> worker: the script is idle until the next ``Join``."""
 
     reason: str
-    """Why it left its generation; empty before the first one."""
+    """The reason why the script left its generation, or "" before the first generation."""
     pinned: bool
-    """It may have its rank in a variable of its own, so it cannot become another one."""
+    """Whether the script may have cached its rank, and so cannot take a different one."""
 
 
 class Leaving(Struct, frozen=True, tag=True, kw_only=True):
-    """script -> worker: from now on it is a script like any other."""
+    """script -> worker: the script has left the elastic loop and is now treated as an ordinary script."""
 
 
 class Restarting(Struct, frozen=True, tag=True, kw_only=True):
-    """script -> worker: it cannot recover in place. All ranks are to be killed, and to start from what they have saved."""
+    """script -> worker: in-place recovery is impossible, so restart all ranks from their last save."""
 
     reason: str
 
 
 class Done(Struct, frozen=True, tag=True, kw_only=True):
-    """script -> worker: all ranks have come to the end of their scripts, so a signal that ends this one now takes nothing."""
+    """script -> worker: all ranks have finished their scripts, so killing this one loses nothing."""
 
 
 class Welcome(Struct, frozen=True, tag=True, kw_only=True):
-    """worker -> script, first."""
+    """worker -> script: the first message, with the handover path and settings from the job spec."""
 
     handover_path: str
-    """Where a script leaves its state for the next one of this worker."""
+    """The file in which a script leaves its state for this worker's next script process."""
     workers: int = 1
-    """This and what follows are from the job's specification."""
     distributed: Distributed = Distributed()
     compression: Compression = Compression()
     hang_limit_s: float | None = None
@@ -77,7 +76,7 @@ ToScript = Welcome | Join | Abort | RendezvousKeys | Stop | HandOver
 
 
 class Channel:
-    """One end of the connection. That the other one is gone shows in ``messages`` only."""
+    """One end of a worker-script connection. A disconnect shows only as the end of ``messages``."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -90,10 +89,10 @@ class Channel:
             self._connection.sendall(HEADER.pack(len(body)) + body)
 
     def messages(self, kind: UnionType) -> Iterator[Any]:
-        """What the other end sends, until either has closed.
+        """Yield incoming messages until either end closes the connection.
 
         Raises:
-            ValueError: it is not of this ``kind``.
+            ValueError: a message is not of type ``kind``.
         """
         frames: FrameReader[Any] = FrameReader(kind)
         with contextlib.suppress(OSError):
@@ -101,6 +100,6 @@ class Channel:
                 yield from frames.feed(data)
 
     def shut_down(self) -> None:
-        """End the connection, and free the threads that wait in it."""
+        """Shut down the connection, and wake any threads that are blocked on it."""
         with contextlib.suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)

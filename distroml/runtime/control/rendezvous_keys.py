@@ -1,8 +1,7 @@
-"""Rendezvous keys of present generations: the address of each rank of a run, whichever node it is
-on.
+"""The exchange of rendezvous keys, through which ranks learn each other's addresses.
 
-Ranks publish keys to their agent, agents carry them in their reports, and every agent hands its own ranks all that
-it knows. Level-triggered like all reports: a key that was lost or came too early comes again with the next one.
+Ranks publish keys to their agent, agents carry them in their reports, and each agent forwards all known keys to its
+ranks. Reports are level-triggered, so a key that was lost or came too early arrives again with the next report.
 """
 
 from __future__ import annotations
@@ -14,34 +13,36 @@ from itertools import islice
 from distroml.runtime.control.protocol import address_key
 
 MAX_KEYS = 4 * 1024
-"""Keys kept of one generation; Gloo publishes one per rank."""
+"""The most keys stored per generation. Gloo publishes one per rank."""
 MAX_PART_BYTES = 1024 * 1024
-"""Keys that are handed to a worker in one frame, unless one alone is larger. Both their number and
-their length grow with the ranks: those of 1,024 ranks take 8 MiB."""
+"""The size limit of the keys sent to a worker in one frame. A larger key is sent alone.
+
+Both the number and the size of keys grow with the world size, to 8 MiB for 1,024 ranks.
+"""
 
 RunGeneration = tuple[str, int]
 _GENERATION = re.compile(r"g([1-9][0-9]{0,17})/")
 
 
 def generation_of(key: str) -> int | None:
-    """The generation that a key belongs to; None if it is not a rendezvous key."""
-    found = _GENERATION.match(key)
-    return int(found[1]) if found else None
+    """Return the generation that a key belongs to, or None if it is not a rendezvous key."""
+    match = _GENERATION.match(key)
+    return int(match[1]) if match else None
 
 
 def have_joined(keys: Mapping[str, bytes], generation: int, ranks: Iterable[int]) -> bool:
-    """Whether each of these ranks has published its address (see ``communication.rendezvous``)."""
+    """Return whether all of ``ranks`` have published their addresses (``communication.rendezvous``)."""
     return all(address_key(generation, rank) in keys for rank in ranks)
 
 
 def new_keys(keys: Mapping[str, bytes], known: Collection[str]) -> dict[str, bytes]:
-    """Those that are not among a generation's known keys, as far as it has room for them."""
+    """Return the entries of ``keys`` that are not in ``known``, up to a total of ``MAX_KEYS``."""
     new = (item for item in keys.items() if item[0] not in known)
     return dict(islice(new, MAX_KEYS - len(known)))
 
 
 def in_parts(keys: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    """The keys, as many at a time as go into one frame."""
+    """Split ``keys`` into batches that each fit into one frame."""
     part: dict[str, bytes] = {}
     size_bytes = 0
     for key, value in keys.items():
@@ -56,27 +57,27 @@ def in_parts(keys: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
 
 
 class KeyExchange:
-    """All keys known on this node."""
+    """The rendezvous keys known on this node, by run and generation."""
 
     def __init__(self) -> None:
         self._known: dict[RunGeneration, dict[str, bytes]] = {}
 
     def learn(self, run_id: str, generation: int, keys: Mapping[str, bytes]) -> dict[str, bytes]:
-        """Take keys; returns those that are new and kept."""
+        """Store a generation's keys, and return those that were newly added."""
         known = self._known.setdefault((run_id, generation), {})
-        kept = new_keys(keys, known)
-        known.update(kept)
-        return kept
+        added = new_keys(keys, known)
+        known.update(added)
+        return added
 
     def known(self, run_id: str, generation: int) -> Mapping[str, bytes]:
-        """All keys of a generation."""
+        """Return all stored keys of a generation."""
         return self._known.get((run_id, generation), {})
 
     def forget(self, present: Mapping[str, int]) -> None:
-        """Drop the keys of past generations. Those of generations that this node has yet to learn of stay.
+        """Drop the keys of past generations and finished runs, but not those of future generations.
 
         Args:
-            present: generation number of each run that has not ended.
+            present: the current generation number of each unfinished run.
         """
         self._known = {
             (run_id, generation): keys

@@ -1,4 +1,4 @@
-"""What the process of ``distroml replay`` starts from: the cluster's part, and the command line's. Pure."""
+"""The input records of a ``distroml replay`` process, from the cluster and from the command line."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class InitialCheckpoint(Struct, frozen=True, kw_only=True):
 
 
 class ReplayInputs(Struct, frozen=True, kw_only=True):
-    """What a job's bits depend on beside its specification, its code and its checkpoints."""
+    """The inputs that determine a job's exact result, besides its spec, code and checkpoints."""
 
     job_id: str
     run_id: str
@@ -60,30 +60,30 @@ class Export(Struct, frozen=True, kw_only=True):
     backend: str
     path: str
     names: tuple[str, ...]
-    """Of its whole tensors. The file has the model's without their prefix."""
+    """The names of the checkpoint's unsharded tensors. The file omits the prefix of the model's."""
 
 
 class Order(Struct, frozen=True, kw_only=True):
-    """One replay."""
+    """The complete instructions for one replay of a job up to ``step``."""
 
     inputs: ReplayInputs
     spec: JobSpec
     step: int
     from_step: int
-    """Steps that are done in ``start``."""
+    """The number of completed steps in the ``start`` checkpoint."""
     start: Export | None
-    """The job's own checkpoint or its initial one; None: from scratch."""
+    """The checkpoint to start from, the job's own or its initial one, or None to start from scratch."""
     compared: tuple[Export, ...]
-    """The job's own checkpoints on the way."""
+    """The job's checkpoints within the replayed steps, which are compared with the replay's state."""
     final_digest: str
-    """Of the job's result, if that is the state after ``step``."""
+    """The digest of the job's result, if ``step`` is its last step."""
     losses: dict[int, str]
-    """As history has them, in the notation of ``float.hex``."""
+    """The losses recorded in the job's history, by step, in ``float.hex`` notation."""
     code_dir: str
     indexes: dict[str, str]
     """The file with each dataset's index, by reference."""
     places: dict[str, str]
-    """Where the files of datasets are on this machine, by reference, if not where they were registered."""
+    """The local paths of datasets that are not at their registered locations, keyed by reference."""
 
     @property
     def takes_weights_only(self) -> bool:

@@ -1,4 +1,4 @@
-"""Where the Unix sockets of an agent are; the same after each restart."""
+"""The paths of an agent's Unix sockets, which are stable across restarts."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import tempfile
 from pathlib import Path
 
 SUN_PATH_BYTES = 108
-"""What Linux takes, with the closing zero."""
+"""Linux's limit on the length of a socket path, including the terminating NUL."""
 MAX_SOCKET_PATH_BYTES = 100
-"""For a longer path a short one in the temporary directory is used."""
+"""The path length above which a socket is placed in the temporary directory instead."""
 
 
 def socket_path(data_dir: Path, name: str = "agent") -> Path:
-    """Where the agent with this data directory listens, or its forkserver."""
+    """Return the path of an agent's or forkserver's socket, in ``data_dir`` unless that is too long."""
     path = data_dir / f"{name}.sock"
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         return path
@@ -25,10 +25,13 @@ def socket_path(data_dir: Path, name: str = "agent") -> Path:
 
 
 def data_path(control_path: str | Path) -> Path:
-    """Where it serves datasets: beside the socket of its workers, so that sandboxes show it, and no longer than that."""
+    """Return the path of the socket on which the agent serves datasets.
+
+    It is next to the control socket and just as long, so it is visible in sandboxes and fits the length limit.
+    """
     return Path(control_path).with_suffix(".data")
 
 
 def exec_path(control_path: str | Path) -> Path:
-    """Where workers connect the commands of ``distroml exec``; placed as ``data_path`` is."""
+    """Return the path of the agent's socket for ``distroml exec``, next to the control socket."""
     return Path(control_path).with_suffix(".exec")

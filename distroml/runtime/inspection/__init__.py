@@ -1,4 +1,5 @@
-"""Inspecting a running job from any node: the stacks of its ranks, and commands that run beside them.
+"""Inspection of a running job from any node: stack dumps of its ranks, and ``distroml exec``.
 
-``cluster`` is what the API calls. It reaches the node of a rank through ``exchange``, where ``local_stacks`` and ``sessions`` respond.
+The API calls ``cluster``, which reaches a rank's node through ``exchange``. There, ``local_stacks`` and ``sessions``
+serve the requests.
 """

@@ -1,4 +1,4 @@
-"""The stacks of a job and commands beside its ranks, on whichever nodes those are."""
+"""Routes stack dump and ``distroml exec`` requests to the nodes that run a job's ranks."""
 
 from __future__ import annotations
 
@@ -26,21 +26,23 @@ from distroml.runtime.inspection.sessions import START_S, Sessions
 STACKS_S = 3.0
 """How long a node may take to send its stacks."""
 HANG_STACKS_S = 1.5
-"""The same while a recovery waits for them."""
+"""The shorter timeout for stack dumps that delay the recovery from a hang."""
 MAX_STACKS_BYTES = 4 * 1024 * 1024
 MAX_INCIDENT_BYTES = 16 * 1024
-"""The stacks of an incident are part of the replicated state."""
+"""The size limit of an incident's stack dumps, which are stored in the replicated state."""
 ENTRY_MARGIN_BYTES = 1024
 TRAVEL_S = 1.5
-"""What a request about a command may take beyond its wait at the node."""
+"""The allowance for network latency that is added to the timeout of an exec request."""
 
 
 class Inspection:
-    """Implements ``http.services.Inspection``, and serves other nodes.
+    """The service that collects stack dumps and runs ``distroml exec`` commands across nodes.
+
+    It implements ``http.services.Inspection``, and also serves requests from other nodes.
 
     Args:
-        relay: the node through which a peer without a link is reached.
-        control_path: the socket of the agent's workers.
+        relay: returns the node through which to reach peers that have no direct link.
+        control_path: the agent's control socket.
     """
 
     def __init__(
@@ -60,7 +62,7 @@ class Inspection:
         self.on_frame = self._exchange.on_frame
 
     async def start(self) -> None:
-        """After the agent. Raises ``OSError`` if the socket for commands cannot be made."""
+        """Listen on the exec socket, or raise ``OSError``. The agent must already be started."""
         await self._sessions.start()
 
     async def stop(self) -> None:
@@ -71,18 +73,27 @@ class Inspection:
     # --- stacks ---
 
     async def stacks(self, job: Job, timeout_s: float = STACKS_S) -> Stacks:
-        """Of the running generation. Each of its ranks has a stack, or a reason why not."""
+        """Collect the stacks of all ranks in a job's running generation.
+
+        A rank whose stack is unavailable is listed with the reason.
+        """
         generation = job.at_work
         assert generation is not None
-        asked = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None)
+        request = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None)
         ranks: dict[str, list[int]] = {}
         for member in generation.members:
             ranks.setdefault(member.node, []).append(member.rank)
-        asking = (self._stacks_at(node, own, asked, timeout_s) for node, own in ranks.items())
-        return fitted(merged(await asyncio.gather(*asking)), MAX_STACKS_BYTES)
+        calls = (
+            self._stacks_at(node, node_ranks, request, timeout_s)
+            for node, node_ranks in ranks.items()
+        )
+        return fitted(merged(await asyncio.gather(*calls)), MAX_STACKS_BYTES)
 
     def adding_stacks(self, propose: Propose) -> Propose:
-        """``propose`` for the coordinator. Nothing is killed before a hang is in the log, so all ranks are still where they hang."""
+        """Wrap the coordinator's ``propose`` so that commands about a hang include stack dumps.
+
+        No rank is killed before the command is committed, so the dumps show where the ranks hang.
+        """
 
         async def proposing(
             command: AnyCommand, timeout_s: float, *, term: int | None = None
@@ -103,20 +114,20 @@ class Inspection:
         if not (cause.kind is FailureKind.HANG or is_late) or state.level < Feature.HANG_STACKS:
             return command
         room_bytes = MAX_ENTRY_BYTES - ENTRY_MARGIN_BYTES - len(msgspec.msgpack.encode(command))
-        whole = await self.stacks(job, HANG_STACKS_S)
-        stacks = fitted(whole, min(room_bytes, MAX_INCIDENT_BYTES), cause.rank)
+        all_stacks = await self.stacks(job, HANG_STACKS_S)
+        stacks = fitted(all_stacks, min(room_bytes, MAX_INCIDENT_BYTES), cause.rank)
         return replace(command, cause=replace(cause, stacks=stacks))
 
     async def _stacks_at(
-        self, node: str, ranks: list[int], asked: wire.TakeStacks, timeout_s: float
+        self, node: str, ranks: list[int], request: wire.TakeStacks, timeout_s: float
     ) -> Stacks:
         try:
-            stacks = (await self._exchange.ask(node, asked, wire.Taken, timeout_s)).stacks
+            stacks = (await self._exchange.ask(node, request, wire.Taken, timeout_s)).stacks
         except DistroMLError as error:
             return unanswered(ranks, error.detail)
-        named = {rank for one in stacks.stacks for rank in one.ranks}
-        named |= {rank for one in stacks.unanswered for rank in one.ranks}
-        if stacks.left_out or not (missing := set(ranks) - named):
+        reported = {rank for stack in stacks.stacks for rank in stack.ranks}
+        reported |= {rank for failure in stacks.unanswered for rank in failure.ranks}
+        if stacks.left_out or not (missing := set(ranks) - reported):
             return stacks
         return merged([stacks, unanswered(missing, f"it has no process on node '{node}'")])
 
@@ -138,7 +149,7 @@ class Inspection:
         await self._exchange.ask(node, request, wire.Done, TRAVEL_S)
 
     def _check(self, name: str) -> None:
-        """Or a client would try all nodes until its time is over."""
+        """Raise a final error if the command's node is unknown or gone, so clients do not retry."""
         node = self._state().nodes.get(name)
         if node is None:
             raise NotFound("There is no such command.", field="exec_id")

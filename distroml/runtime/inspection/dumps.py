@@ -1,4 +1,4 @@
-"""Reads what a process has written of its stacks, groups equal ones, and cuts them to a size. Pure."""
+"""Pure functions that parse stack dumps, group identical stacks and trim them to a size limit."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from distroml.model.jobs.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
 
 MAX_TEXT_CHARS = 300
-"""Of a frame, and of a thread's name."""
+"""The length limit of a frame's text and of a thread's name."""
 DEPTHS = ((100, 12), (40, 6), (20, 3))
-"""Frames that are kept of a rank's main thread and of others, in the order in which they are tried."""
+"""The frame limits for main threads and for other threads, tried in order until the dump fits."""
 
 _THREAD = re.compile(r"(?:Current thread|Thread) 0x\w+(?: \[(.*)\])? \(most recent call first\):")
 _FRAME = re.compile(r'  File "?(.*?)"?, line (\S+) in (.*)')
@@ -25,18 +25,18 @@ _OWN_THREAD = " in _answer_the_node"
 def parsed(
     dump: str, rank: int, *, folders: Sequence[str], in_child: bool, forced: bool
 ) -> list[Stack]:
-    """The threads of one process. Paths lose what differs between nodes.
+    """Parse one process's dump into a stack per thread, removing node-specific path prefixes.
 
     Args:
-        folders: files below these are named relative to them.
-        forced: ``faulthandler`` wrote it, which names no threads but has the oldest last.
+        folders: paths under these folders are made relative.
+        forced: whether ``faulthandler`` wrote the dump. It names no threads, but lists main last.
     """
     threads: list[tuple[str, list[str]]] = []
     for line in dump.split("\n"):
-        if found := _THREAD.fullmatch(line):
-            threads.append((found[1] or "", []))
-        elif threads and (found := _FRAME.fullmatch(_unescaped(line) if forced else line)):
-            frame = f"{_short(found[1], folders)}:{found[2]} in {found[3]}"
+        if match := _THREAD.fullmatch(line):
+            threads.append((match[1] or "", []))
+        elif threads and (match := _FRAME.fullmatch(_unescaped(line) if forced else line)):
+            frame = f"{_short(match[1], folders)}:{match[2]} in {match[3]}"
             threads[-1][1].append(frame[-MAX_TEXT_CHARS:])
         elif threads and line == f"  {OMITTED}":
             threads[-1][1].append(OMITTED)
@@ -60,53 +60,59 @@ def unanswered(ranks: Iterable[int], reason: str) -> Stacks:
 
 
 def merged(parts: Iterable[Stacks]) -> Stacks:
-    """One entry for all threads that are alike, and one for each reason."""
-    alike: dict[Stack, list[Stack]] = {}
+    """Combine stack reports, grouping identical stacks and identical failure reasons."""
+    groups: dict[Stack, list[Stack]] = {}
     reasons: dict[str, set[int]] = {}
     left_out = 0
     for part in parts:
         left_out += part.left_out
         for stack in part.stacks:
-            alike.setdefault(replace(stack, ranks=(), count=0), []).append(stack)
-        for one in part.unanswered:
-            reasons.setdefault(one.reason, set()).update(one.ranks)
+            groups.setdefault(replace(stack, ranks=(), count=0), []).append(stack)
+        for failure in part.unanswered:
+            reasons.setdefault(failure.reason, set()).update(failure.ranks)
     stacks = [
         replace(
             key,
-            ranks=tuple(sorted({rank for one in same for rank in one.ranks})),
-            count=sum(one.count for one in same),
+            ranks=tuple(sorted({rank for stack in group for rank in stack.ranks})),
+            count=sum(stack.count for stack in group),
         )
-        for key, same in alike.items()
+        for key, group in groups.items()
     ]
     stacks.sort(
         key=lambda s: (s.thread != MAIN_THREAD, s.in_child, len(s.ranks), s.ranks, s.thread)
     )
-    silent = [Unanswered(ranks=tuple(sorted(ranks)), reason=why) for why, ranks in reasons.items()]
-    silent.sort(key=lambda one: one.ranks)
-    return Stacks(stacks=tuple(stacks), unanswered=tuple(silent), left_out=left_out)
+    failures = [
+        Unanswered(ranks=tuple(sorted(ranks)), reason=why) for why, ranks in reasons.items()
+    ]
+    failures.sort(key=lambda failure: failure.ranks)
+    return Stacks(stacks=tuple(stacks), unanswered=tuple(failures), left_out=left_out)
 
 
 def fitted(whole: Stacks, limit_bytes: int, suspect: int | None = None) -> Stacks:
-    """At most so many encoded bytes. Frames in the middle go first, then the last entries; the suspect's main thread goes last."""
+    """Trim a stack report to at most ``limit_bytes`` when serialized.
+
+    Middle frames are dropped first, then whole entries from the end. The main thread of rank ``suspect`` has the
+    highest priority.
+    """
     cut = whole
     for of_main, of_others in DEPTHS:
         if _size(cut) <= limit_bytes:
             return cut
-        shallow = [_cut(one, of_main if _is_main(one) else of_others) for one in whole.stacks]
+        shallow = [_cut(stack, of_main if _is_main(stack) else of_others) for stack in whole.stacks]
         cut = replace(whole, stacks=tuple(shallow))
     entries: list[Stack | Unanswered] = [*cut.unanswered, *cut.stacks]
-    entries.sort(key=lambda one: not (isinstance(one, Stack) and _is_main(one, suspect)))
+    entries.sort(key=lambda entry: not (isinstance(entry, Stack) and _is_main(entry, suspect)))
     # Each of the two lists may need two more bytes for its length.
     room_bytes = limit_bytes - _size(Stacks(left_out=whole.left_out + len(entries))) - 4
-    kept = set()
+    retained = set()
     for entry in entries:
         if (size_bytes := _size(entry)) <= room_bytes:
             room_bytes -= size_bytes
-            kept.add(entry)
+            retained.add(entry)
     return Stacks(
-        stacks=tuple(one for one in dict.fromkeys(cut.stacks) if one in kept),
-        unanswered=tuple(one for one in cut.unanswered if one in kept),
-        left_out=whole.left_out + len(entries) - len(kept),
+        stacks=tuple(stack for stack in dict.fromkeys(cut.stacks) if stack in retained),
+        unanswered=tuple(failure for failure in cut.unanswered if failure in retained),
+        left_out=whole.left_out + len(entries) - len(retained),
     )
 
 
@@ -116,7 +122,10 @@ def _is_main(stack: Stack, of_rank: int | None = None) -> bool:
 
 
 def _cut(stack: Stack, depth: int) -> Stack:
-    """The outer frames say what the script does, the inner ones what it waits for."""
+    """Shorten a stack to ``depth`` frames by omitting its middle.
+
+    The outer frames show what the script is doing, and the inner ones what it is waiting for.
+    """
     frames, outer = stack.frames, depth // 3
     if len(frames) <= depth + 1:
         return stack
@@ -137,4 +146,4 @@ def _short(path: str, folders: Sequence[str]) -> str:
 
 
 def _unescaped(line: str) -> str:
-    return _ESCAPE.sub(lambda found: chr(int(found[1] or found[2], 16)), line)
+    return _ESCAPE.sub(lambda match: chr(int(match[1] or match[2], 16)), line)

@@ -1,4 +1,4 @@
-"""Requests to any node, this one included, and their responses."""
+"""A request-response layer over peer links, for inspection requests to any node including this one."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ from distroml.errors import (
 from distroml.runtime.inspection.wire import Envelope, Refusal, Request, Response
 
 MAX_SERVED = 1024
-"""Requests of other nodes at a time; more get no response."""
+"""The limit on concurrently served peer requests. Excess requests are dropped."""
 
 _ERRORS = {
-    one.slug: one for one in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
+    error_type.slug: error_type
+    for error_type in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
 }
 _Response = TypeVar("_Response", bound=Response)
 _decoder = msgspec.msgpack.Decoder(Envelope)
@@ -40,7 +41,7 @@ class Links(Protocol):
 
 
 class Exchange:
-    """Both ends.
+    """The RPC endpoint that sends, relays and serves a node's inspection requests.
 
     Args:
         relay: the node through which a peer without a link is reached; None if there is none.
@@ -56,7 +57,7 @@ class Exchange:
         serve: Callable[[Request], Awaitable[Response]],
     ) -> None:
         self._node, self._links, self._relay, self._serve = node, links, relay, serve
-        # A response to this node's earlier process must not be mistaken for one to this.
+        # Start at a random id, so late responses to this node's previous process match no request.
         self._numbers = itertools.count(secrets.randbits(60))
         self._awaited: dict[tuple[str, int], asyncio.Future[Response]] = {}
         self._serving: set[asyncio.Task[None]] = set()
@@ -64,7 +65,10 @@ class Exchange:
     async def ask(
         self, node: str, request: Request, kind: type[_Response], timeout_s: float
     ) -> _Response:
-        """Raises what the node refuses it with, and ``Unavailable`` if it does not respond."""
+        """Send a request to ``node`` and return its response, which must be of type ``kind``.
+
+        Re-raise the node's error if it fails the request. Raise ``Unavailable`` if it does not respond.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 is_own = node == self._node
@@ -85,7 +89,7 @@ class Exchange:
             return
         message = envelope.message
         if envelope.target != self._node:
-            if envelope.source == peer:  # once only, so nothing goes in circles
+            if envelope.source == peer:  # relay at most once, to prevent loops
                 self._links.send(envelope.target, Channel.INSPECTION, body)
         elif isinstance(message, Response):
             awaited = self._awaited.get((envelope.source, envelope.number))
@@ -101,9 +105,11 @@ class Exchange:
             task.cancel()
 
     async def _ask_peer(self, node: str, request: Request) -> Response:
-        way = node if self._links.connected(node) else self._relay()
+        next_hop = node if self._links.connected(node) else self._relay()
         number = next(self._numbers)
-        if way is None or not self._send(way, Envelope(self._node, node, number, request)):
+        if next_hop is None or not self._send(
+            next_hop, Envelope(self._node, node, number, request)
+        ):
             raise Unavailable(f"node '{node}' cannot be reached")
         self._awaited[node, number] = asyncio.get_running_loop().create_future()
         try:
@@ -111,17 +117,17 @@ class Exchange:
         finally:
             del self._awaited[node, number]
 
-    async def _respond(self, way: str, asked: Envelope, request: Request) -> None:
+    async def _respond(self, next_hop: str, envelope: Envelope, request: Request) -> None:
         try:
             response = await self._serve(request)
         except DistroMLError as error:
             response = Refusal(error.slug, error.detail)
         except Exception:
-            _log.exception("%s of node %s failed", type(request).__name__, asked.source)
+            _log.exception("%s of node %s failed", type(request).__name__, envelope.source)
             response = Refusal(
                 DistroMLError.slug, f"node '{self._node}' had an internal error; see its log"
             )
-        self._send(way, Envelope(self._node, asked.source, asked.number, response))
+        self._send(next_hop, Envelope(self._node, envelope.source, envelope.number, response))
 
-    def _send(self, way: str, envelope: Envelope) -> bool:
-        return self._links.send(way, Channel.INSPECTION, msgspec.msgpack.encode(envelope))
+    def _send(self, next_hop: str, envelope: Envelope) -> bool:
+        return self._links.send(next_hop, Channel.INSPECTION, msgspec.msgpack.encode(envelope))

@@ -1,4 +1,7 @@
-"""The stacks of the ranks on this node. The agent asks their processes itself, so no worker has to be well for it."""
+"""Collects the stacks of this node's ranks.
+
+The agent queries their processes directly, so this works even if a worker is unresponsive.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,16 @@ from distroml.runtime.inspection.probing import Dump, dumps_of, why_silent
 from distroml.runtime.inspection.wire import TakeStacks
 
 MAX_PROCESSES = 64
-"""Of one rank."""
+"""The most processes to query per rank."""
 MAX_RESPONSE_BYTES = 1024 * 1024
 MAX_JOBS_AT_ONCE = 4
 
 
 class LocalStacks:
-    """Takes them in threads of its own: those of the event loop may all wait for a disk just when a job hangs."""
+    """The collector of stack dumps from this node's ranks.
+
+    It has its own thread pool, because the default executor may be blocked on a disk just when a job hangs.
+    """
 
     def __init__(self, workers: Callable[[], Iterable[LocalWorker]]) -> None:
         self._workers = workers
@@ -30,7 +36,7 @@ class LocalStacks:
         self._taking: dict[TakeStacks, asyncio.Future[Stacks]] = {}
 
     async def take(self, asked: TakeStacks) -> Stacks:
-        """Concurrent requests share one response."""
+        """Return the stacks of a generation's local ranks. Identical concurrent requests share one dump."""
         if asked not in self._taking:
             ranks = [
                 (local.fact, local.tail.mask)
@@ -39,9 +45,9 @@ class LocalStacks:
                 and local.killable
             ]
             loop = asyncio.get_running_loop()
-            taking = loop.run_in_executor(self._threads, _take, ranks, asked.is_script)
-            self._taking[asked] = taking
-            taking.add_done_callback(lambda _: self._taking.pop(asked))
+            future = loop.run_in_executor(self._threads, _take, ranks, asked.is_script)
+            self._taking[asked] = future
+            future.add_done_callback(lambda _: self._taking.pop(asked))
         return await asyncio.shield(self._taking[asked])
 
     def close(self) -> None:
@@ -60,13 +66,16 @@ def _take(ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool) -> Stacks:
 
 
 def _processes(fact: WorkerFact, is_script: bool) -> list[int]:
-    """Parents first. A worker's report about its script counts only for a process of its own."""
+    """Return the pids to dump for a rank, parents first.
+
+    The script pid that a worker reports is trusted only if it is a descendant of that worker.
+    """
     assert fact.pid is not None
-    below = descendants_of(fact.pid)
+    descendants = descendants_of(fact.pid)
     if not is_script:
-        return [fact.pid, *below]
+        return [fact.pid, *descendants]
     script = fact.program_pid
-    return [script, *descendants_of(script)] if script is not None and script in below else []
+    return [script, *descendants_of(script)] if script is not None and script in descendants else []
 
 
 def _of_rank(fact: WorkerFact, pids: Sequence[int], dumps: dict[int, Dump]) -> list[Stacks]:
@@ -74,18 +83,20 @@ def _of_rank(fact: WorkerFact, pids: Sequence[int], dumps: dict[int, Dump]) -> l
     if not pids:
         why = "has finished" if fact.outcome else f"is not running; the rank is {fact.phase}"
         return [unanswered([rank], f"its script {why}")]
-    asked = [dumps[pid] for pid in pids if pid in dumps]
-    if not asked:  # of a shell, what it has started last says more
+    rank_dumps = [dumps[pid] for pid in pids if pid in dumps]
+    if not rank_dumps:  # if the script is a shell, its last child is more informative
         return [unanswered([rank], f"its process {why_silent(pids[-1])}")]
     parts = []
-    for place, dump in enumerate(asked):
+    for index, dump in enumerate(rank_dumps):
         if dump.problem:
-            which = "a child process" if place else "its process"
+            which = "a child process" if index else "its process"
             parts.append(unanswered([rank], f"{which} {dump.problem}"))
         else:
-            folders = (asked[0].folder, dump.folder)
-            found = parsed(dump.text, rank, folders=folders, in_child=place > 0, forced=dump.forced)
-            parts.append(Stacks(stacks=tuple(found)))
+            folders = (rank_dumps[0].folder, dump.folder)
+            stacks = parsed(
+                dump.text, rank, folders=folders, in_child=index > 0, forced=dump.forced
+            )
+            parts.append(Stacks(stacks=tuple(stacks)))
     if len(pids) > MAX_PROCESSES:
         parts.append(unanswered([rank], f"only its first {MAX_PROCESSES} processes were asked"))
     return parts

@@ -1,6 +1,7 @@
-"""Asks processes of this host for their stacks; ``script.inside.stacks`` is the side that responds. Blocks.
+"""Requests stack dumps from local processes by signal, with blocking calls.
 
-Signals go only to the thread that waits for them, so a process without one gets none.
+``script.inside.stacks`` is the responding side. Signals target only its listener thread, so a process without that
+thread is never signaled.
 """
 
 from __future__ import annotations
@@ -18,35 +19,41 @@ from distroml.common.host.process_tree import read_proc, state_of, threads_of
 
 ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
-"""As the other side has them, which can import nothing of the package."""
+"""Constants duplicated in ``script.inside.stacks``, which cannot import from this package."""
 LIMIT_S = 1.2
 """How long a process may take to respond."""
 GIL_WAIT_S = 0.5
 GIL_TRIES = 50
-"""A thread asks for the GIL every 5 ms. After so long and so many tries it is not being passed around, and frames stand still."""
+"""The failed attempts to get the GIL, one per 5 ms, that are required before forcing a dump.
+
+After these and ``GIL_WAIT_S``, the GIL is evidently not changing hands, so the frames are stable.
+"""
 POLL_S = 0.005
 MAX_DUMP_BYTES = 1024 * 1024
 _TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250, "s390x": 241}
-"""Numbers of the system call, for which glibc before 2.30 and musl have no function."""
+"""The ``tgkill`` syscall number per architecture. musl and glibc before 2.30 have no wrapper."""
 _STOPPED = "is stopped, by a signal or a debugger"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Dump(NamedTuple):
-    """The result of querying one process."""
+    """The raw stack dump of one process, or the reason why there is none."""
 
     text: str = ""
     forced: bool = False
-    """The GIL was not to be had."""
+    """Whether the dump was forced without the GIL, which another thread would not release."""
     folder: str = ""
-    """Its working directory."""
+    """The process's working directory."""
     problem: str = ""
-    """End of a sentence that begins with the process."""
+    """The reason why there is no dump, worded to follow "its process", as in "has ended"."""
 
 
 def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
-    """Ask all at once. Those that have no thread for it are left out. Nobody else may ask the same processes meanwhile."""
+    """Request stack dumps from processes concurrently, and return them by pid.
+
+    Processes without a listener thread are omitted. No other caller may query the same processes at the same time.
+    """
     dumps: dict[int, Dump] = {}
     waiting: dict[int, _Question] = {}
     with contextlib.ExitStack() as files:
@@ -57,8 +64,8 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
             except OSError as error:
                 dumps[pid] = Dump(problem=f"cannot be asked: {error.strerror or error}")
         while waiting:
-            for pid, question in list(waiting.items()):
-                if (dump := question.look()) is not None:
+            for pid, request in list(waiting.items()):
+                if (dump := request.look()) is not None:
                     dumps[pid] = dump
                     del waiting[pid]
             if waiting:
@@ -67,7 +74,7 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
 
 
 def why_silent(pid: int) -> str:
-    """For a process that ``dumps_of`` leaves out, as ``Dump.problem``."""
+    """Explain why ``dumps_of`` omitted a process, worded like ``Dump.problem``."""
     state = state_of(pid)
     if state in ("", "Z"):
         return "has ended"
@@ -80,7 +87,7 @@ def why_silent(pid: int) -> str:
 
 
 class _Question:
-    """Raises ``OSError`` if it cannot be asked."""
+    """A pending stack dump request to one process. Creating it sends the signal or raises ``OSError``."""
 
     def __init__(
         self, pid: int, thread: Path, descriptor: int, files: contextlib.ExitStack
@@ -100,7 +107,7 @@ class _Question:
         self._send(ASK)
 
     def look(self) -> Dump | None:
-        """None while the reply may still come."""
+        """Poll for the dump and return it, or None while it is pending. Force it if the GIL is stuck."""
         status = self._status()  # first: once the handler has returned, all of its text is there
         data = os.pread(self._answers, min(os.fstat(self._answers).st_size, MAX_DUMP_BYTES), 0)
         text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
@@ -135,7 +142,7 @@ class _Question:
 
     def _status(self) -> dict[str, str]:
         lines = read_proc(self._thread / "status").decode(errors="replace").splitlines()
-        return {name: value.strip() for name, _, value in (one.partition(":") for one in lines)}
+        return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
 
     def _send(self, number: int) -> None:
         call = _TGKILL.get(platform.machine())
@@ -146,7 +153,7 @@ class _Question:
 
 
 def _listener(pid: int) -> tuple[Path, int] | None:
-    """The thread that replies, and the descriptor to which it writes."""
+    """Return the ``/proc`` path and output descriptor of a process's listener thread, or None."""
     for thread in threads_of(pid):
         name = read_proc(thread / "comm").strip()
         number = name.removeprefix(THREAD_NAME.encode())
@@ -165,7 +172,10 @@ def _has(status: dict[str, str], number: int, *masks: str) -> bool:
 
 @contextlib.contextmanager
 def _as_user_of(status: dict[str, str]) -> Iterator[None]:
-    """This thread opens files as a process's user: that user chooses where its descriptors lead, and root in a container may not follow them."""
+    """Switch this thread's file system uid and gid to those of a process, if running as root.
+
+    That user controls where the process's descriptors point, and root in a container is not permitted to follow them.
+    """
     if "Uid" not in status:
         raise OSError("it has ended")
     uid, gid = int(status["Uid"].split()[0]), int(status["Gid"].split()[0])

@@ -1,6 +1,7 @@
-"""The agent's end of one command of ``distroml exec``: its three pipes, and the socket to its runner.
+"""The agent's end of one ``distroml exec`` command: its three pipes and the socket to its runner.
 
-Bytes are counted from the command's start and kept until the client asks for later ones, so any request may be repeated.
+Streams are addressed by byte offset, and output is buffered until the client requests a later offset. Every request is
+therefore safe to retry.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ READ_BYTES = 64 * 1024
 
 
 class Session:
-    """Hands the runner the other ends of the pipes, upon which it starts the command. Closing the socket ends that.
+    """The buffered stdin, stdout and stderr of one ``distroml exec`` command.
+
+    Creating it sends the pipes to the runner, which then starts the command. Closing the runner's socket terminates the
+    command.
 
     Raises:
         OSError: there are no descriptors left, or the runner is gone.
@@ -29,43 +33,48 @@ class Session:
     def __init__(self, runner: socket.socket, mask: Mask) -> None:
         self._loop, self._runner = asyncio.get_running_loop(), runner
         self._changed = asyncio.Event()
-        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
-            given, kept = [], []
+        with contextlib.ExitStack() as runner_cleanup, contextlib.ExitStack() as agent_cleanup:
+            runner_fds, agent_fds = [], []
             for is_input in (True, False, False):
                 read, write = os.pipe()
-                given.append(read if is_input else write)
-                kept.append(write if is_input else read)
-                theirs.callback(os.close, given[-1])
-                ours.callback(os.close, kept[-1])
-                os.set_blocking(kept[-1], False)
+                runner_fds.append(read if is_input else write)
+                agent_fds.append(write if is_input else read)
+                runner_cleanup.callback(os.close, runner_fds[-1])
+                agent_cleanup.callback(os.close, agent_fds[-1])
+                os.set_blocking(agent_fds[-1], False)
                 os.fchmod(read, 0o666)  # or a job's own user could not open /dev/stdout
-            socket.send_fds(runner, [b"\0"], given)
-            ours.pop_all()
-        self._stdin = _Input(kept[0], self._changed.set)
-        self._stdout, self._stderr = (_Output(one, mask, self._changed.set) for one in kept[1:])
+            socket.send_fds(runner, [b"\0"], runner_fds)
+            agent_cleanup.pop_all()
+        self._stdin = _Input(agent_fds[0], self._changed.set)
+        self._stdout, self._stderr = (_Output(fd, mask, self._changed.set) for fd in agent_fds[1:])
         self._exit_code: int | None = None
         self._cut_short = ""
         self._loop.add_reader(runner, self._hear_runner)
 
     async def read(self, stdout_offset: int, stderr_offset: int) -> Output:
-        """Waits ``POLL_S`` at most for something new.
+        """Return the output from the given offsets, waiting up to ``POLL_S`` for new data.
+
+        Earlier output is discarded.
 
         Raises:
-            Conflict: the command was cut short, and all of its output has been read.
-            InvalidRequest: an offset is not one of the output that is kept.
+            Conflict: the command was aborted, and all of its output has been read.
+            InvalidRequest: an offset is outside the buffered output.
         """
         streams = (self._stdout, self._stderr)
         self._stdout.drop_before(stdout_offset, "stdout_offset")
         self._stderr.drop_before(stderr_offset, "stderr_offset")
-        await self._until(lambda: any(one.kept for one in streams) or self._is_over)
+        await self._until(lambda: any(stream.kept for stream in streams) or self._is_over)
         stdout, stderr = self._stdout.after(stdout_offset), self._stderr.after(stderr_offset)
         if self._cut_short and not (stdout or stderr):
             raise Conflict(self._cut_short)
-        is_last = self._is_over and all(len(one.kept) <= CHUNK_BYTES for one in streams)
+        is_last = self._is_over and all(len(stream.kept) <= CHUNK_BYTES for stream in streams)
         return Output(stdout, stderr, self._exit_code if is_last else None)
 
     async def write(self, offset: int, data: bytes, *, eof: bool) -> Written:
-        """Waits ``POLL_S`` at most for the command to read what it was sent before."""
+        """Write ``data`` to the command's stdin at ``offset``, and return the next expected offset.
+
+        Wait up to ``POLL_S`` for earlier input to drain. If it does not, ``data`` is not accepted.
+        """
         stdin = self._stdin
         if offset > stdin.offset and not stdin.is_closed:
             raise InvalidRequest(f"The input continues at offset {stdin.offset}.", field="offset")
@@ -76,7 +85,7 @@ class Session:
         return Written(stdin.offset, stdin.is_closed)
 
     def cut_short(self, why: str) -> None:
-        """End the command if it still runs. Output that was read stays."""
+        """Abort the command if it is still running. Buffered output remains readable."""
         if self._exit_code is None and not self._cut_short:
             self._cut_short = why
             self.close()
@@ -99,11 +108,11 @@ class Session:
                     await self._changed.wait()
 
     def _hear_runner(self) -> None:
-        said = b""
+        status = b""
         with contextlib.suppress(OSError):
-            said = self._runner.recv(1)
-        if said:
-            self._exit_code = said[0]
+            status = self._runner.recv(1)
+        if status:
+            self._exit_code = status[0]
             self._hang_up()
         else:
             self.cut_short("The process that watched the command was killed, and the command too.")
@@ -117,14 +126,14 @@ class Session:
 
 
 class _Output:
-    """Reads a pipe while the buffer has space, so a slow client slows the command down."""
+    """A bounded buffer for one output pipe. Reading pauses while it is full, applying backpressure."""
 
     def __init__(self, pipe: int, mask: Mask, changed: Callable[[], None]) -> None:
         self._loop, self._pipe = asyncio.get_running_loop(), pipe
         self._mask, self._changed = mask, changed
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
         self._held = ""
-        """What may be the beginning of a secret."""
+        """The output held back because it may be the start of a secret."""
         self._offset = 0
         self.kept = bytearray()
         self.is_closed = False
@@ -139,7 +148,7 @@ class _Output:
             self._loop.add_reader(self._pipe, self._read)
 
     def after(self, offset: int) -> bytes:
-        """Nothing for a request that a later one has overtaken."""
+        """Return the chunk at ``offset``, or b"" if a later request has already moved past it."""
         return bytes(self.kept[:CHUNK_BYTES]) if offset == self._offset else b""
 
     def close(self) -> None:
@@ -162,7 +171,7 @@ class _Output:
         self._changed()
 
     def _masked(self, data: bytes) -> bytes:
-        """Bytes that are no text pass unchanged."""
+        """Mask secrets in a chunk of output. Bytes that are not valid UTF-8 pass unchanged."""
         text = self._held + self._decoder.decode(data, final=not data)
         shown, self._held = self._mask.split(text) if data else (self._mask.text(text), "")
         return shown.encode(errors="surrogateescape")
@@ -175,7 +184,7 @@ class _Input:
         self.pending = bytearray()
         self.offset = 0
         self.is_closed = False
-        """Whether nothing more is taken."""
+        """Whether the stream has stopped accepting input."""
 
     def add(self, data: bytes, *, eof: bool) -> None:
         assert self._pipe is not None

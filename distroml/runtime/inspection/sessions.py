@@ -1,6 +1,7 @@
-"""The commands of ``distroml exec`` on this node, from their start until their client or their worker is gone.
+"""Manages this node's ``distroml exec`` commands until their client or worker is gone.
 
-The worker starts each one, so it has the job's user, sandbox and limits. It connects here for that, with a ticket.
+The worker starts each command, so it inherits the job's user, sandbox and limits. The worker then connects to this
+module's socket and presents a one-time ticket.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ MAX_REPLY_BYTES = 8192
 class _Entry:
     worker: LocalWorker
     started: asyncio.Future[Session | str]
-    """The session, or why there is none."""
+    """A future for the session, or for the reason why it could not start."""
     asked_s: float = field(default_factory=time.monotonic)
     is_ended: bool = False
 
 
 class Sessions:
-    """Methods raise ``DistroMLError``."""
+    """The registry of ``distroml exec`` sessions on this node. Methods may raise ``DistroMLError``."""
 
     def __init__(
         self, node: str, workers: Callable[[], Iterable[LocalWorker]], control_path: Path
@@ -66,7 +67,7 @@ class Sessions:
         await cancel_all(self._tasks)
 
     async def begin(self, asked: StartExec) -> None:
-        """Return once the command has been started, now or by an earlier request."""
+        """Start a command and wait until it runs. A repeated request does not start it again."""
         if asked.name not in self._entries:
             started = asyncio.get_running_loop().create_future()
             self._entries[asked.name] = _Entry(self._worker(asked), started)
@@ -78,7 +79,7 @@ class Sessions:
             raise Conflict(f"Rank {asked.rank} on node '{self._node}' cannot run it: {outcome}.")
 
     def find(self, name: ExecName) -> Session:
-        """Also renews its lease."""
+        """Return a command's session and renew its lease. Raise NotFound if there is none."""
         entry = self._entries.get(name)
         is_there = entry is not None and entry.started.done() and not entry.is_ended
         if entry is None or not is_there or isinstance(session := entry.started.result(), str):
@@ -94,8 +95,8 @@ class Sessions:
         if name in self._entries:
             self._entries[name].is_ended = True
 
-    def _worker(self, asked: StartExec) -> LocalWorker:
-        wanted = (asked.name.job_id, asked.generation, asked.rank)
+    def _worker(self, request: StartExec) -> LocalWorker:
+        wanted = (request.name.job_id, request.generation, request.rank)
         for local in self._workers():
             fact = local.fact
             if (fact.job_id, fact.generation, fact.rank) == wanted and local.link is not None:
@@ -104,18 +105,19 @@ class Sessions:
                 ]
                 if len(running) >= MAX_PER_WORKER:
                     raise Conflict(
-                        f"Rank {asked.rank} runs {MAX_PER_WORKER} commands already; end one of them."
+                        f"Rank {request.rank} runs {MAX_PER_WORKER} commands already; end one of them."
                     )
                 return local
-        raise Unavailable(f"Rank {asked.rank} has no process on node '{self._node}' just now.")
+        raise Unavailable(f"Rank {request.rank} has no process on node '{self._node}' just now.")
 
-    async def _live(self, asked: StartExec) -> None:
-        entry, ticket = self._entries[asked.name], secrets.token_hex(16)
+    async def _live(self, request: StartExec) -> None:
+        """Have the worker start a command, and supervise it until it is closed or its lease expires."""
+        entry, ticket = self._entries[request.name], secrets.token_hex(16)
         worker = entry.worker
         self._tickets[ticket] = entry
         try:
             if worker.link is not None:
-                worker.link.send(Exec(ticket=ticket, command=asked.command))
+                worker.link.send(Exec(ticket=ticket, command=request.command))
             await asyncio.wait([entry.started], timeout=START_S)
             if self._tickets.pop(ticket, None):
                 entry.started.set_result(
@@ -127,20 +129,23 @@ class Sessions:
                     break
                 if not worker.killable or worker.killed_at_s is not None:
                     session.cut_short(
-                        f"The command was ended with the worker of rank {asked.rank}: the job has ended or is paused, or "
-                        f"the rank has failed or moved. See 'distroml job {asked.name.job_id}'."
+                        f"The command was ended with the worker of rank {request.rank}: the job has ended or is paused, or "
+                        f"the rank has failed or moved. See 'distroml job {request.name.job_id}'."
                     )
                 await asyncio.sleep(POLL_S)
         finally:
             self._tickets.pop(ticket, None)
-            del self._entries[asked.name]
+            del self._entries[request.name]
             if not entry.started.done():
                 entry.started.set_result("the node is stopping")
             elif isinstance(ended := entry.started.result(), Session):
                 ended.close()
 
     async def _meet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A runner whose ticket has expired sees the connection close, and starts nothing."""
+        """Accept a runner's connection, and create the session for its ticket.
+
+        If the ticket has expired, the connection is closed and the runner starts nothing.
+        """
         with contextlib.closing(writer), contextlib.suppress(OSError, *UNDECODABLE):
             async with asyncio.timeout(START_S):
                 reply = msgspec.json.decode(await reader.readline(), type=ExecReply)

@@ -1,4 +1,4 @@
-"""What nodes ask each other about the ranks that they run. Every request may be lost or repeated."""
+"""The inspection messages between nodes. Every request may be lost or repeated."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from msgspec import Meta, Struct
 from distroml.model.jobs.stacks import Stacks
 
 CHUNK_BYTES = 512 * 1024
-"""Most bytes of one stream of a command that travel at once, and about as many wait on its node."""
+"""The most bytes per stream in one message, and roughly the size of the node's buffer."""
 POLL_S = 2.0
 """How long a request waits for output, or for buffer space for input; clients give up on a node after 6 s."""
 LEASE_S = 15.0
-"""A command is ended when its client has not asked about it for this long."""
+"""The time without a client request after which a command is terminated."""
 
 Offset = Annotated[int, Meta(ge=0, le=2**53)]
 Chunk = Annotated[bytes, Meta(max_length=CHUNK_BYTES)]
 
 
 class TakeStacks(Struct, frozen=True, tag=True):
-    """Of your ranks of this generation."""
+    """A request for the stacks of the receiving node's ranks in one generation."""
 
     job_id: str
     generation: int
@@ -28,7 +28,7 @@ class TakeStacks(Struct, frozen=True, tag=True):
 
 
 class ExecName(Struct, frozen=True):
-    """Names a command on its node. Nobody but the caller who started it can spell it."""
+    """The id of an exec command on its node. It includes the caller, so nobody else can address it."""
 
     job_id: str
     caller: str
@@ -36,7 +36,7 @@ class ExecName(Struct, frozen=True):
 
 
 class StartExec(Struct, frozen=True, tag=True):
-    """Run a command beside this rank, unless there is one of this name."""
+    """A request to run a command next to a rank, unless one with this name already exists."""
 
     name: ExecName
     generation: int
@@ -45,7 +45,7 @@ class StartExec(Struct, frozen=True, tag=True):
 
 
 class ReadOutput(Struct, frozen=True, tag=True):
-    """Send what follows these offsets; what is before them has arrived."""
+    """A request for a command's output from the given offsets, which acknowledges all earlier bytes."""
 
     name: ExecName
     stdout_offset: Offset
@@ -71,7 +71,7 @@ class Output(Struct, frozen=True, tag=True):
     stdout: bytes
     stderr: bytes
     exit_code: int | None
-    """Comes with the last bytes."""
+    """The command's exit code, set only in the response with the last output."""
 
 
 class Written(Struct, frozen=True, tag=True):
@@ -94,7 +94,10 @@ Response = Taken | Output | Written | Done | Refusal
 
 
 class Envelope(Struct, frozen=True):
-    """Learners have no links with each other, so a voter may have to pass it on."""
+    """An inspection message with its source, target and request id.
+
+    Learners have no links with each other, so a voter may have to relay it.
+    """
 
     source: str
     target: str

@@ -1,1 +1,1 @@
-"""Logs in the Elastic Common Schema: the lines of a node and of its ranks, and the files from which a shipper takes them."""
+"""Export of node logs and rank output in the Elastic Common Schema (ECS), for log shippers."""

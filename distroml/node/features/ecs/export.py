@@ -1,6 +1,7 @@
-"""What ``ecs_log_dir`` turns on: the node's log and the output of its own ranks go to files.
+"""Writes the node's log and its ranks' output to files in ``ecs_log_dir``.
 
-A line of a job is written where the agent reads it, and not from history, of which other nodes have copies.
+Job output is exported as the local agent reads it. Exporting it from history would duplicate lines, because other nodes
+have copies.
 """
 
 from __future__ import annotations
@@ -22,11 +23,16 @@ from distroml.node.features.ecs.files import DIRECTORY_MODE, RotatingFiles
 from distroml.node.features.ecs.lines import EcsFormatter
 
 MAX_EARLY_LINES: Final = 10_000
-"""Lines that wait for a restarted node to learn of their job; further ones are written without its name and project."""
+"""The most output lines to buffer until a restarted node knows their job.
+
+Beyond this limit, lines are written without the job's name and project.
+"""
 
 
 class EcsExport(logging.Handler):
-    """The files of one process. Each kind has its own, so that no job pushes the node's lines out.
+    """A log handler that writes node logs and job output to rotating ECS files.
+
+    Each has its own series of files, so a verbose job cannot evict the node's lines.
 
     Raises:
         ConfigError: the directory cannot be written.
@@ -42,25 +48,25 @@ class EcsExport(logging.Handler):
         self._of_node = RotatingFiles(directory, f"node-{name}", limit_bytes)
         self._of_jobs = RotatingFiles(directory, f"jobs-{name}", limit_bytes)
         self._early: list[tuple[WorkerFact, float, list[str]]] | None = None
-        """None once the node has caught up."""
+        """The job output buffered while the node catches up, or None once it has."""
         self._early_lines = 0
 
     def follow(self, state: Callable[[], ClusterState]) -> None:
-        """Look jobs up in the state of a new incarnation, which has yet to catch up."""
+        """Use a new incarnation's state to look up jobs, buffering their output while it catches up."""
         self.caught_up()
         self._lines.state, self._early = state, []
 
     def caught_up(self) -> None:
-        """The state knows all jobs that it will know of those whose workers were taken over."""
+        """Flush buffered job output and stop buffering, since the cluster state is now current."""
         self._write_early()
         self._early = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Take a record of the node's log."""
+        """Queue a record of the node's log for writing."""
         self._of_node.add([f"{self._lines.format(record)}\n".encode()], 1)
 
     def take_logs(self, worker: WorkerFact, lines: list[str]) -> None:
-        """Take lines of one rank's output, in which secrets are masked."""
+        """Queue lines of one rank's output for writing. Secrets must already be masked."""
         if self._early is None:
             self._write(worker, time.time(), lines)
             return
@@ -71,7 +77,7 @@ class EcsExport(logging.Handler):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Take the node's log, up to the error that ends the process."""
+        """Attach this handler to the root logger, and export any error that ends the context."""
         logging.getLogger().addHandler(self)
         try:
             yield

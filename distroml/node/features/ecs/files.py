@@ -1,7 +1,8 @@
-"""A bounded series of files that a shipper follows, written by a thread so that no disk holds up the node.
+"""A size-limited series of log files, written by a thread so that a slow disk cannot block the node.
 
-Shippers lose or repeat lines when files are renamed or truncated, and when names return. So a file only grows, its
-name is never used again, and the oldest ones are deleted. ``logging.handlers`` renames.
+Log shippers lose or repeat lines when files are renamed or truncated, or when names are reused. So files are
+append-only, names are unique, and the oldest files are deleted. The rotation in ``logging.handlers`` is unsuitable
+because it renames files.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ from pathlib import Path
 from typing import Final
 
 PARTS: Final = 8
-"""A file takes this part of the series' bytes."""
+"""The number of full files that fit within a series' size limit."""
 MAX_FILES: Final = 256
-"""Each start begins a file."""
+"""The limit on files per series, needed because each process start creates a new file."""
 MAX_PENDING_BYTES: Final = 32 * 1024 * 1024
-"""What may wait for the disk; further lines are dropped, and counted in a warning."""
+"""The size limit of the write queue. Excess lines are dropped and counted in a warning."""
 RETRY_S: Final = 1.0
 CLOSE_S: Final = 2.0
 DIRECTORY_MODE, FILE_MODE = 0o750, 0o640
-"""They hold the output of all projects."""
+"""Permissions that exclude other users, because the files contain all projects' output."""
 
 _log = logging.getLogger(__name__)
 
 
 class RotatingFiles:
-    """The files ``STEM-NUMBER.ndjson`` of a directory, of which the newest ``limit_bytes`` are kept."""
+    """A background writer of ``STEM-NUMBER.ndjson`` files that retains the newest ``limit_bytes``."""
 
     def __init__(self, directory: Path, stem: str, limit_bytes: int) -> None:
         self._directory, self._stem, self._limit_bytes = directory, stem, limit_bytes
@@ -49,7 +50,10 @@ class RotatingFiles:
         self._thread.start()
 
     def add(self, lines: Iterable[bytes], count: int) -> None:
-        """Queue ``count`` whole lines, from any thread. Those for which there is no room are not even made."""
+        """Queue ``count`` complete lines for writing. Thread-safe.
+
+        Once the queue is full, the rest of ``lines`` is dropped without being generated.
+        """
         with self._changed:
             for line in lines:
                 if self._pending_bytes + len(line) > MAX_PENDING_BYTES:
@@ -61,7 +65,7 @@ class RotatingFiles:
             self._changed.notify()
 
     def close(self) -> None:
-        """Write what waits, for ``CLOSE_S`` at most."""
+        """Flush the queued lines and stop the writer, waiting at most ``CLOSE_S``."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -90,7 +94,7 @@ class RotatingFiles:
                 )
 
     def _pieces(self, lines: list[bytes]) -> Iterator[bytes]:
-        """Runs of lines, small enough to fill files evenly."""
+        """Join lines into batches that are small enough to fill files evenly."""
         first = size = 0
         for index, line in enumerate(lines):
             if size and size + len(line) > self._file_bytes // PARTS:
@@ -100,7 +104,10 @@ class RotatingFiles:
         yield b"".join(lines[first:])
 
     def _write(self, piece: bytes) -> None:
-        """Tries until it succeeds. After a full disk it continues in the middle of a line, which so becomes whole."""
+        """Append a batch of lines, rotating files as needed and retrying until it succeeds.
+
+        A write interrupted by a full disk resumes mid-line, so the line ends up complete.
+        """
         done, failed = 0, False
         while done < len(piece):
             try:
@@ -119,7 +126,7 @@ class RotatingFiles:
                 time.sleep(RETRY_S)
 
     def _is_there(self, file: int) -> bool:
-        """Whether shippers still find it: somebody may have deleted or moved it."""
+        """Return whether the open file is still at its path, and has not been moved or deleted."""
         try:
             return os.path.samestat(os.fstat(file), self._path.stat())
         except OSError:
@@ -131,13 +138,14 @@ class RotatingFiles:
         matches = map(self._name.fullmatch, os.listdir(self._directory))
         numbers = sorted((int(match[1]) for match in matches if match), reverse=True)
         self._delete_oldest(numbers)
-        # The time, so that no name returns after the directory was emptied; but clocks may go back.
+        # Use the time, so names stay unique even if the directory was emptied. The other terms guard against a clock
+        # that moves backwards.
         self._number = max(time.time_ns() // 1000, self._number + 1, *(n + 1 for n in numbers[:1]))
         self._path = self._path_of(self._number)
         return os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, FILE_MODE)
 
     def _delete_oldest(self, newest_first: list[int]) -> None:
-        """Leave room for one more file."""
+        """Delete the oldest files until the limits leave room for one more."""
         total = self._file_bytes
         for count, path in enumerate(map(self._path_of, newest_first), start=1):
             with contextlib.suppress(FileNotFoundError):

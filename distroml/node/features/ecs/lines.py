@@ -1,7 +1,7 @@
-"""A record of the node's log, or a line of a rank, as a document of the Elastic Common Schema.
+"""Formats node log records and rank output as Elastic Common Schema documents.
 
-Lines are ASCII, so nothing in a message can end one. Names of fields are fixed, so that no job can make an index
-refuse another's documents; those that the schema lacks begin with ``distroml.``.
+Output is escaped to ASCII, so no message can break a line. Field names are fixed, so no job can make an index reject
+another job's documents. Fields outside the schema start with ``distroml.``.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ from distroml.security import tokens
 
 ECS_VERSION: Final = "9.4.0"
 MAX_TEXT_CHARS: Final = 6000
-"""Of the node's messages and tracebacks. No line then has 256 KiB, even if each character takes two escapes.
-``log_tail`` has cut those of ranks."""
+"""The length limit of the node's messages and tracebacks.
+
+It keeps a line under 256 KiB even if each character takes two escapes. Rank output is already truncated by
+``log_tail``.
+"""
 
 Fields = dict[str, str | int]
 
@@ -42,21 +45,21 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class EcsFormatter(JsonFormatter):
-    """Makes the lines of one process.
+    """A formatter of log records and rank output as one-line ECS documents.
 
-    Each has an ``event.id`` of its own, by which Elasticsearch recognizes one that a shipper sends twice.
+    Each document has a unique ``event.id``, so Elasticsearch can detect one that is shipped twice.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.cluster = ""
-        """Empty until the settings are read."""
+        """The cluster id, which is empty until the settings are read."""
         self._process = secrets.token_hex(8)
         self._sequence = itertools.count(1)
         self._host = socket.gethostname()
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line of a record of the node's own log."""
+        """Format a record of the node's own log as one ECS line."""
         message = message_of(record)
         ids = self.ids(message)
         sequence = next(self._sequence)
@@ -77,7 +80,10 @@ class EcsFormatter(JsonFormatter):
         )
 
     def of_rank(self, worker: WorkerFact, at: float, lines: Iterable[str]) -> Iterator[bytes]:
-        """The lines of a rank's output, each with its line feed. What they share is encoded once."""
+        """Yield a newline-terminated ECS document for each line of a rank's output.
+
+        The fields that all lines share are serialized only once.
+        """
         job = self.state().jobs.get(worker.job_id)
         context = job.span_context if job else None
         shared = {
@@ -131,12 +137,15 @@ def _text_of(error: BaseException | None) -> str:
 
 
 def _cleaned(text: str) -> str:
-    """Without tokens, and without the halves of characters that are no UTF-8 and that parsers refuse."""
+    """Redact tokens, and replace lone surrogates, which are invalid in UTF-8 and break parsers."""
     return tokens.redacted(text if text.isascii() else _SURROGATE.sub("\ufffd", text))
 
 
 def _shortened(text: str) -> str:
-    """Both ends stay: a traceback names the error last."""
+    """Sanitize a string and cut out its middle if it is longer than ``MAX_TEXT_CHARS``.
+
+    The end is kept because a traceback names its error last.
+    """
     text, half = _cleaned(text), MAX_TEXT_CHARS // 2
     cut = len(text) - MAX_TEXT_CHARS
     return f"{text[:half]}… [{cut} characters cut] …{text[-half:]}" if cut > 0 else text

@@ -1,1 +1,1 @@
-"""Whether a node's GPUs work: what errors, probes and the driver say of them."""
+"""GPU health checks based on error messages, active probes and driver readings."""

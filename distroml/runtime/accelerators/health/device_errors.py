@@ -1,7 +1,7 @@
-"""Tells from the text of an error whether a GPU may be at fault. Pure.
+"""Pure classification of error messages by whether a GPU may be at fault.
 
-Scripts leave nothing but text. An error of the device's libraries counts unless programs are known to cause it: a false alarm
-costs a probe, a missed one leaves a broken GPU in use.
+Scripts report errors only as text. Every GPU library error is suspect unless programs are known to cause it: a false
+alarm costs a probe, but a missed fault leaves a broken GPU in use.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ _OF_THE_DEVICE: Final = re.compile(
     re.IGNORECASE,
 )
 _NOT_ITS_FAULT: Final = re.compile(
-    # Memory, and who else has the device.
+    # Resource exhaustion and contention.
     r"out of memory|ALLOC_FAILED|too many resources|busy or unavailable"
-    # Kernels, and calls.
+    # Bugs in kernels and API calls.
     r"|device-side assert triggered|illegal (memory access|instruction)|misaligned address|hardware stack error"
     r"|invalid (argument|configuration|device (ordinal|function)|resource handle|program counter)"
     r"|_STATUS_(INVALID_VALUE|NOT_SUPPORTED|NOT_INITIALIZED|ARCH_MISMATCH)|operation not (permitted|supported)"
     r"|during capture|CUDA error: initialization error"
-    # What is installed.
+    # Installation problems.
     r"|no kernel image|driver version is insufficient|unsupported (toolchain|display driver)"
     r"|forward compatibility|system not yet initialized",
     re.IGNORECASE,
@@ -33,12 +33,13 @@ MAX_CHARACTERS: Final = 200
 
 
 def device_error_in(text: str) -> str | None:
-    """The line of ``text`` with an error that a broken GPU may cause; None if there is none.
+    """Return the first line of ``text`` that suggests a GPU fault, or None.
 
-    Once a program has spoilt its context, all later calls fail too. So one line that blames the program decides.
+    Also return None if any line blames the program, because all calls fail once a program has corrupted its GPU
+    context.
     """
     lines = [line.strip() for line in text.splitlines()]
-    found = [line for line in lines if _OF_THE_DEVICE.search(line)]
-    if not found or any(map(_NOT_ITS_FAULT.search, lines)):
+    suspect_lines = [line for line in lines if _OF_THE_DEVICE.search(line)]
+    if not suspect_lines or any(map(_NOT_ITS_FAULT.search, lines)):
         return None
-    return found[0][:MAX_CHARACTERS]
+    return suspect_lines[0][:MAX_CHARACTERS]

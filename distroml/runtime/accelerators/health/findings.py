@@ -1,4 +1,4 @@
-"""What the driver's samples and Xid errors say against a GPU. Pure."""
+"""Pure classification of driver samples and Xid errors as GPU faults."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from distroml.model.commands.gpu_health import Finding
 from distroml.model.nodes.gpus import GpuSample
 
 PROGRAMS_XIDS: Final = frozenset({13, 31, 43, 45, 68, 109, 137})
-"""Programs cause these: those that NVIDIA's device plugin for Kubernetes skips, and an illegal access to a peer over NVLink."""
+"""The Xid errors that applications cause.
+
+These are the ones that NVIDIA's Kubernetes device plugin skips, plus illegal NVLink peer access.
+"""
 CORRECTED_XIDS: Final = frozenset({121})
-"""The hardware has corrected these, and no program notices them: errors of the link between a Grace CPU and its GPU."""
+"""The Xid errors that hardware corrects transparently, on the link between a Grace CPU and its GPU."""
 HARDWARE_XIDS: Final = frozenset({48, 63, 64, 74, 92, 94, 95, 119, 120, 140})
-"""No program causes these: errors of the memory, of NVLink and of the GPU's firmware."""
+"""The Xid errors that only hardware causes: memory, NVLink and firmware faults."""
 FELL_OFF_THE_BUS: Final = 79
 
 
@@ -24,7 +27,11 @@ class Fault(NamedTuple):
 
 
 def of_sample(sample: GpuSample, ecc_errors_before: int | None) -> Fault | None:
-    """Only errors beyond ``ecc_errors_before`` count: the driver keeps its count after an operator has put a GPU back."""
+    """Return the fault that a GPU sample shows, or None.
+
+    Only ECC errors beyond ``ecc_errors_before`` count, because the driver's counter is not reset when an operator
+    returns a GPU to service.
+    """
     if sample.lost:
         return Fault(Finding.LOST, "the driver has lost it")
     if sample.recovery_action:
@@ -37,7 +44,10 @@ def of_sample(sample: GpuSample, ecc_errors_before: int | None) -> Fault | None:
 
 
 def of_xid(number: int) -> Fault | None:
-    """Judge an Xid error: None if programs cause it or it was corrected. A probe decides unless only hardware causes it."""
+    """Return the fault that an Xid error indicates, or None for application and corrected errors.
+
+    An error that is not known to come from hardware only makes the GPU suspect, so a probe decides.
+    """
     if number in PROGRAMS_XIDS or number in CORRECTED_XIDS:
         return None
     reason = f"the driver reported Xid {number}"

@@ -1,4 +1,4 @@
-"""Starts NVML through NVIDIA's package. Only for child processes of a node, since a sick driver blocks its callers."""
+"""Initializes NVML. Use it only in child processes, since a faulty driver blocks its callers."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from types import ModuleType
 
 
 class NvmlUnavailable(Exception):
-    """NVML cannot be used here; the message says what is lacking."""
+    """NVML cannot be used on this host. The message says what is missing."""
 
 
 def start_nvml() -> ModuleType:
-    """Return ``pynvml``, initialized.
+    """Import, initialize and return the ``pynvml`` module.
 
     Raises:
-        NvmlUnavailable: the package, the driver's library or the driver is lacking.
+        NvmlUnavailable: the package, the driver's library or the driver is missing.
     """
     try:
         import pynvml
@@ -27,5 +27,5 @@ def start_nvml() -> ModuleType:
         if error.value == pynvml.NVML_ERROR_LIBRARY_NOT_FOUND:
             raise NvmlUnavailable("the driver's library libnvidia-ml.so.1 is not found") from error
         raise NvmlUnavailable(f"NVML does not start: {error}") from error
-    started: ModuleType = pynvml
-    return started
+    module: ModuleType = pynvml
+    return module

@@ -1,4 +1,7 @@
-"""Probes one GPU: in a fresh process, since a sick driver blocks its callers, and with the site's own command."""
+"""Tests one GPU with the built-in probe or the operator's ``gpu_check_command``.
+
+Both run in a new process, since a faulty driver blocks its callers.
+"""
 
 from __future__ import annotations
 
@@ -17,43 +20,43 @@ from distroml.runtime.accelerators.vendors import NVIDIA
 
 PROBE: Final = (sys.executable, "-m", "distroml.runtime.worker.gpu_probe")
 IMPORT_LIMIT_S: Final = 120.0
-"""For the probe to load torch. Only the time after that is the GPU's."""
+"""The timeout for the probe to import torch. This time does not count against the GPU."""
 REAP_LIMIT_S: Final = 2.0
-"""A process that is stuck in the driver cannot be killed; it is left behind."""
+"""How long to wait for a killed process. One that is stuck in the driver is then abandoned."""
 MAX_OUTPUT_BYTES: Final = 8192
 MAX_DETAIL_CHARACTERS: Final = 200
 
 
 class Stage(StrEnum):
-    """How far a probe has come; the first word of its lines."""
+    """The progress or outcome of a probe, which it prints as the first word of a line."""
 
     BEGUN = "probe:begun"
     PASSED = "probe:passed"
     FAILED = "probe:failed"
     UNABLE = "probe:unable"
-    """It could not run, for reasons other than the GPU."""
+    """The probe could not run, for a reason unrelated to the GPU."""
 
 
 class Result(NamedTuple):
-    """Of a probe."""
+    """The outcome of a GPU probe, with an explanation."""
 
     stage: Stage
     detail: str = ""
 
 
 class Ended(NamedTuple):
-    """What a process left."""
+    """The exit code and output of a finished subprocess."""
 
     exit_code: int | None
-    """None: it was killed at its time limit."""
+    """The exit code, or None if the process was killed after a timeout."""
     output: str
-    """The end of it."""
+    """The last ``MAX_OUTPUT_BYTES`` of stdout and stderr combined."""
 
 
 async def probe(device: GpuDevice, environ: Mapping[str, str], limit_s: float) -> Result:
-    """Have a new process compute a known answer on the GPU and test its memory."""
-    in_all_s = math.ceil(IMPORT_LIMIT_S + limit_s + REAP_LIMIT_S)
-    command = (*PROBE, device.uuid, str(in_all_s))
+    """Test a GPU in a new process, which checks a known computation and the GPU's memory."""
+    total_limit_s = math.ceil(IMPORT_LIMIT_S + limit_s + REAP_LIMIT_S)
+    command = (*PROBE, device.uuid, str(total_limit_s))
     try:
         ended = await run_limited(
             command, _only(device, environ), IMPORT_LIMIT_S, once_begun_s=limit_s
@@ -64,37 +67,37 @@ async def probe(device: GpuDevice, environ: Mapping[str, str], limit_s: float) -
 
 
 def of_probe(ended: Ended, limit_s: float) -> Result:
-    """What the end of a probe says of its GPU."""
+    """Interpret a probe process's output and exit code as a verdict on its GPU."""
     lines = [line.partition(" ") for line in ended.output.splitlines()]
-    told = {word: text[:MAX_DETAIL_CHARACTERS] for word, _, text in lines}
-    if Stage.PASSED in told:
+    details = {word: text[:MAX_DETAIL_CHARACTERS] for word, _, text in lines}
+    if Stage.PASSED in details:
         return Result(Stage.PASSED)
-    if Stage.FAILED in told:
-        return Result(Stage.FAILED, f"it failed its probe: {told[Stage.FAILED]}")
-    if Stage.UNABLE in told:
-        return Result(Stage.UNABLE, told[Stage.UNABLE])
-    if ended.exit_code is None and Stage.BEGUN in told:
+    if Stage.FAILED in details:
+        return Result(Stage.FAILED, f"it failed its probe: {details[Stage.FAILED]}")
+    if Stage.UNABLE in details:
+        return Result(Stage.UNABLE, details[Stage.UNABLE])
+    if ended.exit_code is None and Stage.BEGUN in details:
         return Result(Stage.FAILED, f"it did not finish its probe within {limit_s:g} s")
     if ended.exit_code is None:
         return Result(Stage.UNABLE, f"torch was not loaded within {IMPORT_LIMIT_S:g} s")
-    # Such as by the kernel for lack of memory, or by a library that does not fit the driver.
+    # For example, it was OOM-killed or crashed in a library that does not match the driver.
     return Result(Stage.UNABLE, f"the probe {_end_of(ended)}")
 
 
 async def check(
     command: Sequence[str], device: GpuDevice, environ: Mapping[str, str], limit_s: float
 ) -> Result:
-    """Run the site's own command for the GPU."""
-    named = {"DISTROML_GPU_UUID": device.uuid, "DISTROML_GPU_INDEX": str(device.index)}
+    """Run the operator's ``gpu_check_command`` on a GPU. Exit codes 1 to 125 mean a fault."""
+    gpu_variables = {"DISTROML_GPU_UUID": device.uuid, "DISTROML_GPU_INDEX": str(device.index)}
     try:
-        ended = await run_limited(command, _only(device, environ) | named, limit_s)
+        ended = await run_limited(command, _only(device, environ) | gpu_variables, limit_s)
     except OSError as error:
         return Result(Stage.UNABLE, f"gpu_check_command could not be started: {error}")
     if ended.exit_code is None:
         return Result(Stage.UNABLE, f"gpu_check_command did not end within {limit_s:g} s")
     if ended.exit_code == 0:
         return Result(Stage.PASSED)
-    # From 126 on, a shell tells that it could not run a program, or that a signal ended it.
+    # Shells use codes from 126 up for a program that could not run or was killed by a signal.
     stage = Stage.FAILED if 0 < ended.exit_code < 126 else Stage.UNABLE
     return Result(stage, f"gpu_check_command {_end_of(ended)}")
 
@@ -111,7 +114,10 @@ def _end_of(ended: Ended) -> str:
 
 
 class _Output(asyncio.SubprocessProtocol):
-    """Unlike ``Process.wait``, it knows of an exit while a child of the process still holds the pipe."""
+    """A subprocess protocol that stores the tail of the output and signals the probe's progress.
+
+    Unlike ``Process.wait``, it detects an exit even while a child process still holds the pipe.
+    """
 
     def __init__(self) -> None:
         self.tail = b""
@@ -134,7 +140,11 @@ class _Output(asyncio.SubprocessProtocol):
 async def run_limited(
     command: Sequence[str], environ: Mapping[str, str], limit_s: float, once_begun_s: float = 0.0
 ) -> Ended:
-    """Run a command and end all that it has started. With ``once_begun_s``, ``limit_s`` is only for reaching ``Stage.BEGUN``."""
+    """Run a command with a timeout, then kill its process group and return its result.
+
+    If ``once_begun_s`` is set, ``limit_s`` applies until the command prints ``Stage.BEGUN``, and ``once_begun_s`` from
+    then on.
+    """
     process, output = await asyncio.get_running_loop().subprocess_exec(
         _Output,
         *command,

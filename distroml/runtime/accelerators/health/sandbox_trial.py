@@ -1,7 +1,8 @@
-"""Opens all GPUs that NVML counts from inside a sandbox, as NCCL does at its start.
+"""Tests whether a sandboxed process can open every GPU that NVML counts, as NCCL does at startup.
 
-NVML's header says that it counts GPUs which the caller may not open, and NCCL fails on the first of them. Whether a driver
-does so for the device files of a sandbox can only be tried. ``python -m`` runs the trial in the sandbox that its argument describes.
+According to its header, NVML also counts GPUs that the caller may not open, and NCCL fails on those. Only a test shows
+whether a driver does so for a sandbox's device files. Run with ``python -m``, this module performs the test in the
+sandbox that its argument describes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ LIMIT_S: Final = 60.0
 
 
 async def try_nvml(sandbox: Sandbox, environ: Mapping[str, str]) -> Result:
-    """Run the trial in a new process. It fails only if NVML denies permission; any other error says nothing of the sandbox."""
+    """Try to open all of NVML's GPUs from a new process inside ``sandbox``.
+
+    The result is FAILED only if NVML denies permission. Other errors are inconclusive.
+    """
     try:
         ended = await run_limited((*TRIAL, msgspec.json.encode(sandbox).decode()), environ, LIMIT_S)
     except OSError as error:

@@ -1,6 +1,6 @@
-"""A node's part in the health of its GPUs: it probes those that the log has as suspect, and reports what the driver finds.
+"""A node's GPU health service, which probes suspect GPUs and reports faults seen by the driver.
 
-The log says what is to be probed, so a probe that a crash interrupts is simply run again.
+The replicated state lists the suspect GPUs, so a probe that a crash interrupts simply runs again.
 """
 
 from __future__ import annotations
@@ -23,22 +23,24 @@ from distroml.runtime.accelerators.health.probing import Result, Stage
 from distroml.runtime.accelerators.health.xids import follow_xids
 
 PROBE_PAUSES_S: Final = (5.0, 15.0)
-"""Before further attempts at a probe that could not run: the worker that failed may still hold the GPU's memory."""
+"""The pauses before retrying a probe that could not run. A failed worker may still hold memory."""
 MAX_PROBES: Final = 4
-"""At a time; each loads torch."""
+"""The limit on concurrent probes, each of which loads torch."""
 RETRY_S: Final = 0.5
 REPEAT_S: Final = 60.0
-"""How often a fault is reported again while a limit keeps its GPU in use."""
+"""How often a fault is reported again while a quarantine limit keeps its GPU in use."""
 
 _log = logging.getLogger("distroml.node")
 
 
 class GpuHealth:
-    """Has at most one probe under way for each GPU, and keeps at most one fault of each to report.
+    """The service that watches this node's GPUs, probes suspect ones and reports the findings.
+
+    Each GPU has at most one running probe and one pending fault.
 
     Args:
-        gpus: this node's, as the log has them; none until the node is registered.
-        site_command: run after a probe that has not failed; empty: there is none.
+        gpus: returns this node's GPUs in the replicated state, or none before registration.
+        site_command: an optional extra check that runs unless the built-in probe finds a fault.
     """
 
     def __init__(
@@ -59,24 +61,24 @@ class GpuHealth:
         self._turns = asyncio.Semaphore(MAX_PROBES)
         self._ecc_errors: dict[str, int] = {}
         self._faults: dict[str, Fault] = {}
-        """Those that are yet to be reported."""
+        """The faults that are waiting to be reported, keyed by GPU UUID."""
         self._reported: dict[str, tuple[Fault, float, float]] = {}
-        """The last one of each GPU, with the GPU's ``changed_at`` afterwards, and when that was."""
+        """Each GPU's last reported fault, its resulting ``changed_at``, and the time of the report."""
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._xids: asyncio.Task[None] | None = None
         self._watched: dict[str, str] = {}
 
     def check(self) -> None:
-        """The state may have changed."""
+        """Wake the service if there are faults to report, GPUs to probe, or other GPUs to watch."""
         if (
             self._faults
-            or any(one.state is GpuState.SUSPECT for one in self._gpus())
+            or any(gpu.state is GpuState.SUSPECT for gpu in self._gpus())
             or (self._discovery.devices and self._to_watch() != self._watched)
         ):
             self._due.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Watch for Xid errors, report faults and probe suspect GPUs until cancelled."""
         self._discovery.listeners.append(self._take_readings)
         try:
             self._take_readings()
@@ -91,7 +93,7 @@ class GpuHealth:
             await cancel_all(filter(None, (self._xids, *self._probes.values())))
 
     def _gpu(self, uuid: str) -> Gpu | None:
-        return next((one for one in self._gpus() if one.uuid == uuid), None)
+        return next((gpu for gpu in self._gpus() if gpu.uuid == uuid), None)
 
     # --- watching ---
 
@@ -105,13 +107,20 @@ class GpuHealth:
         self.check()
 
     def _to_watch(self) -> dict[str, str]:
-        """Return the bus id of each GPU that is neither quarantined nor drained: the driver resets none that is watched."""
-        out = {one.uuid for one in self._gpus() if one.drained or one.state is GpuState.QUARANTINED}
-        devices = (one for one in self._discovery.devices or () if one.uuid not in out)
-        return {one.uuid: self._discovery.bus_id(one) for one in devices}
+        """Return the bus ids, by UUID, of the GPUs to watch for Xid errors.
+
+        Quarantined and drained GPUs are excluded, because the driver cannot reset a watched GPU.
+        """
+        excluded = {
+            gpu.uuid for gpu in self._gpus() if gpu.drained or gpu.state is GpuState.QUARANTINED
+        }
+        devices = (
+            device for device in self._discovery.devices or () if device.uuid not in excluded
+        )
+        return {device.uuid: self._discovery.bus_id(device) for device in devices}
 
     def _watch(self) -> None:
-        """Replace the reader of Xid errors if other GPUs are to be watched. NVML cannot let go of a single one."""
+        """Restart the Xid reader if the set of GPUs has changed, since NVML cannot release just one."""
         if (bus_ids := self._to_watch()) != self._watched:
             if self._xids is not None:
                 self._xids.cancel()
@@ -123,6 +132,7 @@ class GpuHealth:
         self._found(uuid, of_xid(number))
 
     def _found(self, uuid: str, fault: Fault | None) -> None:
+        """Queue a fault for reporting, unless it is a recent duplicate or the GPU is quarantined."""
         gpu = self._gpu(uuid)
         if fault is None or (gpu is not None and gpu.state is GpuState.QUARANTINED):
             return
@@ -137,7 +147,7 @@ class GpuHealth:
         self._due.set()
 
     async def _report_faults(self) -> None:
-        """Those of a GPU that the log does not list yet are kept until it does."""
+        """Report pending faults. Faults of a GPU that is not registered yet stay pending."""
         for uuid, fault in list(self._faults.items()):
             if (gpu := self._gpu(uuid)) is None:
                 continue
@@ -149,7 +159,7 @@ class GpuHealth:
     async def _report(
         self, gpu: Gpu, finding: Finding, reason: str, suspect_since: float | None = None
     ) -> None:
-        """Propose it until the log has taken or refused it."""
+        """Propose a ``ReportGpu`` command, retrying until the cluster accepts or rejects it."""
         command = ReportGpu(
             node=self._node,
             uuid=gpu.uuid,
@@ -189,16 +199,16 @@ class GpuHealth:
         self.check()
 
     async def _examine(self, device: GpuDevice) -> tuple[Finding, str]:
-        own = await self._attempt(device)
+        result = await self._attempt(device)
         for pause_s in PROBE_PAUSES_S:
-            if own.stage is Stage.UNABLE:
-                _log.warning("GPU %d could not be probed yet: %s", device.index, own.detail)
+            if result.stage is Stage.UNABLE:
+                _log.warning("GPU %d could not be probed yet: %s", device.index, result.detail)
                 await asyncio.sleep(pause_s)
-                own = await self._attempt(device)
-        if own.stage is Stage.FAILED:
-            return Finding.FAULTY, own.detail
-        passed = own.stage is Stage.PASSED
-        reason = "it passed its probe" if passed else f"it could not be probed: {own.detail}"
+                result = await self._attempt(device)
+        if result.stage is Stage.FAILED:
+            return Finding.FAULTY, result.detail
+        passed = result.stage is Stage.PASSED
+        reason = "it passed its probe" if passed else f"it could not be probed: {result.detail}"
         if not self._site_command:
             return Finding.CLEARED, reason
         site = await probing.check(self._site_command, device, self._environ, self._limit_s)

@@ -1,8 +1,8 @@
-"""``python -m distroml.runtime.accelerators.health.xid_events UUID[@BUS_ID]...``: prints the Xid errors of these GPUs as they happen.
+"""A program that prints Xid errors as they occur, for GPUs given as ``UUID[@BUS_ID]`` arguments.
 
-``nvidia-smi`` has no query for them and the kernel's log needs privileges, but NVML tells any user. It is loaded in a process of
-its own, since a sick driver blocks its callers. Each line is ``UUID NUMBER``, or ``UUID`` and why that GPU cannot be watched.
-The process ends when its standard input is closed, and so with its agent.
+``nvidia-smi`` cannot query them and the kernel log needs privileges, but NVML reports them to any user. NVML gets a
+separate process, since a faulty driver blocks its callers. Each output line is ``UUID NUMBER``, or ``UUID`` and the
+reason why that GPU cannot be watched. The process exits when its standard input closes, so it never outlives its agent.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ WAIT_MS: Final = 5000
 def main() -> None:
     """Print the errors of the GPUs that the command line names."""
     threading.Thread(target=_end_with_the_agent, daemon=True).start()
-    bus_ids = {uuid: bus_id for uuid, _, bus_id in (one.partition("@") for one in sys.argv[1:])}
+    bus_ids = {uuid: bus_id for uuid, _, bus_id in (arg.partition("@") for arg in sys.argv[1:])}
     try:
         _follow(bus_ids)
     except NvmlUnavailable as error:
@@ -42,7 +42,7 @@ def _follow(bus_ids: Mapping[str, str]) -> None:
         events = nvml.nvmlEventSetCreate()
     except nvml.NVMLError as error:
         raise NvmlUnavailable(f"NVML has no events: {error}") from error
-    # By the handle's address: a GPU that has fallen off the bus no longer tells its UUID.
+    # Keyed by handle, because a GPU that has fallen off the bus no longer reports its UUID.
     watched: dict[bytes, str] = {}
     for uuid, bus_id in bus_ids.items():
         try:

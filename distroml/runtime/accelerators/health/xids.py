@@ -1,4 +1,4 @@
-"""Keeps the process running that waits for Xid errors (``xid_events``)."""
+"""Runs the ``xid_events`` process, reads its Xid errors, and restarts it if it fails."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ _log = logging.getLogger("distroml.node")
 async def follow_xids(
     bus_ids: Mapping[str, str], environ: Mapping[str, str], take: Callable[[str, int], None]
 ) -> None:
-    """Call ``take`` with each error's GPU and number. Returns if none of the GPUs can be watched.
+    """Call ``take`` with the GPU UUID and number of each Xid error, until cancelled.
+
+    Return early if none of the GPUs can be watched.
 
     Args:
-        bus_ids: of the GPUs to watch, by UUID; empty where there is none.
+        bus_ids: the PCI address of each GPU to watch, keyed by UUID, or "" if it is unknown.
     """
     while bus_ids:
         try:
@@ -47,11 +49,11 @@ async def _read(
     assert child.stdout is not None
     try:
         async for line in child.stdout:
-            uuid, _, said = line.decode(errors="replace").strip().partition(" ")
-            if said.isdecimal():
-                take(uuid, int(said))
+            uuid, _, detail = line.decode(errors="replace").strip().partition(" ")
+            if detail.isdecimal():
+                take(uuid, int(detail))
             else:
-                _log.warning("Xid errors of %s are not watched: %s", uuid, said)
+                _log.warning("Xid errors of %s are not watched: %s", uuid, detail)
         return await child.wait()
     finally:
         with contextlib.suppress(ProcessLookupError, TimeoutError):

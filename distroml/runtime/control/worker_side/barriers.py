@@ -1,8 +1,8 @@
-"""A worker's barriers with the other ranks of its generation, in the control plane: no collective, no process group.
+"""The worker's side of control-plane barriers, which need no collective or process group.
 
-``Arrive`` goes to the agent over the control link and ``Released`` comes back once all ranks have arrived
-(``barrier``); where that takes long, ``Awaited`` says who has not. A barrier is met once: its name holds what
-makes it unique, such as the step. Adapters use them as ``Dist.barrier`` and ``Dist.agree``.
+``Arrive`` goes to the agent, and ``Released`` comes back once all ranks have arrived (see ``barrier``). During a long
+wait, ``Awaited`` lists the missing ranks. Each name is used only once, so it includes something unique such as the
+step. Adapters use these barriers through ``Dist.barrier`` and ``Dist.agree``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class NotMet(Exception):
 
 
 class BarrierTimeout(NotMet):
-    """Not all ranks arrived in time."""
+    """A barrier wait timed out before all ranks arrived."""
 
 
 class WorkerBarriers:
@@ -36,7 +36,7 @@ class WorkerBarriers:
         self._changed = threading.Condition()
         self._generation = 0
         self._open: dict[str, int | None] = {}
-        """Value of each barrier whose outcome was not taken yet; None until it is released."""
+        """The result of each barrier that the caller has not collected yet, or None until its release."""
         self._stands: dict[str, Arrive] = {}
         """The arrival messages of barriers that are not released yet."""
         self._missing: dict[str, tuple[int, ...]] = {}
@@ -44,7 +44,7 @@ class WorkerBarriers:
         self._ended = ""
 
     def join(self, generation: int) -> None:
-        """A generation begins; barriers of the one before mean nothing any more."""
+        """Switch to a new generation, and discard the previous generation's barriers."""
         with self._changed:
             self._generation, self._ended = generation, ""
             self._open.clear()
@@ -52,13 +52,12 @@ class WorkerBarriers:
             self._missing.clear()
 
     def standing(self) -> list[Arrive]:
-        """What to resend to a restarted agent."""
+        """Return the pending arrivals, which must be resent to a restarted agent."""
         with self._changed:
             return list(self._stands.values())
 
     def arrive(self, name: str, value: int = 0) -> None:
-        """Announce this rank's arrival at ``name`` without blocking; ``agreed`` or ``wait`` gives
-        the outcome.
+        """Announce this rank's arrival without blocking. Use ``agreed`` or ``wait`` for the result.
 
         Raises:
             ValueError: the name is empty or too long, the value takes more than 64 bits, or ``MAX_OPEN`` others are
@@ -83,20 +82,20 @@ class WorkerBarriers:
         self._send(arrival)
 
     def agreed(self, name: str) -> int | None:
-        """The largest value that the ranks came with; None while some have not arrived.
+        """Return the largest of the ranks' values at a barrier, or None if it is not released yet.
 
-        A value is given once, and the barrier is closed with it.
+        Returning the value closes the barrier, so it is returned only once.
         """
         with self._changed:
             return self._take(name)
 
     def wait(self, name: str, timeout_s: float) -> int:
-        """Wait until all ranks have arrived; returns the largest value.
+        """Wait until all ranks have arrived at a barrier, and return the largest of their values.
 
         Raises:
-            BarrierTimeout: they did not within ``timeout_s``; the barrier stays open.
+            BarrierTimeout: ``timeout_s`` has passed. The barrier stays open.
             NotMet: ``end`` was called.
-            ValueError: this rank has not arrived there, or has been given the outcome.
+            ValueError: this rank has not arrived at the barrier, or has already collected its result.
         """
         with self._changed:
             if name not in self._open:
@@ -116,7 +115,7 @@ class WorkerBarriers:
         )
 
     def meet(self, name: str, timeout_s: float, value: int = 0) -> int:
-        """``arrive`` and ``wait``."""
+        """Arrive at a barrier, wait for all ranks, and return the largest of their values."""
         self.arrive(name, value)
         return self.wait(name, timeout_s)
 
@@ -137,14 +136,14 @@ class WorkerBarriers:
                     self._changed.notify_all()
 
     def end(self, generation: int, reason: str) -> None:
-        """That generation is over: whoever waits in it, now or later, gets ``NotMet``."""
+        """Mark ``generation`` as over, so that its current and future waits raise ``NotMet``."""
         with self._changed:
             if generation == self._generation:
                 self._ended = reason
                 self._changed.notify_all()
 
     def _take(self, name: str) -> int | None:
-        """The lock is held."""
+        """Close a released barrier and return its value, or None if pending. The lock must be held."""
         value = self._open.get(name)
         if value is not None:
             del self._open[name]

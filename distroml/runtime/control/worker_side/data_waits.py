@@ -1,8 +1,8 @@
-"""How a worker learns that it waits for a registered dataset, in whichever of its processes.
+"""Measures how long a worker and its child processes wait for registered datasets.
 
-That may be the worker itself, its script, or a process of a ``DataLoader``. All find the worker's socket in the
-environment, and send it a datagram while they wait and one when the wait is over. One that is lost, or whose sender
-dies, does no harm: a wait that nobody renews has ended.
+The waiter may be the worker, its script, or a ``DataLoader`` process. Each finds the worker's socket in the
+environment, and sends it datagrams during a wait and at its end. Lost datagrams and dead senders are harmless, because
+a wait expires unless it is renewed.
 """
 
 from __future__ import annotations
@@ -22,18 +22,21 @@ from msgspec import Struct
 from distroml.errors import UNDECODABLE
 
 DATA_WAIT = "data_wait"
-"""The metric of a step: seconds that the slowest rank waited."""
+"""The name of the per-step metric for the seconds that the slowest rank waited for data."""
 VARIABLE = "DISTROML_DATA_WAITS"
-"""The socket's name and a token. Anybody on the host can find the name; only the worker's own processes know the token."""
+"""The environment variable with the socket's name and an authentication token.
+
+Any local user can find the name, but only the worker's own processes know the token.
+"""
 RENEWAL_S = 3.0
-"""A wait that was not renewed for so long is over."""
+"""The time after which a wait expires unless it is renewed."""
 MAX_PROBLEM_CHARS = 400
 MAX_DATAGRAM_BYTES = 4096
 MAX_WAITERS = 256
 
 
 class _Wait(Struct, frozen=True, array_like=True):
-    """Times are of the host's monotonic clock."""
+    """A datagram that reports one thread's wait. Its times are from the host's monotonic clock."""
 
     word: str
     thread: int
@@ -47,25 +50,28 @@ _thread = threading.local()
 
 
 def waited_here_s() -> float:
-    """The sum of this thread's waits that are over."""
+    """Return the total seconds of this thread's completed dataset waits."""
     return float(getattr(_thread, "waited_s", 0.0))
 
 
 def tell_worker(since_s: float, problem: str = "", *, is_over: bool) -> None:
-    """Say that this thread has been waiting since ``since_s`` (monotonic). Never blocks; outside of a job nobody listens."""
+    """Report to the worker that this thread has waited for data since monotonic time ``since_s``.
+
+    This never blocks, and sends nothing outside of a job.
+    """
     if is_over:
         _thread.waited_s = waited_here_s() + time.monotonic() - since_s
-    name, _, word = os.environ.get(VARIABLE, "").partition(":")
+    name, _, token = os.environ.get(VARIABLE, "").partition(":")
     if not name:
         return
     problem = problem[:MAX_PROBLEM_CHARS].encode(errors="replace").decode()
-    wait = _Wait(word, threading.get_native_id(), since_s, time.monotonic(), is_over, problem)
+    wait = _Wait(token, threading.get_native_id(), since_s, time.monotonic(), is_over, problem)
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.sendto(msgspec.msgpack.encode(wait), socket.MSG_DONTWAIT, f"\0{name}")
 
 
 class DataWaits:
-    """Hears the waits of this process, and of all that it starts from now on. Thread-safe."""
+    """A thread-safe collector of the dataset waits of this process and its future child processes."""
 
     def __init__(self) -> None:
         name, self._word = f"distroml-waits-{secrets.token_hex(8)}", secrets.token_hex(16)
@@ -81,27 +87,29 @@ class DataWaits:
         os.environ[VARIABLE] = f"{name}:{self._word}"
 
     def listen(self) -> None:
-        """Never returns. The socket holds only a few datagrams, so a thread keeps it empty."""
+        """Receive wait reports forever. Run this in a thread, since the socket buffers only a few."""
         while True:
             self._readable.poll()
             with self._lock:
                 self._hear()
 
     def waited_s(self) -> float | None:
-        """For how long any of the processes has waited so far; None: none has read a registered dataset."""
+        """Return the total time in which any process has waited, or None if none has read a dataset."""
         with self._lock:
             self._hear()
             return self._waited_s
 
     def present(self) -> tuple[float, str]:
-        """For how long the oldest wait in progress has lasted, and why a store is unavailable; ``(0, "")`` if none waits."""
+        """Return the duration of the oldest ongoing wait and any store error, or ``(0, "")`` if idle."""
         with self._lock:
             now_s = time.monotonic()
-            self._open = {n: one for n, one in self._open.items() if now_s - one.at_s < RENEWAL_S}
-            waits = sorted(self._open.values(), key=lambda one: one.since_s)
+            self._open = {
+                n: wait for n, wait in self._open.items() if now_s - wait.at_s < RENEWAL_S
+            }
+            waits = sorted(self._open.values(), key=lambda wait: wait.since_s)
         if not waits:
             return 0.0, ""
-        return now_s - waits[0].since_s, next((one.problem for one in waits if one.problem), "")
+        return now_s - waits[0].since_s, next((wait.problem for wait in waits if wait.problem), "")
 
     def _hear(self) -> None:
         for _ in range(MAX_WAITERS):
@@ -125,14 +133,14 @@ class DataWaits:
 
 
 class WaitMeter:
-    """Cuts ``DataWaits.waited_s`` into the waits of single steps."""
+    """A meter that splits the running total of ``DataWaits.waited_s`` into per-step wait times."""
 
     def __init__(self, waited_s: Callable[[], float | None] = lambda: None) -> None:
         self._waited_s = waited_s
         self._before_s = waited_s() or 0.0
 
     def lap_s(self) -> float | None:
-        """What was waited since the last call; None while no registered dataset is read."""
+        """Return the seconds waited since the last call, or None if no registered dataset was read."""
         total_s = self._waited_s()
         if total_s is None:
             return None

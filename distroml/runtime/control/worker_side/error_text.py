@@ -1,4 +1,4 @@
-"""What an exception of the user's code says, as text that can be shown and sent.
+"""Formats exceptions from user code as bounded strings that are safe to log and send.
 
 Anything may be raised: exceptions that cannot print themselves, whose text has megabytes, or whose
 text cannot be encoded.
@@ -21,16 +21,16 @@ _PACKAGE = os.path.join(Path(__file__).parents[3], "")
 
 
 def summary_of(error: BaseException) -> str:
-    """Type and text of an error in ``MAX_ERROR_BYTES``, such as ``ValueError: no such file``."""
+    """Return a summary such as ``ValueError: no such file``, limited to ``MAX_ERROR_BYTES``."""
     if isinstance(error, SystemExit):
         return clip(_exit_text(error), MAX_ERROR_BYTES)
     return clip(f"{type(error).__name__}: {_text_of(error)}", MAX_ERROR_BYTES)
 
 
 def printed(error: BaseException) -> str:
-    """What Python prints for an error that nobody catches.
+    """Format an uncaught error as Python would, starting the traceback at the first user frame.
 
-    It begins where the user's code does, as a script's would. Our frames would push what that code printed out of a log's last lines.
+    DistroML's own frames would push the user's output out of the log's last lines.
     """
     if isinstance(error, SystemExit):
         return summary_of(error)
@@ -41,8 +41,9 @@ def printed(error: BaseException) -> str:
 
 
 def traceback_of(error: BaseException, first: TracebackType | None = None) -> str:
-    """Traceback of an error, cut to its last ``MAX_TRACEBACK_BYTES``. For a ``SystemExit``, only the line that it came
-    from.
+    """Format an error's traceback, truncated to its last ``MAX_TRACEBACK_BYTES``.
+
+    For a ``SystemExit``, return only the line that raised it.
     """
     if isinstance(error, SystemExit):
         return "".join(traceback.format_list(_own_frames(error)[-1:]))
@@ -50,9 +51,9 @@ def traceback_of(error: BaseException, first: TracebackType | None = None) -> st
         text = "".join(traceback.format_exception(type(error), error, first or error.__traceback__))
     except Exception:  # the error has a malformed cause, note or attribute
         text = "".join(traceback.format_tb(error.__traceback__)) + summary_of(error)
-    told = _text_of(error)
-    if len(told) > MAX_ERROR_BYTES:  # or else it would leave no space for where it was raised
-        text = text.replace(told, clip(told, MAX_ERROR_BYTES))
+    message = _text_of(error)
+    if len(message) > MAX_ERROR_BYTES:  # leave room for the stack frames
+        text = text.replace(message, clip(message, MAX_ERROR_BYTES))
     return clip(text, MAX_TRACEBACK_BYTES, keep_end=True)
 
 
@@ -76,21 +77,26 @@ def _text_of(error: BaseException) -> str:
 
 def _exit_text(error: SystemExit) -> str:
     code = 0 if error.code is None else error.code
-    where = "".join(f" ({one.filename}, line {one.lineno})" for one in _own_frames(error)[-1:])
+    where = "".join(
+        f" ({frame.filename}, line {frame.lineno})" for frame in _own_frames(error)[-1:]
+    )
     try:
-        told = str(code)
+        code_text = str(code)
     except Exception:
-        told = type(code).__name__
+        code_text = type(code).__name__
     return (
-        f"SystemExit: {told}{where}: a worker that exits before the last step has not done its work. To end a run early use "
+        f"SystemExit: {code_text}{where}: a worker that exits before the last step has not done its work. To end a run early use "
         "early_stopping, steps or time_limit_s."
     )
 
 
 def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """Where it was raised, without libraries: argparse exits for whoever called it."""
+    """Return the traceback's user frames, or all frames if there are none.
+
+    This attributes an exit inside a library such as argparse to its caller.
+    """
     frames = traceback.extract_tb(error.__traceback__)
-    return [one for one in frames if _is_users(one.filename)] or list(frames)
+    return [frame for frame in frames if _is_users(frame.filename)] or list(frames)
 
 
 def _is_users(file: str) -> bool:

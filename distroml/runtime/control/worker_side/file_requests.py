@@ -1,6 +1,7 @@
-"""Has the agent fetch files to this node before a rank reads them, and keep those that a script wrote.
+"""A worker's requests to its agent to fetch files to this node, or to store a script's output.
 
-In the store ``local`` each file is on some nodes only. The question is repeated to an agent that comes back.
+Fetching is needed because each file of the ``local`` store is on only some nodes. Pending requests are resent to a
+restarted agent.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ POLL_S = 0.1
 
 
 class CommitQueued(StoreError):
-    """Files are not stored yet. The agent keeps trying, and the log knows of that."""
+    """Files could not be stored yet. The Raft log records this, and the agent keeps retrying."""
 
 
 class Supply:
-    """What this process waits for; thread-safe.
+    """A thread-safe client that sends file requests to the agent and waits for the responses.
 
     Args:
         send: queues a frame to the agent.
@@ -46,7 +47,7 @@ class Supply:
         self._replies: dict[int, Reply] = {}
 
     def standing(self) -> list[Request]:
-        """What to resend to a restarted agent."""
+        """Return the pending requests, which must be resent to a restarted agent."""
         with self._changed:
             return list(self._asked.values())
 
@@ -58,15 +59,15 @@ class Supply:
         mend: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        """Return when the files are here.
+        """Block until the agent has fetched a checkpoint's files to this node.
 
         Args:
-            check: called now and then; what it raises ends the wait.
+            check: called periodically. It may raise to abort the wait.
 
         Raises:
-            CorruptCheckpoint: no node has a good copy of one of them.
-            CheckpointAway: no node that can be reached has one.
-            StoreError: they cannot be had for another reason.
+            CorruptCheckpoint: no node has a valid copy of some file.
+            CheckpointAway: no reachable node has a copy of some file.
+            StoreError: the files are unavailable for another reason.
         """
         need = NeedCheckpoint(
             number=0, checkpoint=checkpoint, manifest_only=manifest_only, mend=mend
@@ -78,10 +79,10 @@ class Supply:
             raise error(reply.problem, checkpoint_step=checkpoint.step)
 
     def files(self, request: FilesRequest, check: Callable[[], None]) -> FilesDone:
-        """Return when the agent has done it.
+        """Send a file request to the agent, and block until its response arrives.
 
         Raises:
-            StoreError: it cannot be done.
+            StoreError: the request failed.
         """
         reply = self._ask(request, check)
         assert isinstance(reply, FilesDone)
@@ -107,7 +108,7 @@ class Supply:
                 self._replies.pop(need.number, None)
 
     def take(self, reply: Reply) -> None:
-        """The agent replied; called in the reading thread."""
+        """Deliver the agent's response to the waiting caller. Called in the reading thread."""
         with self._changed:
             if reply.number in self._asked:
                 self._replies[reply.number] = reply

@@ -1,9 +1,8 @@
-"""The forkserver keeps a worker's last message while the user's program ends.
+"""Delivers a worker's final message even if the worker crashes while exiting.
 
-Exit handlers are the user's code: they may crash the process or call ``os._exit``, after minutes or days of training
-that were all done. So the worker first leaves its last message with the forkserver, and the connection to the agent
-with it. Once the process is gone the forkserver sends the message there; an agent that has received it already learns
-nothing new.
+User exit handlers may crash the process or call ``os._exit`` after training has completed. So the worker first passes
+its final message and its agent connection to the forkserver, which sends the message once the process is gone. A
+duplicate is harmless to the agent.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ _DESCRIPTOR = struct.Struct("i")
 
 
 class FinalMessage:
-    """The forkserver's side of one worker's channel, in which the message waits."""
+    """The forkserver's mailbox for one worker's final message."""
 
     def __init__(self) -> None:
         self._inbox, self.channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        """The worker inherits the second for ``leave``."""
+        """The socket pair. The worker inherits ``channel`` and passes it to ``leave``."""
         self._inbox.setblocking(False)
 
     def pass_on(self) -> None:
-        """Send the last message of the worker, which has ended, if it left one."""
-        # Not on the heap, where workers that are forked later would find it.
+        """Forward the exited worker's final message to its agent, if it left one."""
+        # Use mmap, because workers that are forked later would inherit a copy on the heap.
         with contextlib.suppress(OSError), mmap.mmap(-1, MAX_MESSAGE_BYTES) as buffer:
             size, rights, _, _ = self._inbox.recvmsg_into(
                 [buffer], socket.CMSG_LEN(_DESCRIPTOR.size)
@@ -50,13 +49,16 @@ def _send(message: memoryview, descriptor: int) -> None:
         os.close(descriptor)
         raise
     with agent:
-        # The worker chose the socket, and other kinds act on the privileges of who writes.
+        # The worker chose this descriptor, and other socket types could act with the writer's privileges.
         if (agent.family, agent.type) == (socket.AF_UNIX, socket.SOCK_STREAM):
             agent.settimeout(SEND_TIMEOUT_S)
             agent.sendall(message)
 
 
 def leave(channel: socket.socket, message: bytes, agent: socket.socket) -> None:
-    """In the worker, once: have ``message`` sent to ``agent`` when this process has ended."""
+    """Pass ``message`` to the forkserver, to be sent to ``agent`` after this worker exits.
+
+    Call this at most once.
+    """
     with contextlib.suppress(OSError):  # then only a process that exits gracefully can send it
         socket.send_fds(channel, [message], [agent.fileno()])

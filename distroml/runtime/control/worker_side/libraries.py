@@ -1,7 +1,8 @@
-"""Tells the files of libraries from the user's own code, wherever they lie.
+"""Classifies source files as library code or user code.
 
-In doubt a file is the user's, since that is watched more closely. So is an editable install, unless it is a known library.
-The hooks in a script's process load this file by its path, so it runs on Python 3.8 and imports nothing of DistroML.
+When in doubt, a file counts as user code, which is monitored more closely. So does an editable install, unless it is a
+known library. The hooks in a script's process load this file by path, so it must run on Python 3.8 and import nothing
+from DistroML.
 """
 
 from __future__ import annotations
@@ -42,17 +43,23 @@ _KNOWN = {
     "trl": "trainer/sft_trainer.py",
     "wandb": "sdk/wandb_run.py",
 }
-"""Packages that are libraries even as source folders. One of their files tells each from a user's package of the same name."""
+"""The packages that count as libraries even when they run from a source checkout.
+
+Each maps to a file that distinguishes it from a user's package of the same name.
+"""
 
 
 def is_standard(path: str) -> bool:
     """Return whether a file is part of Python."""
-    return path.startswith((_STANDARD, "<frozen ")) and not any(one in path for one in _SITES)
+    return path.startswith((_STANDARD, "<frozen ")) and not any(site in path for site in _SITES)
 
 
 def is_in_environment(path: str) -> bool:
-    """Return whether a path lies in Python or in some ``site-packages``, where scripts keep no data. It reads nothing."""
-    return path.startswith((_STANDARD, "<frozen ")) or any(one in path for one in _SITES)
+    """Return whether a path is in the standard library or a ``site-packages``, without any I/O.
+
+    Scripts store no data there.
+    """
+    return path.startswith((_STANDARD, "<frozen ")) or any(site in path for site in _SITES)
 
 
 @functools.lru_cache(MAX_CACHED_FILES)
@@ -61,7 +68,7 @@ def is_library(path: str) -> bool:
     if is_in_environment(path):
         return True
     try:
-        roots = {os.path.abspath(one) for one in sys.path if isinstance(one, str)}
+        roots = {os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)}
         folder, name = os.path.split(os.path.abspath(path))
     except OSError:  # the current directory is gone
         return False
@@ -86,15 +93,23 @@ def _is_known_package(folder: str, name: str) -> bool:
 def _installed_in(root: str) -> frozenset[str]:
     """Return the top-level files and folders that installers have recorded in a folder or archive, as with ``--target``."""
     try:
-        if os.path.isdir(root) and not any(one.endswith(".dist-info") for one in os.listdir(root)):
+        if os.path.isdir(root) and not any(
+            name.endswith(".dist-info") for name in os.listdir(root)
+        ):
             return frozenset()  # the usual case, which need not import pathlib
         records = [
-            one / "RECORD" for one in _opened(root).iterdir() if one.name.endswith(".dist-info")
+            entry / "RECORD"
+            for entry in _opened(root).iterdir()
+            if entry.name.endswith(".dist-info")
         ]
-        lines = b"\n".join(one.read_bytes() for one in records if one.exists()).splitlines()
+        lines = b"\n".join(
+            record.read_bytes() for record in records if record.exists()
+        ).splitlines()
     except Exception:
         return frozenset()
-    return frozenset(map(os.fsdecode, {one.partition(b",")[0].partition(b"/")[0] for one in lines}))
+    return frozenset(
+        map(os.fsdecode, {line.partition(b",")[0].partition(b"/")[0] for line in lines})
+    )
 
 
 def _opened(root: str) -> pathlib.Path | zipfile.Path:

@@ -64,10 +64,15 @@ POSITION_INTERVAL_S = 0.2
 MAX_PENDING_METRICS = 4096
 MAX_METRICS_PER_FRAME = 1024
 MAX_BURST_FRAMES = 128
-"""Metrics beyond ``MAX_PENDING_METRICS`` are queued at once, until so many frames wait: a script may log a whole curve in one go."""
+"""The queue length up to which excess metrics are framed immediately instead of dropped.
+
+This allows a script to log a whole curve at once.
+"""
 MAX_REPEATED_METRICS = MAX_PENDING_METRICS
-"""The newest metrics are resent, since a crashed agent may not have written them. Writing takes
-less than a second, but a restarted agent receives the whole backlog at once."""
+"""The number of recent metric records to resend, since a crashed agent may not have stored them.
+
+Storing takes less than a second, but a restarted agent receives the whole backlog at once.
+"""
 MAX_LIFECYCLE_FRAMES = 4096
 """An agent that leaves this many frames unread counts as dead."""
 READ_BYTES = 65_536
@@ -81,16 +86,15 @@ _STARTING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
 class ControlLink:
-    """Sends this worker's facts to the agent and hands the agent's messages to a callback.
+    """A worker's connection to its agent, which sends reports and reconnects after agent restarts.
 
     Args:
         path: the agent's Unix socket.
-        on_message: called in the reading thread with each message of the agent.
-        waiting_s: for how long the step loop has been in its present collective; 0 outside of one.
-        hello: what the agent is greeted with on each connection; None: the test sends it.
-        on_agent_gone: called with the reason in whichever thread sees it; never returns. Also
-            called if the connection is unusable for another reason, since the worker would then
-            appear to hang.
+        on_message: called in the reading thread with each message from the agent.
+        waiting_s: returns the time spent in the current collective, or 0 outside of one.
+        hello: returns the first message of each connection. None, for tests, disables reconnecting.
+        on_agent_gone: called with the reason, from any thread, and must not return. It is also
+            called if the connection becomes unusable, since the worker would appear to hang.
 
     Raises:
         OSError: the agent cannot be reached within ``CONNECT_TIMEOUT_S``.
@@ -115,25 +119,25 @@ class ControlLink:
         self.meetings = WorkerBarriers(self.send)
         """Barriers with the other ranks, by way of the agents."""
         self.supply = Supply(self.send)
-        """Files that the agent fetches to this node, or copies to other nodes."""
+        """The client for asking the agent to fetch or store files."""
         self.data_waits = DataWaits()
-        """Waits for registered datasets, which are no hangs."""
+        """The tracker of dataset waits, which are reported so that they do not count as hangs."""
         self._wake = threading.Condition(threading.RLock())
         self._lifecycle: deque[FromWorker] = deque()
         self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
         self._sent: deque[MetricRecord] = deque(maxlen=MAX_REPEATED_METRICS)
-        """The newest of the present generation that an agent was sent."""
+        """The current generation's most recently sent metrics, to resend to a restarted agent."""
         self._retold: Sequence[MetricRecord] = ()
-        """Held back until the generation has something to show; see ``retell``."""
+        """Metrics of earlier generations, deferred until startup is over. See ``retell``."""
         self._position: Position | None = None
         """Progress of the step loop that is not yet queued."""
         self._last: Position | None = None
         """The progress message that a pulse repeats."""
         self._marks: Marks | None = None
         self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
-        """What to resend to a restarted agent about the current generation."""
+        """The current generation's lifecycle messages, to resend to a restarted agent."""
         self._anomalies: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
-        """Resent as well, whatever their generation. They must not push its shards out."""
+        """The anomalies of any generation to resend, stored separately so they cannot evict shard reports."""
         self._writing = False
         self._progress_sent_s = float("-inf")
         self._lost_s = time.monotonic()
@@ -164,7 +168,10 @@ class ControlLink:
             self._wake.notify()
 
     def progress(self, position: Position, records: Sequence[MetricRecord] = ()) -> None:
-        """Report the worker's position, with the next frame that is due. Costs a lock and an append."""
+        """Record the worker's position and metrics for the next progress frame.
+
+        This is cheap enough for the step loop: it takes a lock and appends to a queue.
+        """
         with self._wake:
             records, self._retold = (*self._retold, *records), ()
             is_sooner = self._position is None or (bool(records) and not self._metrics)
@@ -182,7 +189,7 @@ class ControlLink:
                 self._wake.notify()
 
     def start_advanced(self) -> None:
-        """Report a sign of life, if the worker is on its way to training or has finished it."""
+        """Report a sign of life if the worker is connecting, restoring or finishing."""
         with self._wake:
             last = self._position or self._last
             if last is not None and last.phase in (*_STARTING, WorkerPhase.FINISHING):
@@ -191,9 +198,10 @@ class ControlLink:
                     self._wake.notify()
 
     def retell(self, records: Sequence[MetricRecord]) -> None:
-        """Report records of earlier generations, ahead of this one's first progress or of whatever else ends its beginning.
+        """Queue metrics of earlier generations, to be sent once this generation's startup is over.
 
-        Not at once: all nodes would store and stream thousands of them while the ranks need the CPU for their first step.
+        They precede the first progress report, or any other message that ends the startup. Sending them immediately
+        would make all nodes store and stream thousands of records while the ranks need the CPU for their first step.
         """
         with self._wake:
             self._retold = records
@@ -203,12 +211,12 @@ class ControlLink:
         with self._wake:
             if position.phase is not WorkerPhase.TRAINING:
                 self._release_retold()
-            self._gather_progress()  # or else it would become the last message
+            self._gather_progress()  # or the stale position would overwrite the new phase
             if self._last is None or self._last.generation != position.generation:
                 self._told.clear()
                 self._sent.clear()
             elif position.phase in _STARTING and self._last.phase in _STARTING:
-                # Or a start that has advanced beyond its timeout would be late in its next phase.
+                # Carry the count over, or a slow startup that is making progress would time out in its next phase.
                 position = position._replace(signs_of_life=self._last.signs_of_life)
             self._last, self._marks = position, marks
             self.send(progress_of(position, marks=marks))
@@ -220,7 +228,7 @@ class ControlLink:
             leave(heir, encode_frame(message), self._socket)
 
     def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
-        """Wait until everything queued is in the socket; False if that took too long."""
+        """Wait until all queued messages are written to the socket. Return False on timeout."""
         with self._wake:
             self._gather_progress()
             self._wake.notify()
@@ -229,7 +237,7 @@ class ControlLink:
             )
 
     def close(self) -> None:
-        """Disconnect for good, so that another process can take this one's place."""
+        """Flush and disconnect permanently, so that another process can take over this worker."""
         self.flush()
         with self._wake, contextlib.suppress(OSError):
             self._is_closed = True
@@ -238,7 +246,7 @@ class ControlLink:
     # --- threads -----------------------------------------------------------------------------------------------
 
     def _release_retold(self) -> None:
-        """The lock is held."""
+        """Queue the metrics that ``retell`` deferred. The lock must be held."""
         if self._retold and self._last is not None:
             self.progress(self._last)
 
@@ -254,7 +262,7 @@ class ControlLink:
             self._lifecycle.append(self._with_waits(self._last, part))
 
     def _pulse(self) -> None:
-        """Repeat where the worker is, since nothing has changed; the lock is held."""
+        """Queue a heartbeat that repeats the last position. The lock must be held."""
         if self._last is not None:
             self._lifecycle.append(self._with_waits(self._last))
 
@@ -288,7 +296,7 @@ class ControlLink:
                 self._wake.notify_all()
 
     def _next_messages(self) -> list[FromWorker]:
-        """Wait for what is to be sent: lifecycle frames at once, progress when it is due, else a pulse."""
+        """Block until lifecycle frames, a progress report or a heartbeat are due, and return them."""
         pulse_s = time.monotonic() + PULSE_S
         with self._wake:
             while not self._lifecycle or not self._connected:
@@ -310,19 +318,25 @@ class ControlLink:
             return messages
 
     def _progress_due_s(self) -> float:
-        """Metrics may be followed live. A position alone only goes into the agent's next report."""
+        """Return the monotonic time at which the next progress frame is due.
+
+        Metrics are sent sooner because users may follow them live. A position only feeds the agent's next report.
+        """
         interval_s = PROGRESS_INTERVAL_S if self._metrics else POSITION_INTERVAL_S
         return self._progress_sent_s + interval_s
 
     def _note_sent(self, messages: list[FromWorker]) -> None:
-        """Remember what was sent. The lock is held."""
+        """Remember the current generation's sent metrics for resending. The lock must be held."""
         present = self._last.generation if self._last is not None else 0
         for message in messages:
             if isinstance(message, Progress) and message.generation == present:
                 self._sent.extend(message.metrics)
 
     def _keep_for_the_next(self, messages: list[FromWorker]) -> None:
-        """The agent is gone; what it has not read waits for its successor. The reading thread looks for that; the lock is held."""
+        """Requeue messages after a failed send, and make the reading thread reconnect.
+
+        The lock must be held.
+        """
         self._connected = False
         self._lifecycle.extendleft(reversed([m for m in messages if not isinstance(m, Hello)]))
         with contextlib.suppress(OSError):
@@ -337,7 +351,7 @@ class ControlLink:
                 self._reconnect(reason)
 
     def _read_to_the_end(self) -> str:
-        """Take the agent's messages until its connection ends, and return the reason."""
+        """Dispatch the agent's messages until the connection closes, and return the reason."""
         frames: FrameReader[ToWorker] = FrameReader(ToWorker)
         while True:
             try:
@@ -369,7 +383,7 @@ class ControlLink:
         return agent
 
     def _reconnect(self, reason: str) -> None:
-        """Connect to the next agent. One that refuses is tried again until the grace period is over."""
+        """Reconnect to a restarted agent, or call ``on_agent_gone`` once the grace period is over."""
         if time.monotonic() - self._connected_s >= ACCEPTED_S:
             self._lost_s = time.monotonic()
         while self._hello is not None and time.monotonic() - self._lost_s < self._grace_s:
@@ -381,7 +395,7 @@ class ControlLink:
             with self._wake:
                 with contextlib.suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
-                # What is being written is either sent or kept by then, so the greeting stays in front of all.
+                # Wait until the current write is sent or requeued, so that the greeting ends up first in the queue.
                 self._wake.wait_for(lambda: not self._writing)
                 if self._is_closed:
                     agent.close()
@@ -395,25 +409,25 @@ class ControlLink:
         self._on_agent_gone(reason)
 
     def _greeting(self, hello: Hello) -> list[FromWorker]:
-        """Who and where this worker is, and what is to be known of its present generation."""
+        """Return the messages that bring a restarted agent up to date, starting with ``hello``."""
         greeting: list[FromWorker] = [hello]
         if self._last is not None:
-            again = self._metrics_again()
-            greeting.append(progress_of(self._last, metrics=again, marks=self._marks))
+            metrics = self._metrics_again()
+            greeting.append(progress_of(self._last, metrics=metrics, marks=self._marks))
         waiting = set(map(id, self._lifecycle))
-        told = (*self._anomalies, *self._told)
-        greeting += [message for message in told if id(message) not in waiting]
+        remembered = (*self._anomalies, *self._told)
+        greeting += [message for message in remembered if id(message) not in waiting]
         return greeting + self.meetings.standing() + self.supply.standing()
 
     def _metrics_again(self) -> tuple[MetricRecord, ...]:
-        """The newest metrics that the former agent was sent; those that wait in frames come behind."""
-        again = tuple(self._sent)
+        """Remove and return the metrics recently sent to the previous agent. Queued ones follow later."""
+        metrics = tuple(self._sent)
         self._sent.clear()  # they are sent again
-        return again
+        return metrics
 
 
 def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
-    """How this process introduces itself to an agent."""
+    """Build the ``Hello`` message that identifies this process to an agent."""
     return Hello(
         run_id=plan.run_id,
         worker=plan.worker,
@@ -428,6 +442,6 @@ def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
 
 
 def end_process(reason: str) -> NoReturn:
-    """A worker does not outlive its agent: no clean-up may delay that."""
+    """Log ``reason`` and exit immediately, so that no cleanup lets a worker outlive its agent."""
     say(f"worker ends: {reason}")
     _exit(AGENT_GONE_EXIT)

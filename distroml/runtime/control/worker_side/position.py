@@ -1,4 +1,4 @@
-"""Where a worker is, and the frames that report it."""
+"""A worker's position in training, and its conversion to ``Progress`` frames."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ class Position(NamedTuple):
     signs_of_life: int = 0
     standby: Standby | None = None
     gpu: str = ""
-    """UUID of the GPU that it has claimed."""
+    """The UUID of the GPU that the worker has claimed."""
     not_finite_step: int | None = None
     script: ScriptFact | None = None
     state_risk: Risk | None = None
 
 
 def frames_of(message: FromWorker) -> bytes:
-    """One frame, or several where one would be too large for all the metrics.
+    """Serialize a message, splitting a ``Progress`` with too many metrics into several frames.
 
     Raises:
-        ValueError: a part that cannot be cut is too large.
+        ValueError: the message is too large and cannot be split.
     """
     try:
         return encode_frame(message)

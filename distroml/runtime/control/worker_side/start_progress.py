@@ -1,4 +1,4 @@
-"""Lets long work at a worker's start or end say that it advances, so that only a standstill counts toward a timeout."""
+"""Progress reports from slow startup and shutdown work, so that timeouts count only stalls."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ _report: Callable[[], None] | None = None
 
 
 def report_to(report: Callable[[], None]) -> None:
-    """Set what ``advanced`` calls in this process."""
+    """Set the process-wide callback that ``advanced`` invokes."""
     global _report
     _report = report
 
 
 def advanced() -> None:
-    """Report a finished part, such as an initialized module or a range that was read or hashed. Any thread may call it, at any time."""
+    """Report a finished unit of work, such as initializing a module or reading a byte range.
+
+    Any thread may call this at any time.
+    """
     if _report is not None:
         _report()

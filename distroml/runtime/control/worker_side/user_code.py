@@ -1,9 +1,8 @@
-"""Which code a process runs: the sources of the entry module and of the user's own modules that it imported.
+"""Fingerprints the user's code in a process: the entry module and the user modules it imports.
 
-Ranks that run different code would train different things and never notice, so they compare.
-Modules are compared by name and source, not by path: two hosts may have the same files in other
-folders, with other line endings. Modules without source are ignored: compiled modules, namespace
-packages, modules that a program made itself. Libraries are the environment's matter.
+Ranks compare fingerprints, since they would otherwise train with different code unnoticed. Modules are compared by name
+and source, ignoring paths and line endings, which may differ between hosts. Libraries are excluded, as are modules
+without source: compiled modules, namespace packages and modules created at run time.
 """
 
 from __future__ import annotations
@@ -26,38 +25,40 @@ Sources = dict[str, str]
 """The digest of each module's text, by the module's name."""
 
 MAX_MODULES = 1024
-"""Modules that are compared, the entry module and then the first in name order."""
+"""The most modules to compare. The entry module comes first, then the others by name."""
 MAX_LISTED = 5
 """Most modules that an error lists."""
 DIGEST_CHARS = 16
 SUFFIXES = (".py", ".pyw", ".ipynb")
 CODE_VALUE = "code"
-"""Where a blob's values keep the sources that made it; like the ledger it is the run's, not the user's."""
+"""The key of the source digests among a checkpoint's values. Like the ledger, it is not user state."""
 _OURS = "distroml"
 
 
 class Loaded(NamedTuple):
-    """The user's code in this process, as it was when its entry module had been imported."""
+    """The user's modules and their digests, captured right after importing the entry module."""
 
     modules: dict[str, ModuleType]
-    """Those of the user, by name."""
+    """The user's modules, keyed by name."""
     sources: Sources
 
 
 _loaded = Loaded({}, {})
-"""There is one for the process, as there is one ``sys.modules``."""
+"""The captured user code, which is process-wide like ``sys.modules``."""
 
 
 def loaded() -> Loaded:
-    """The user's code in this process; empty where the job has none."""
+    """Return the user code captured by ``note_loaded``, which is empty if the job has none."""
     return _loaded
 
 
 def note_loaded(entry: str | None, before: Collection[str] = ()) -> None:
-    """Remember the code of ``entry``, which has just been imported: what is imported later depends on the rank's work.
+    """Capture the user's modules and digests right after the ``entry`` module was imported.
+
+    Later imports are ignored because they depend on each rank's work.
 
     Args:
-        before: names of the modules that there were already.
+        before: the names of the modules that were loaded before that import.
     """
     global _loaded
     modules = own_modules(entry, before) if entry else {}
@@ -65,15 +66,15 @@ def note_loaded(entry: str | None, before: Collection[str] = ()) -> None:
 
 
 def run_values() -> dict[str, Sources]:
-    """What a checkpoint keeps of the code that made it."""
+    """Return the checkpoint values that record the digests of the user's code."""
     return {CODE_VALUE: _loaded.sources} if _loaded.sources else {}
 
 
 def own_modules(entry: str, before: Collection[str] = ()) -> dict[str, ModuleType]:
-    """The entry module, its package, and the user's modules that were imported since ``before`` (names), by name."""
+    """Return the loaded modules of ``entry``'s package, and other user modules not in ``before``."""
     libraries = library_folders()
     package = entry.partition(".")[0]
-    found = {}
+    modules = {}
     for name, module in sorted(sys.modules.copy().items()):
         if name.partition(".")[0] in (_OURS, "__main__", "__mp_main__"):
             continue
@@ -82,19 +83,22 @@ def own_modules(entry: str, before: Collection[str] = ()) -> dict[str, ModuleTyp
         path = _path_of(module)
         if path is None:
             continue
-        if _is_in(name, package) or not any(path.is_relative_to(one) for one in libraries):
-            found[name] = module
-    return found
+        if _is_in(name, package) or not any(path.is_relative_to(folder) for folder in libraries):
+            modules[name] = module
+    return modules
 
 
 def library_folders() -> list[str]:
-    """Return this interpreter's own folders. Generators in all other modules are a job's state, so results depend on this list."""
+    """Return the interpreter's standard library and site-packages directories.
+
+    Random generators in all other modules count as job state, so changing this list changes results.
+    """
     paths = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     return [*paths, *site.getsitepackages(), site.getusersitepackages()]
 
 
 def sources_of(entry: str, modules: Mapping[str, ModuleType]) -> Sources:
-    """The digests of ``modules``, as far as they have a text that can be read and are of no library."""
+    """Return the source digest of each module, skipping libraries and unreadable sources."""
     package = entry.partition(".")[0]
     own = (
         name
@@ -106,34 +110,34 @@ def sources_of(entry: str, modules: Mapping[str, ModuleType]) -> Sources:
 
 
 def digest_of(sources: Sources) -> bytes:
-    """SHA-256 of all ``sources`` together."""
+    """Return one SHA-256 digest that covers all ``sources``."""
     return hashlib.sha256(json.dumps(sources, sort_keys=True).encode()).digest()
 
 
 def differing(by_rank: Sequence[Sources]) -> dict[str, list[int]]:
-    """Modules whose text differs from the first rank's that has them, with the ranks where it does.
+    """Map each module whose source varies to the ranks that differ from the first rank that has it.
 
     A module that only some ranks import does not count: the decision to import it is in another
     module's source.
     """
     first: Sources = {}
-    found: dict[str, list[int]] = {}
+    mismatches: dict[str, list[int]] = {}
     for rank, sources in enumerate(by_rank):
         for name, digest in sources.items():
             if first.setdefault(name, digest) != digest:
-                found.setdefault(name, []).append(rank)
-    return found
+                mismatches.setdefault(name, []).append(rank)
+    return mismatches
 
 
 def check_unchanged(values: Mapping[str, Any], step: int) -> None:
-    """Check that the run resumes with the code that it began with.
+    """Check that the run resumes with the same code that saved its checkpoint.
 
     Args:
-        values: of the run's own checkpoint; one of an earlier version says nothing of the code.
-        step: of that checkpoint.
+        values: the values in the run's own checkpoint. Older checkpoints have no digests and pass.
+        step: the checkpoint's step, for the error message.
 
     Raises:
-        InvalidSpec: a module has changed; names it. A retry would not help.
+        InvalidSpec: a module has changed, so a retry would not help.
     """
     differs = differing([values.get(CODE_VALUE, {}), _loaded.sources])
     if differs:
@@ -146,14 +150,14 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
 
 
 def named(modules: Collection[str]) -> str:
-    """Modules with their files, such as ``'train' (/home/me/train.py), 'nets'``, for an error."""
-    listed = []
+    """Format module names for an error message, as in ``'train' (/home/me/train.py), 'nets'``."""
+    labels = []
     for name in sorted(modules)[:MAX_LISTED]:
         module = sys.modules.get(name)
         path = _path_of(module) if module is not None else None
-        listed.append(f"'{name}' ({path})" if path else f"'{name}'")
+        labels.append(f"'{name}' ({path})" if path else f"'{name}'")
     more = f" and {len(modules) - MAX_LISTED} more" if len(modules) > MAX_LISTED else ""
-    return ", ".join(listed) + more
+    return ", ".join(labels) + more
 
 
 def _is_in(name: str, package: str) -> bool:
@@ -166,7 +170,7 @@ def _spec_of(module: ModuleType) -> ModuleSpec | None:
 
 
 def _path_of(module: ModuleType) -> PurePath | None:
-    """Path of the module's text; None where it has none."""
+    """Return the path of a module's source file, or None if it has none."""
     spec = _spec_of(module)
     if spec is None or not spec.has_location or not spec.origin:
         return None
@@ -196,7 +200,7 @@ def _lines(data: bytes) -> Iterator[bytes]:
 
 
 def _notebook_cells(data: bytes) -> Iterator[bytes]:
-    """The code of a notebook, without what its cells once printed."""
+    """Yield the source lines of a notebook's code cells, ignoring their outputs."""
     for cell in json.loads(data)["cells"]:
         if cell["cell_type"] == "code":
             yield from _lines("".join(cell["source"]).encode())
