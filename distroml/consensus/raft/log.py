@@ -285,10 +285,10 @@ class RaftLog:
         position = anchor_index - self.anchor_index
         if not 0 <= position < len(self._image.entries) or anchor_index > snapshot.index:
             raise SafetyViolation(f"compaction to {anchor_index} is outside snapshot or log")
-        removed = self._image.entries[:position]
+        removed = self._image.entries[: position + 1]  # the new anchor loses its command too
         _, index, term = self._image.entries[position]
         self._image.entries = [(NO_OP, index, term), *self._image.entries[position + 1 :]]
-        self.payload_bytes -= sum(len(entry[0]) for entry in removed)
+        self.payload_bytes -= sum(len(entry[0]) for entry in removed) - len(NO_OP)
         self._replace(snapshot)
 
     def reset_to(self, snapshot: Snapshot) -> None:
