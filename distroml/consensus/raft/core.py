@@ -142,7 +142,6 @@ class RaftCore:
         self._echoes: dict[str, int] = {}
         self._forwarded: dict[int, str] = {}
         self._answered: list[tuple[int, int]] = []
-        self._probe_wanted = False
         self._probe_at = float("-inf")
         self._successor: str | None = None
         self._successor_told = False
