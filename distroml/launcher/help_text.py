@@ -6,7 +6,7 @@ HELP: Final = """\
 usage: distroml-run [OPTIONS] SCRIPT [ARGUMENTS]
 
 Runs a script as torchrun does, and recovers from killed ranks and lost hosts.
-Options are also read from variables: --nproc-per-node from PET_NPROC_PER_NODE.
+Options are also read from the environment: --nproc-per-node from PET_NPROC_PER_NODE.
 
 Ranks:
   --nproc-per-node N      ranks on this host: a number, gpu, cpu or auto (default: 1)
@@ -18,9 +18,9 @@ Ranks:
   --virtual-local-rank    each rank has LOCAL_RANK 0 and sees only its own GPU
 
 Hosts:
-  --nnodes N|MIN:MAX      hosts that train; further ones are spares (default: 1)
+  --nnodes N|MIN:MAX      hosts that train; extra hosts are spares (default: 1)
   --standalone            one host, on free ports
-  --rdzv-endpoint ADDR    HOST:PORT at which the hosts meet
+  --rdzv-endpoint ADDR    HOST:PORT of the rendezvous
   --rdzv-backend NAME     static or c10d (default: static)
   --rdzv-id ID            name of the run, the same on all hosts
   --rdzv-conf K=V,...     settings of the rendezvous, such as join_timeout
@@ -32,7 +32,7 @@ Hosts:
 Output:
   --log-dir DIR           folder for log files
   -r, --redirects WHICH   write to files: 1 stdout, 2 stderr, 3 both; by rank as 0:1,1:2
-  -t, --tee WHICH         the same, and print them too
+  -t, --tee WHICH         like --redirects, but also print the output
   --local-ranks-filter RANKS
                           print only these local ranks, such as 0,1
   --log-line-prefix-template TEXT
@@ -44,22 +44,22 @@ Failures and signals:
   --max-restarts N        restart N times, after any failure (default: after kills and
                           lost hosts, but never after the script's own errors)
   --monitor-interval S    seconds between status checks; exits are noticed at once
-  --signals-to-handle S   to pass on (default: SIGTERM,SIGINT,SIGHUP,SIGQUIT)
+  --signals-to-handle S   signals to forward (default: SIGTERM,SIGINT,SIGHUP,SIGQUIT)
   --shutdown-timeout S    seconds from such a signal to SIGKILL (default: 30)
 
 Beyond torchrun:
   --in-place              Trainer, Lightning and Accelerate recover without losing a step
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save
-  --set-aside             rename a save that a failure has cut short
+  --set-aside             rename a save that a failure left incomplete
   --hang-limit TIME       restart after this long without a step or output, such as 10m
   --no-standby            keep no standby processes
   --dashboard-port PORT   on 127.0.0.1 (default: a free one)
   --key-file FILE         the key that all hosts share (default: $DISTROML_RUN_KEY)
-  --insecure              let hosts meet without a shared key
+  --insecure              allow a rendezvous without a shared key
   -h, --help              print this text
 
 Refused: --numa-binding, --print-completion, and plugins for --logs-specs and
 --event-log-handler.
 
-Exit codes: 0 all ranks succeeded, 1 a failure or signal, 2 a wrong command line.
+Exit codes: 0 all ranks succeeded, 1 a failure or signal, 2 invalid usage.
 """

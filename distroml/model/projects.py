@@ -25,7 +25,7 @@ ViewQuery = Annotated[
     Meta(
         max_length=2048,
         pattern=r"^[!-~]*\Z",
-        description="of the dashboard's address /#/runs, percent-encoded, such as status=failed&sort=-loss",
+        description="percent-encoded query string of the dashboard's /#/runs page, such as status=failed&sort=-loss",
     ),
 ]
 _Amount = Annotated[int, Meta(ge=0, le=2**62)]

@@ -330,7 +330,9 @@ def _convert(source: Path, target: Path) -> None:
 
 @checkpoint.command(name="import", sort_key=5)
 def import_(
-    store: Annotated[str, Parameter(name="STORE", help="as in a spec's checkpointing.store")],
+    store: Annotated[
+        str, Parameter(name="STORE", help="checkpoint store, in the format of checkpointing.store")
+    ],
     /,
     *,
     job: str | None = None,
@@ -416,7 +418,9 @@ def leftovers(*, project: Project = None, ctx: Ctx) -> int:
 
 @checkpoint.command(sort_key=8)
 def free(
-    *job_ids: Annotated[str, Parameter(name="ID", help="as 'checkpoint leftovers' lists it")],
+    *job_ids: Annotated[
+        str, Parameter(name="ID", help="ids of deleted jobs, from 'checkpoint leftovers'")
+    ],
     everything: Annotated[Switch, Parameter(name="--all")] = False,
     project: Project = None,
     ctx: Ctx,

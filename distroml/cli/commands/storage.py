@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 MAX_NAMED = 5
 WARNING_TIMEOUT_S = 3.0
-LooseId = Annotated[str, Parameter(name="ID", help="of loose files, as 'storage ls' lists it")]
+LooseId = Annotated[str, Parameter(name="ID", help="id of the loose files, from 'storage ls'")]
 
 storage = with_subcommands("storage")
 

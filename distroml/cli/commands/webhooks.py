@@ -22,7 +22,7 @@ POLL_S = 0.25
 webhook = with_subcommands("webhook")
 
 Job = Annotated[str | None, Parameter(help="only this job: its id, a prefix of it, or its name")]
-WebhookId = Annotated[str, Parameter(name="ID", help="as 'distroml webhook ls' shows it")]
+WebhookId = Annotated[str, Parameter(name="ID", help="webhook id, from 'distroml webhook ls'")]
 Event = Literal["completed", "failed", "cancelled", "recovered", "anomaly"]
 
 

@@ -36,8 +36,12 @@ SHELL_HEARTBEAT_TIMEOUT_S = 3600.0
 
 workers = with_subcommands("workers")
 
-Worker = Annotated[str, Parameter(env_var="DISTROML_WORKER", help="what 'register' printed")]
-Round = Annotated[int, Parameter(help="barriers and agreements that this worker has passed")]
+Worker = Annotated[
+    str, Parameter(env_var="DISTROML_WORKER", help="worker reference printed by 'register'")
+]
+Round = Annotated[
+    int, Parameter(help="number of barriers and agreements that this worker has passed")
+]
 Wait = Annotated[float, Parameter(help="seconds to wait for the other ranks")]
 FromLauncher = Annotated[int | None, Parameter(help="default: from the launcher's variables")]
 

@@ -32,8 +32,10 @@ class RunMetric(Struct, frozen=True, kw_only=True):
     """The final value, best value and curve of one metric in one run."""
 
     run_id: str
-    final: Annotated[float | None, Meta(description="its newest value")]
-    best: Annotated[float | None, Meta(description="null if no value was finite")]
+    final: Annotated[float | None, Meta(description="latest value of the metric")]
+    best: Annotated[
+        float | None, Meta(description="best value of the metric; null if no value was finite")
+    ]
     best_step: int | None
     not_finite: NotFinite
     curve: SeriesView
@@ -45,7 +47,10 @@ class ComparedMetric(Struct, frozen=True, kw_only=True):
     name: str
     best_is: Direction
     best_run: Annotated[str | None, Meta(description="the first run that has the best value")]
-    runs: Annotated[list[RunMetric | None], Meta(description="null for a run without this metric")]
+    runs: Annotated[
+        list[RunMetric | None],
+        Meta(description="the metric in each run; null for a run without it"),
+    ]
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
@@ -53,7 +58,10 @@ class Comparison(Struct, frozen=True, kw_only=True):
 
     runs: list[RunView]
     differing_params: Annotated[
-        dict[str, list[Value | None]], Meta(description="null for a run without this parameter")
+        dict[str, list[Value | None]],
+        Meta(
+            description="parameters that differ, with each run's value; null for a run without the parameter"
+        ),
     ]
     common_params: dict[str, Value]
     metric_names: Annotated[list[str], Meta(description="all metrics that any of the runs has")]

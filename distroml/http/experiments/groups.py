@@ -20,23 +20,32 @@ from distroml.http.experiments.scanner import Scanner
 class Aggregate(Struct, frozen=True, kw_only=True):
     """Summary statistics of one numeric field over the runs of a group."""
 
-    runs: Annotated[int, Meta(description="those with a finite number; only they count")]
-    not_finite: Annotated[int, Meta(description="runs with NaN or an infinity")]
+    runs: Annotated[
+        int, Meta(description="number of runs with a finite value; only these are aggregated")
+    ]
+    not_finite: Annotated[int, Meta(description="number of runs whose value is NaN or infinite")]
     min: float | None
     mean: float | None
     max: float | None
-    stdev: Annotated[float | None, Meta(description="of the sample; null below two runs")]
+    stdev: Annotated[
+        float | None, Meta(description="sample standard deviation; null for fewer than two runs")
+    ]
 
 
 class RunGroup(Struct, frozen=True, kw_only=True):
     """A group of runs that share a value of the grouping field."""
 
-    value: Annotated[Value | None, Meta(description="null: the runs without the field")]
-    filter: Annotated[str, Meta(description="the condition that selects them")]
+    value: Annotated[
+        Value | None, Meta(description="value shared by the group; null for runs without the field")
+    ]
+    filter: Annotated[str, Meta(description="filter that selects the group's runs")]
     runs: int
-    statuses: Annotated[dict[str, int], Meta(description="runs by outcome, or status if active")]
+    statuses: Annotated[
+        dict[str, int], Meta(description="run counts by outcome, or by status for active runs")
+    ]
     aggregates: Annotated[
-        list[Aggregate | None], Meta(description="for each of columns; null where none is a number")
+        list[Aggregate | None],
+        Meta(description="statistics of each requested column; null if it has no numeric value"),
     ]
 
 
@@ -44,8 +53,8 @@ class RunGroupList(Struct, frozen=True, kw_only=True):
     """A page of run groups."""
 
     groups: list[RunGroup]
-    total: Annotated[int, Meta(description="groups on all pages")]
-    runs: Annotated[int, Meta(description="in all groups")]
+    total: Annotated[int, Meta(description="number of groups on all pages")]
+    runs: Annotated[int, Meta(description="number of runs in all groups")]
 
 
 def parse_group_field(text: str) -> Field:

@@ -23,12 +23,12 @@ class FieldName(Struct, frozen=True, kw_only=True):
 
     name: str
     field: Annotated[
-        str, Meta(description="as filters, orders and columns spell it", examples=["metrics.loss"])
+        str, Meta(description="name to use in filter, sort and columns", examples=["metrics.loss"])
     ]
-    runs: Annotated[int, Meta(description="how many have it")]
+    runs: Annotated[int, Meta(description="number of runs that have the field")]
     values: Annotated[
         list[str],
-        Meta(description=f"up to {MAX_VALUES} of the newest runs, as filters spell them"),
+        Meta(description=f"up to {MAX_VALUES} values from the newest runs, in filter syntax"),
     ]
 
 
@@ -38,9 +38,12 @@ class FieldNames(Struct, frozen=True, kw_only=True):
     metrics: list[FieldName]
     params: list[FieldName]
     tags: list[FieldName]
-    runs: Annotated[int, Meta(description="how many were looked at")]
+    runs: Annotated[int, Meta(description="number of runs examined")]
     complete: Annotated[
-        bool, Meta(description=f"false: a kind has over {MAX_NAMES}; the newest runs' are listed")
+        bool,
+        Meta(
+            description=f"false if a category has over {MAX_NAMES} names; those of the newest runs are listed"
+        ),
     ]
 
 

@@ -44,16 +44,24 @@ class RunView(Struct, frozen=True, kw_only=True):
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite
     loss_metric: Annotated[
-        str | None, Meta(description="the metric that the field loss means, such as train/loss")
+        str | None, Meta(description="metric that the 'loss' field refers to, such as train/loss")
     ]
-    reason: Annotated[str, Meta(description="why it has this status, and what it waits for")]
+    reason: Annotated[
+        str, Meta(description="why the run has this status, and what it is waiting for")
+    ]
     total_steps: int | None
-    progress: Annotated[float | None, Meta(description="0 to 1; null while the total is unknown")]
-    eta_s: Annotated[float | None, Meta(description="null unless it trains towards a known total")]
-    world_size: Annotated[int, Meta(description="workers that it asks for")]
-    ranks: Annotated[int, Meta(description="workers that it has now")]
+    progress: Annotated[
+        float | None,
+        Meta(description="fraction completed, 0 to 1; null while the total is unknown"),
+    ]
+    eta_s: Annotated[
+        float | None,
+        Meta(description="estimated seconds remaining; null unless training with a known total"),
+    ]
+    world_size: Annotated[int, Meta(description="number of workers requested")]
+    ranks: Annotated[int, Meta(description="current number of workers")]
     data_waiting_s: Annotated[
-        float, Meta(description="the longest that one of them has been waiting for a dataset")
+        float, Meta(description="longest current wait of any worker for a dataset")
     ]
     stop_requested: bool
     pause_requested: bool
@@ -63,8 +71,10 @@ class RunList(Struct, frozen=True):
     """A page of runs."""
 
     runs: list[RunView]
-    total: Annotated[int, Meta(description="on all pages")]
-    next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+    total: Annotated[int, Meta(description="number of runs on all pages")]
+    next_cursor: Annotated[
+        str | None, Meta(description="cursor of the next page; null on the last")
+    ]
 
 
 class Artifact(Struct, frozen=True):
@@ -74,7 +84,7 @@ class Artifact(Struct, frozen=True):
     name: str
     size_bytes: int
     step: int | None
-    url: Annotated[str, Meta(description="the path at which any node sends it")]
+    url: Annotated[str, Meta(description="download path, valid on any node")]
 
 
 class RunDetail(RunView, frozen=True, kw_only=True):
@@ -82,11 +92,12 @@ class RunDetail(RunView, frozen=True, kw_only=True):
 
     spec: JobSpec
     artifacts: Annotated[
-        list[Artifact], Meta(description=f"the first {MAX_ARTIFACTS}; links.files lists all files")
+        list[Artifact],
+        Meta(description=f"the first {MAX_ARTIFACTS} artifacts; links.files lists all files"),
     ]
     artifacts_total: int
     artifacts_problem: Annotated[
-        str | None, Meta(description="why the files cannot be listed now; null if they are")
+        str | None, Meta(description="why the files cannot be listed now; null if they can")
     ]
     links: dict[str, str]
 

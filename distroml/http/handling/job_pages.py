@@ -29,14 +29,19 @@ _NOT_READ = Newest()
 STATUSES = (*(status.value for status in JobStatus), STOPPED)
 
 NamePattern = Annotated[
-    str, Meta(min_length=1, max_length=63, description="* stands for any text, ? for one character")
+    str,
+    Meta(
+        min_length=1,
+        max_length=63,
+        description="name pattern: * matches any string, ? one character",
+    ),
 ]
 ProjectName = Annotated[str, Meta(min_length=1, max_length=63)]
 TagFilter = Annotated[str, Meta(min_length=1, max_length=192)]
 TagFilters = Annotated[
     tuple[TagFilter, ...],
     Meta(
-        max_length=MAX_TAGS, description="name, or name=value; a job must have all that are given"
+        max_length=MAX_TAGS, description="tags that a job must all have, each as name or name=value"
     ),
 ]
 _EVERY_JOB = Selection()
@@ -49,7 +54,7 @@ class JobsQuery(Read, frozen=True, kw_only=True):
     status: Annotated[
         tuple[str, ...],
         Meta(
-            description="a status or a comma list of them; STOPPED means those that are CANCELLED by a request to stop"
+            description="comma-separated statuses; STOPPED selects jobs that are CANCELLED because of a stop request"
         ),
     ] = ()
     name: NamePattern | None = None
@@ -64,12 +69,11 @@ class ListQuery(JobsQuery, frozen=True, kw_only=True):
     evicted: Annotated[
         bool,
         Meta(
-            description="list the jobs that were evicted at the cluster's limit instead; a name without wildcards that no "
-            "other job has finds them anyway"
+            description="list only jobs that were evicted at the cluster's job limit; an exact name also finds evicted jobs if no other job has it"
         ),
     ] = False
     limit: Annotated[int, Meta(ge=1, le=10_000, description="jobs per page")] = 100
-    cursor: Annotated[str, Meta(max_length=128, description="next_cursor of the last page")] | (
+    cursor: Annotated[str, Meta(max_length=128, description="next_cursor of the previous page")] | (
         None
     ) = None
 

@@ -25,13 +25,13 @@ def gpu_metrics(services: Services) -> Iterator[Metric]:
         GaugeMetricFamily(f"distroml_gpu_{name}", help_, labels=(*_GPU_LABELS, *more))
         for name, help_, more in (
             ("info", "The model of a GPU.", ("model",)),
-            ("state", "1 for the state that a GPU has.", ("state",)),
-            ("drained", "1 where an operator has taken it out of use.", ()),
-            ("in_use", "1 where a rank has it.", ()),
-            ("memory_total_bytes", "Its memory.", ()),
-            ("memory_used_bytes", "Its memory in use, by any process.", (*JOB_LABELS, "rank")),
-            ("utilization_ratio", "Share of time in which it ran kernels.", (*JOB_LABELS, "rank")),
-            ("uncorrectable_ecc_errors", "Since its last reset.", ()),
+            ("state", "1 for the GPU's current state.", ("state",)),
+            ("drained", "1 if an operator has drained the GPU.", ()),
+            ("in_use", "1 if a rank uses the GPU.", ()),
+            ("memory_total_bytes", "Total GPU memory.", ()),
+            ("memory_used_bytes", "GPU memory in use by any process.", (*JOB_LABELS, "rank")),
+            ("utilization_ratio", "Fraction of time spent running kernels.", (*JOB_LABELS, "rank")),
+            ("uncorrectable_ecc_errors", "Uncorrectable ECC errors since the last GPU reset.", ()),
         )
     )
     for gpu in inventory.gpus:
@@ -68,7 +68,7 @@ def gpu_metrics(services: Services) -> Iterator[Metric]:
 def _failing(inventory: GpuList) -> Metric:
     gauge = GaugeMetricFamily(
         "distroml_node_gpu_query_failing",
-        "1 where a node with GPUs gets no response from their driver.",
+        "1 if the node's GPU driver does not respond.",
         labels=("node",),
     )
     with_gpus = {gpu.node for gpu in inventory.gpus}

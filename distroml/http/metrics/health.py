@@ -22,7 +22,7 @@ def node_marks(state: ClusterState, now: float) -> Metric:
     """Return a gauge of the unexpired anomalies attributed to each node, across all projects."""
     gauge = GaugeMetricFamily(
         "distroml_node_marks",
-        "Anomalies that are blamed on a node, until they expire. Absent if there is none.",
+        "Unexpired anomalies attributed to a node. Absent if there are none.",
         labels=("node", "kind"),
     )
     for name, node in sorted(state.nodes.items()):
@@ -34,18 +34,18 @@ def node_marks(state: ClusterState, now: float) -> Metric:
 def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:
     """Yield the anomaly metrics of the given jobs. Most jobs never have an anomaly, and so have no series."""
     counts = CounterMetricFamily(
-        "distroml_job_anomalies", "What health checks have found.", labels=(*JOB_LABELS, "kind")
+        "distroml_job_anomalies", "Anomalies found by health checks.", labels=(*JOB_LABELS, "kind")
     )
     newest = GaugeMetricFamily(
         "distroml_job_anomaly_timestamp_seconds",
-        "When the newest anomaly of a kind was found, with the node that it names and its reason.",
+        "Time of the latest anomaly of each kind, labeled with its node and reason.",
         labels=(*JOB_LABELS, "kind", "node", "reason"),
     )
     skipped, audits_all = (
         GaugeMetricFamily(f"distroml_job_{name}", help_, labels=JOB_LABELS)
         for name, help_ in (
-            ("skipped_steps", "Steps whose batches are left out."),
-            ("audits_all", "1 while each step is audited, since the job needs a faulty host."),
+            ("skipped_steps", "Steps whose batches are skipped."),
+            ("audits_all", "1 while every step is audited because the job needs a faulty host."),
         )
     )
     for job in jobs:

@@ -11,7 +11,7 @@ def set_aside(state: ClusterState) -> Metric:
     """Return a gauge of whether each node is set aside after failures in any project."""
     gauge = GaugeMetricFamily(
         "distroml_node_set_aside",
-        "1 where some jobs get no new ranks, since different ones failed there or got wrong results.",
+        "1 if the node is set aside for some jobs, after several failed or got wrong results on it.",
         labels=("node",),
     )
     for name, node in sorted(state.nodes.items()):

@@ -53,7 +53,9 @@ def job_metrics(
         by_status.add_metric((status.value,), float(count))
     yield by_status
     yield GaugeMetricFamily(
-        "distroml_jobs_stored", "Jobs kept, finished ones included.", value=float(len(state.jobs))
+        "distroml_jobs_stored",
+        "Stored jobs, including finished ones.",
+        value=float(len(state.jobs)),
     )
     yield from _progress(services, zip(jobs, newest, strict=True))
     yield from _saves(jobs)
@@ -111,7 +113,7 @@ def _progress(services: Services, jobs: Iterable[tuple[Job, Newest]]) -> Iterato
             ("total_steps", "Steps in total."),
             ("generation", "Current generation."),
             ("restarts", "Failed generations."),
-            ("workers", "Ranks that report."),
+            ("workers", "Ranks that are reporting."),
         )
     }
     measured = {
@@ -121,7 +123,7 @@ def _progress(services: Services, jobs: Iterable[tuple[Job, Newest]]) -> Iterato
     timed: list[tuple[tuple[str, ...], StepTiming]] = []
     waiting = GaugeMetricFamily(
         "distroml_job_data_waiting_seconds",
-        "For how long a rank has been waiting for a registered dataset right now; the longest.",
+        "Longest current wait of any rank for a registered dataset.",
         labels=_PROGRESS_LABELS,
     )
     facts = views.facts_of(services.observed())
@@ -152,14 +154,14 @@ def _steps_of_ranks(timed: Sequence[tuple[tuple[str, ...], StepTiming]]) -> Iter
     labels = (*_PROGRESS_LABELS, "rank")
     step_time = GaugeMetricFamily(
         "distroml_worker_step_seconds",
-        "Moving mean of a step's duration and of where it goes; a straggler idles least.",
+        "Moving average of step duration and its parts. A straggler has the least idle time.",
         labels=(*labels, "part"),
     )
     sent, uncompressed = (
         GaugeMetricFamily(f"distroml_worker_step_{name}_bytes", help_, labels=labels)
         for name, help_ in (
-            ("sent", "What a rank sends to others in a mean step, copies for recovery included."),
-            ("uncompressed", "What it would send without compression."),
+            ("sent", "Mean bytes that a rank sends per step, including copies for recovery."),
+            ("uncompressed", "Mean bytes that a rank would send per step without compression."),
         )
     )
     for key, timing in timed:

@@ -27,10 +27,10 @@ def _raft(services: Services) -> Iterator[Metric]:
     gauges = {
         "raft_term": ("Raft term.", raft.term),
         "raft_is_leader": ("1 on the leader.", raft.leader == services.name),
-        "raft_has_leader": ("1 where a leader is known.", raft.leader is not None),
+        "raft_has_leader": ("1 if this node knows a leader.", raft.leader is not None),
         "raft_commit_index": ("Highest log index known to be committed.", raft.commit_index),
-        "raft_applied_index": ("Highest log index applied here.", raft.applied_index),
-        "raft_healthy": ("1 while consensus is healthy here.", raft.healthy),
+        "raft_applied_index": ("Highest log index applied on this node.", raft.applied_index),
+        "raft_healthy": ("1 while consensus is healthy on this node.", raft.healthy),
     }
     for name, (help_, value) in gauges.items():
         yield GaugeMetricFamily(f"distroml_{name}", help_, value=float(value))
@@ -43,12 +43,14 @@ def _raft(services: Services) -> Iterator[Metric]:
 
 def _nodes(services: Services) -> Iterator[Metric]:
     state = services.state()
-    up = GaugeMetricFamily("distroml_node_up", "1 where the node is ALIVE.", labels=("node",))
+    up = GaugeMetricFamily("distroml_node_up", "1 if the node is ALIVE.", labels=("node",))
     status = GaugeMetricFamily(
-        "distroml_node_status", "1 for the status that a node has.", labels=("node", "status")
+        "distroml_node_status", "1 for the node's current status.", labels=("node", "status")
     )
     age = GaugeMetricFamily(
-        "distroml_node_heartbeat_age_seconds", "Age of the last heartbeat here.", labels=("node",)
+        "distroml_node_heartbeat_age_seconds",
+        "Age of the last heartbeat received.",
+        labels=("node",),
     )
     slots = GaugeMetricFamily(
         "distroml_slots", "Worker slots of live nodes.", labels=("node", "state")
@@ -82,7 +84,7 @@ def _load(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
     load, cpus, memory, limit = (
         GaugeMetricFamily(f"distroml_node_{name}", help_, labels=("node",))
         for name, help_ in (
-            ("cpu_usage_ratio", "Used share of the CPU time that the node may have."),
+            ("cpu_usage_ratio", "Fraction of the node's available CPU time in use."),
             ("cpus", "CPUs that the node may use."),
             ("memory_bytes", "Memory in use, by any process."),
             ("memory_limit_bytes", "Memory of the node's control group or machine."),
@@ -99,15 +101,15 @@ def _load(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
 
 def _disks(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
     broken = GaugeMetricFamily(
-        "distroml_node_broken", "1 where a disk or the log cannot be written.", labels=("node",)
+        "distroml_node_broken", "1 if a disk or the log cannot be written.", labels=("node",)
     )
     size, free, inodes, free_inodes = (
         GaugeMetricFamily(f"distroml_node_disk_{name}", help_, labels=("node", "disk"))
         for name, help_ in (
             ("size_bytes", "Size of the file system of the data directory or the store."),
-            ("free_bytes", "What the node's user may still write there."),
-            ("inodes", "Files that it can hold, if that number is fixed."),
-            ("free_inodes", "Files that can still be made there."),
+            ("free_bytes", "File system space available to the node's user."),
+            ("inodes", "Total inodes of the file system, if that number is fixed."),
+            ("free_inodes", "Free inodes of the file system."),
         )
     )
     for name, report in reports.items():
@@ -127,7 +129,7 @@ def _credentials(services: Services) -> Iterator[Metric]:
     report = services.newest_report(services.name)
     refused = GaugeMetricFamily(
         "distroml_credentials_refused",
-        "1 while the files of a certificate or key cannot be used, so that the previous one is.",
+        "1 while new certificate or key files are unusable and the previous ones remain in use.",
         labels=("use",),
     )
     for fact in report.condition.credentials if report and report.condition else ():

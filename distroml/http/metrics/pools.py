@@ -17,7 +17,7 @@ def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
     """Yield gauges of the missing, idle and held slots that ``distroml forecast`` shows."""
     missing = GaugeMetricFamily(
         "distroml_slots_missing",
-        "Slots that jobs would use and no running node has free.",
+        "Slots that jobs need beyond those free on running nodes.",
         labels=("selector", "gpus", "gpu_model", "outlook"),
     )
     for shortage in forecast.missing:
@@ -37,7 +37,7 @@ def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
         idle.add_metric((free.pool, free.gpu_model), free.slots)
     held = GaugeMetricFamily(
         "distroml_slots_held",
-        "Slots of queued jobs that more hosts would not start.",
+        "Slots of queued jobs that could not start even with more hosts.",
         labels=("cause",),
     )
     for jobs in forecast.held:
@@ -49,11 +49,11 @@ def pool_metrics(state: ClusterState) -> Iterator[Metric]:
     """Yield gauges of each pool's hosts, limit and problems, as ``distroml pool ls`` shows them."""
     hosts = GaugeMetricFamily("distroml_pool_hosts", "Hosts of a pool.", labels=("pool", "status"))
     limit = GaugeMetricFamily(
-        "distroml_pool_max_hosts", "The most hosts that a pool may have.", labels=("pool",)
+        "distroml_pool_max_hosts", "Maximum number of hosts in a pool.", labels=("pool",)
     )
     failing = GaugeMetricFamily(
         "distroml_pool_failing",
-        "1 while a pool's provider fails, or since its last hosts did not come.",
+        "1 if a pool's provider is failing, or its last requested hosts did not join.",
         labels=("pool",),
     )
     kept = GaugeMetricFamily(

@@ -22,7 +22,7 @@ def quota_metrics(
     """Yield gauges of each project's usage, quota and queued jobs, as ``distroml project ls`` shows them."""
     labels = ("project", "resource")
     used = GaugeMetricFamily(
-        "distroml_project_usage", "What counts against a project's quota.", labels=labels
+        "distroml_project_usage", "Usage counted against a project's quota.", labels=labels
     )
     quota = GaugeMetricFamily(
         "distroml_project_quota", "A project's limit, if it has one.", labels=labels

@@ -49,7 +49,7 @@ class RequestCounts(Collector):
             requests.add_metric((method, route, str(code)), count)
         histogram = HistogramMetricFamily(
             "distroml_http_request_duration_seconds",
-            "Time to serve an HTTP request; streams are left out.",
+            "Time to serve an HTTP request, excluding streams.",
             labels=("method", "route"),
         )
         for labels, durations in self._durations.items():

@@ -46,14 +46,14 @@ class Tally(Collector):
         )
         self._recoveries = Histogram(
             "distroml_recovery_duration_seconds",
-            "Recoveries from failures that ended since this node started, by phase; 'total' is all of one.",
+            "Duration of recoveries completed since this node started, by phase; 'total' covers all phases.",
             ("phase",),
             buckets=RECOVERY_BUCKETS_S,
             registry=None,
         )
-        self._anomalies = _by_kind("anomalies", "What health checks found")
+        self._anomalies = _by_kind("anomalies", "Anomalies found by health checks")
         self._rollbacks = _by_kind("rollbacks", "Rollbacks")
-        self._undone = _by_kind("rolled_back_steps", "Steps that rollbacks undid")
+        self._undone = _by_kind("rolled_back_steps", "Steps rolled back")
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Count the effects of an applied log entry. This is a replica listener.

@@ -62,7 +62,7 @@ def timesheet_metrics(state: ClusterState, projects: ProjectJobs, now: float) ->
 def node_failures(state: ClusterState) -> Metric:
     """Return a counter of the job failures that originated on each node, across all projects."""
     failures = CounterMetricFamily(
-        "distroml_node_failures_total", "Failures of jobs that began on a node.", labels=("node",)
+        "distroml_node_failures_total", "Job failures that originated on a node.", labels=("node",)
     )
     for name in sorted(state.nodes):
         failures.add_metric((name,), state.node_failures.get(name, 0))
@@ -72,7 +72,7 @@ def node_failures(state: ClusterState) -> Metric:
 def _current_parts(jobs: Sequence[Job], now: float) -> Metric:
     current = GaugeMetricFamily(
         "distroml_job_current_part_seconds",
-        "What a job does now, and for how long it has.",
+        "Time that a job has spent in its current activity.",
         labels=(*JOB_LABELS, "part"),
     )
     for job in jobs:
@@ -87,10 +87,10 @@ def _counters(
     spent, failures, lost_seconds, lost_steps = (
         CounterMetricFamily(f"distroml_{noun}_{name}_total", help_, labels=(*labels, by))
         for name, by, help_ in (
-            ("seconds", "part", "Time by what it was spent on."),
+            ("seconds", "part", "Time spent, by activity."),
             ("failures", "cause", "Failed generations."),
             ("lost_seconds", "cause", "Time to detect failures, recover and repeat steps."),
-            ("lost_steps", "cause", "Completed steps that had to be done again."),
+            ("lost_steps", "cause", "Completed steps that had to be repeated."),
         )
     )
     for key, totals in rows.items():
@@ -109,7 +109,7 @@ def _queues(state: ClusterState, projects: ProjectJobs, now: float) -> Iterator[
     )
     oldest = GaugeMetricFamily(
         "distroml_oldest_queued_seconds",
-        "The longest wait among the jobs now in the queue; 0 without any.",
+        "Longest wait of any queued job; 0 if the queue is empty.",
         labels=("project",),
     )
     for project, jobs in projects:

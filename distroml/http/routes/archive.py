@@ -33,10 +33,13 @@ class ArchiveQuery(Query, frozen=True, kw_only=True):
     project: ProjectName | None = None
     name: NamePattern | None = None
     forgotten: (
-        Annotated[bool, Meta(description="whether its job was deleted from the cluster")] | None
+        Annotated[
+            bool, Meta(description="filter by whether the run's job was deleted from the cluster")
+        ]
+        | None
     ) = None
     limit: Annotated[int, Meta(ge=1, le=200, description="runs per page")] = 100
-    cursor: Annotated[int, Meta(ge=0, le=2**53, description="next_cursor of the last page")] | (
+    cursor: Annotated[int, Meta(ge=0, le=2**53, description="next_cursor of the previous page")] | (
         None
     ) = None
 
@@ -51,7 +54,9 @@ class ArchivedRunList(Struct, frozen=True):
     """A page of runs, newest first."""
 
     runs: list[ArchivedRunView]
-    next_cursor: Annotated[int | None, Meta(description="null on the last page")]
+    next_cursor: Annotated[
+        int | None, Meta(description="cursor of the next page; null on the last")
+    ]
 
 
 async def list_runs(call: Call, query: ArchiveQuery) -> web.StreamResponse:
@@ -201,16 +206,16 @@ ROUTES = (
     _read(
         "",
         "listArchivedRuns",
-        "Archived runs, newest first",
+        "List archived runs, newest first",
         ArchivedRunList,
         handler=list_runs,
         query=ArchiveQuery,
     ),
-    _read("/{run_id}", "getArchivedRun", "An archived run", ArchivedRunView, handler=get_run),
+    _read("/{run_id}", "getArchivedRun", "Get an archived run", ArchivedRunView, handler=get_run),
     _read(
         "/{run_id}/metrics",
         "getArchivedMetrics",
-        "Metrics of an archived run",
+        "Get the metrics of an archived run",
         MetricsView,
         handler=get_metrics,
         query=MetricsQuery,
@@ -218,14 +223,14 @@ ROUTES = (
     _read(
         "/{run_id}/incidents",
         "getArchivedIncidents",
-        "Failures and recoveries of an archived run",
+        "List the failures and recoveries of an archived run",
         IncidentList,
         handler=get_incidents,
     ),
     _read(
         "/{run_id}/checkpoints",
         "getArchivedCheckpoints",
-        "The checkpoints that an archived run had last",
+        "List the last known checkpoints of an archived run",
         CheckpointList,
         handler=get_checkpoints,
     ),

@@ -19,7 +19,12 @@ class AttentionQuery(Read, frozen=True, kw_only=True):
     """Query parameters of ``GET /api/attention``."""
 
     failed_within_s: Annotated[
-        int, Meta(ge=0, le=366 * 86_400, description="jobs that failed earlier are left out")
+        int,
+        Meta(
+            ge=0,
+            le=366 * 86_400,
+            description="omit jobs that failed more than this many seconds ago",
+        ),
     ] = 86_400
 
 
@@ -63,11 +68,11 @@ ROUTES = (
         method="GET",
         path="/api/attention",
         name="getAttention",
-        summary="What needs attention, and what to do",
+        summary="List problems that need attention, with suggested fixes",
         tag="cluster",
         access=Access.READ,
         handler=get_attention,
         query=AttentionQuery,
-        responses=(ResponseSpec(200, "Errors first", views.AttentionList),),
+        responses=(ResponseSpec(200, "The problems, errors first", views.AttentionList),),
     ),
 )

@@ -24,13 +24,20 @@ class AuditQuery(Read, frozen=True, kw_only=True):
 
     project: _Text | None = None
     who: Annotated[_Text, Meta(description="a caller's name, or the id of a token")] | None = None
-    action: Annotated[_Text, Meta(description="such as submit-job or revoke-token")] | None = None
+    action: (
+        Annotated[_Text, Meta(description="action name, such as submit-job or revoke-token")] | None
+    ) = None
     target: Annotated[_Text, Meta(description="the id of a job or token, or a name")] | None = None
     outcome: Literal["ok", "refused"] | None = None
-    since: Annotated[datetime, Meta(tz=True, description="RFC 3339")] | None = None
+    since: (
+        Annotated[datetime, Meta(tz=True, description="start of the time range, in RFC 3339")]
+        | None
+    ) = None
     limit: Annotated[int, Meta(ge=1, le=1000, description="records per page")] = 100
     cursor: (
-        Annotated[str, Meta(pattern=r"^[0-9]{1,18}\Z", description="next_cursor of the last page")]
+        Annotated[
+            str, Meta(pattern=r"^[0-9]{1,18}\Z", description="next_cursor of the previous page")
+        ]
         | None
     ) = None
 
@@ -50,7 +57,7 @@ class AuditQuery(Read, frozen=True, kw_only=True):
 class AuditRow(Struct, frozen=True, kw_only=True):
     """An audit trail record: a requested change and its outcome. Fields that do not apply are empty."""
 
-    index: Annotated[int, Meta(description="of its entry in the replicated log")]
+    index: Annotated[int, Meta(description="index of the record's entry in the replicated log")]
     at: Timestamp
     who: str
     token_id: str
@@ -98,7 +105,7 @@ ROUTES = (
         method="GET",
         path="/api/audit",
         name="listAuditRecords",
-        summary="Who did what, newest first",
+        summary="List the audit trail, newest first",
         tag="accounts",
         access=Access.ADMIN,
         handler=list_records,

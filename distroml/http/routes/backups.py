@@ -27,7 +27,7 @@ from distroml.model.commands.cluster import IdentifyCluster
 class BackupQuery(Read, frozen=True, kw_only=True):
     """Query parameters of a backup. A backup is linearizable regardless of ``consistency``."""
 
-    files: Annotated[bool, Meta(description="the files on the nodes' disks too")] = False
+    files: Annotated[bool, Meta(description="include the files on the nodes' disks")] = False
 
 
 class BackupNote(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -42,15 +42,19 @@ class LastBackupView(Struct, frozen=True, kw_only=True):
     """The newest backup that a client has verified."""
 
     at: Timestamp
-    index: Annotated[int, Meta(description="of the last entry of the log that it has")]
+    index: Annotated[int, Meta(description="index of the last log entry in the backup")]
     with_files: bool
-    overdue: Annotated[bool, Meta(description="so old that 'distroml doctor' warns")]
+    overdue: Annotated[
+        bool, Meta(description="whether the backup is so old that 'distroml doctor' warns")
+    ]
 
 
 class BackupState(Struct, frozen=True, kw_only=True):
     """The cluster's record of its most recent backup."""
 
-    recorded: Annotated[bool, Meta(description="false: the cluster's level does not record them")]
+    recorded: Annotated[
+        bool, Meta(description="false if the cluster's level is too old to record backups")
+    ]
     last: LastBackupView | None
 
 
@@ -59,7 +63,9 @@ class UnconfirmedRestoreView(Struct, frozen=True, kw_only=True):
 
     at: Timestamp
     backup_at: Timestamp
-    effects: Annotated[list[str], Meta(description="what the confirmation sets off, as sentences")]
+    effects: Annotated[
+        list[str], Meta(description="human-readable effects of confirming the restore")
+    ]
 
 
 class RestoreState(Struct, frozen=True, kw_only=True):
@@ -155,7 +161,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/backup/state",
         name="getBackupState",
-        summary="When the last backup was made",
+        summary="Get the time of the last backup",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=get_backup_state,
@@ -171,7 +177,7 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=note_backup,
         body=BackupNote,
-        responses=(ResponseSpec(204, "It is recorded, unless a newer one is"),),
+        responses=(ResponseSpec(204, "The backup is recorded, unless a newer one already is"),),
         errors=(Conflict, NotBuilt),
         proposes=True,
     ),
@@ -179,12 +185,16 @@ ROUTES = (
         method="GET",
         path="/api/cluster/restore",
         name="getRestoreState",
-        summary="Whether a restore awaits its confirmation",
+        summary="Check whether a restore awaits confirmation",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=get_restore_state,
         query=Read,
-        responses=(ResponseSpec(200, "The restore, and what waits for it", RestoreState),),
+        responses=(
+            ResponseSpec(
+                200, "The restore, and the actions that await its confirmation", RestoreState
+            ),
+        ),
     ),
     Route(
         method="POST",
@@ -194,7 +204,7 @@ ROUTES = (
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=confirm_restore,
-        responses=(ResponseSpec(204, "No restore awaits a confirmation any more"),),
+        responses=(ResponseSpec(204, "No restore awaits confirmation any longer"),),
         proposes=True,
     ),
 )

@@ -68,11 +68,13 @@ class ExportQuery(Read, frozen=True, kw_only=True):
 
     format: Annotated[Literal["safetensors"], Meta(description="safetensors")] = "safetensors"
     all: Annotated[
-        bool, Meta(description="the optimizer's tensors too, under the prefix optimizer.")
+        bool, Meta(description="include the optimizer's tensors, with the prefix 'optimizer.'")
     ] = False
     values: Annotated[
         bool,
-        Meta(description="the tensors of the adapter's own state too, under the prefix values/"),
+        Meta(
+            description="include the tensors of the adapter's own state, with the prefix 'values/'"
+        ),
     ] = False
 
 
@@ -81,20 +83,27 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
     store: Annotated[
         str,
-        Meta(min_length=1, max_length=1024, description="as in a spec's checkpointing.store"),
+        Meta(
+            min_length=1,
+            max_length=1024,
+            description="checkpoint store, in the format of checkpointing.store",
+        ),
     ]
     job: (
-        Annotated[str, Meta(max_length=63, description="only this job's; null: all that there are")]
+        Annotated[
+            str,
+            Meta(max_length=63, description="import only this job's checkpoints; null: all jobs"),
+        ]
         | None
     ) = None
     verify: Annotated[
-        bool, Meta(description="read every byte first, and leave out what does not match")
+        bool, Meta(description="read every byte first, and skip checkpoints that fail verification")
     ] = False
     project: (
         Annotated[
             Name,
             Meta(
-                description="only this project's jobs; it also gets those of which the store names none"
+                description="import only this project's jobs; jobs stored without a project are assigned to it"
             ),
         ]
         | None
@@ -105,7 +114,7 @@ class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
             Meta(
                 min_length=1,
                 max_length=63,
-                description="give the jobs of this project, and no others, to 'project'",
+                description="import only this project's jobs, and assign them to 'project'",
             ),
         ]
         | None
@@ -395,7 +404,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/checkpoints",
         name="getCheckpoints",
-        summary="Committed checkpoints that are kept, oldest first",
+        summary="List retained checkpoints, oldest first",
         tag="checkpoints",
         access=Access.READ,
         handler=get_checkpoints,
@@ -406,7 +415,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/checkpoints/{step}",
         name="getCheckpoint",
-        summary="One checkpoint with its files and tensors",
+        summary="Get a checkpoint with its files and tensors",
         tag="checkpoints",
         access=Access.READ,
         handler=get_checkpoint,
@@ -423,13 +432,13 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=remove_checkpoint,
         write=True,
-        responses=(ResponseSpec(204, "It is removed; its files are deleted soon"),),
+        responses=(ResponseSpec(204, "The checkpoint is removed; its files will be deleted soon"),),
     ),
     Route(
         method="GET",
         path="/api/jobs/{job_id}/checkpoints/{step}/export",
         name="exportCheckpoint",
-        summary="One plain safetensors file, verified",
+        summary="Export a checkpoint as one verified safetensors file",
         tag="checkpoints",
         access=Access.READ,
         handler=export,
@@ -442,7 +451,7 @@ ROUTES = (
         method="POST",
         path="/api/jobs/{job_id}/checkpoints/{step}/verify",
         name="verifyCheckpoint",
-        summary="Compare every byte with what was committed",
+        summary="Verify a checkpoint against its committed hashes",
         tag="checkpoints",
         access=Access.SUBMIT,
         handler=verify,
@@ -453,7 +462,7 @@ ROUTES = (
         method="POST",
         path="/api/jobs/{job_id}/checkpoint",
         name="requestCheckpoint",
-        summary="Have a running job save a checkpoint now",
+        summary="Request a checkpoint from a running job",
         tag="checkpoints",
         access=Access.SUBMIT,
         handler=request_checkpoint,
@@ -464,12 +473,12 @@ ROUTES = (
         method="POST",
         path="/api/checkpoints/import",
         name="importCheckpoints",
-        summary="Register the checkpoints that a store has",
+        summary="Import checkpoints from a store",
         tag="checkpoints",
         access=Access.CLUSTER_ADMIN,
         handler=import_checkpoints,
         body=ImportRequest,
-        responses=(ResponseSpec(200, "What was found", views.ImportView),),
+        responses=(ResponseSpec(200, "The result of the import", views.ImportView),),
         proposes=True,
         errors=(NotFound, StoreError),
     ),

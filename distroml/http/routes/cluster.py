@@ -51,18 +51,20 @@ class DemandQuery(Read, frozen=True, kw_only=True):
 
     max_slots: Annotated[
         int,
-        Meta(ge=0, le=2**31, description="what the cluster can grow to; larger jobs do not count"),
+        Meta(
+            ge=0,
+            le=2**31,
+            description="maximum size of the cluster in slots; larger jobs are ignored",
+        ),
     ] = 2**31
     node_slots: Annotated[
         Annotated[int, Meta(ge=1, le=2**31)] | None,
-        Meta(
-            description="those of a node that it adds; jobs that need more on one node do not count"
-        ),
+        Meta(description="slots of each new node; jobs that need more on one node are ignored"),
     ] = None
     node_prefix: Annotated[
         Annotated[str, Meta(min_length=1, max_length=63)] | None,
         Meta(
-            description="how the names of its nodes begin; jobs that those do not suit do not count"
+            description="name prefix of the autoscaler's nodes; jobs that cannot run on them are ignored"
         ),
     ] = None
 
@@ -70,18 +72,17 @@ class DemandQuery(Read, frozen=True, kw_only=True):
 class DemandView(Struct, frozen=True, omit_defaults=True):
     """The slots that jobs would use, within their quotas, if there were enough nodes."""
 
-    slots: Annotated[int, Meta(description="those in use included")]
+    slots: Annotated[int, Meta(description="slots needed, including those in use")]
     one_node: Annotated[
         list[int],
-        Meta(
-            description="for each of these jobs that waits for slots on one node, the fewest that it needs"
-        ),
+        Meta(description="minimum slots needed by each job that waits for slots on a single node"),
     ] = []
     pool_slots: Annotated[
-        int, Meta(description="with node_prefix: those of jobs that no other node suits")
+        int, Meta(description="with node_prefix: slots of jobs that cannot run on any other node")
     ] = 0
     unsuited: Annotated[
-        int, Meta(description="with node_prefix: queued jobs that its nodes do not suit")
+        int,
+        Meta(description="with node_prefix: queued jobs that cannot run on the autoscaler's nodes"),
     ] = 0
 
 
@@ -249,18 +250,18 @@ ROUTES = (
         method="GET",
         path="/api/cluster/demand",
         name="getClusterDemand",
-        summary="The slots that jobs would use if there were enough nodes",
+        summary="Get the number of slots that jobs would use given enough nodes",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=get_demand,
         query=DemandQuery,
-        responses=(ResponseSpec(200, "The slots", DemandView),),
+        responses=(ResponseSpec(200, "The demand for slots", DemandView),),
     ),
     Route(
         method="POST",
         path="/api/cluster/leader",
         name="transferLeadership",
-        summary="Transfer leadership to another voter, at any node",
+        summary="Transfer leadership to another voter; any node accepts the request",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=post_leader,
@@ -273,7 +274,7 @@ ROUTES = (
         method="POST",
         path="/api/cluster/nodes/{name}/drain",
         name="drainNode",
-        summary="Move a node's ranks elsewhere at a step boundary, or let it have some again",
+        summary="Drain a node at a step boundary, or undrain it",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=post_drain,

@@ -79,14 +79,14 @@ def _files() -> dict[str, _File]:
     return files
 
 
-_UNCHANGED = ResponseSpec(304, "The same as If-None-Match names")
+_UNCHANGED = ResponseSpec(304, "Not modified: the ETag matches If-None-Match")
 
 ROUTES = (
     Route(
         method="GET",
         path="/",
         name="getDashboard",
-        summary="The dashboard",
+        summary="Get the dashboard",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_dashboard,
@@ -96,7 +96,7 @@ ROUTES = (
         method="GET",
         path="/static/{name}",
         name="getDashboardFile",
-        summary="A file that the dashboard loads",
+        summary="Get a static file of the dashboard",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_dashboard_file,

@@ -34,10 +34,13 @@ class PlacementQuery(DatasetQuery, frozen=True, kw_only=True):
     """Parameters of the placement of a dataset."""
 
     job: (
-        Annotated[str, Meta(max_length=128, description="what the ranks of this job read")] | None
+        Annotated[
+            str, Meta(max_length=128, description="show the files that this job's ranks read")
+        ]
+        | None
     ) = None
     host: Annotated[str, Meta(max_length=255, description="list this node's files")] | None = None
-    at: Annotated[int, Meta(ge=0, le=2**31, description="number of its files to skip")] = 0
+    at: Annotated[int, Meta(ge=0, le=2**31, description="number of the host's files to skip")] = 0
     n: Annotated[int, Meta(ge=1, le=MAX_FILES_PER_PAGE, description="files per page")] = 100
 
 
@@ -127,7 +130,7 @@ ROUTES = (
         method="GET",
         path="/api/datasets/{name}/placement",
         name="getDatasetPlacement",
-        summary="See which host has which files of a dataset",
+        summary="Get the placement of a dataset's files on hosts",
         tag="datasets",
         access=Access.READ,
         handler=get_placement,

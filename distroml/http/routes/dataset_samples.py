@@ -24,10 +24,14 @@ _LARGEST = 2**63 - 1
 class SamplesQuery(DatasetQuery, frozen=True, kw_only=True):
     """Parameters of a preview."""
 
-    which: Annotated[Which, Meta(description="longest: the largest as they are stored")] = "first"
-    n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES, description="how many samples")] = 10
-    at: Annotated[int, Meta(ge=0, le=_LARGEST, description="with first: the id to begin at")] = 0
-    seed: Annotated[int, Meta(ge=0, le=_LARGEST, description="with random: which ones")] = 0
+    which: Annotated[
+        Which, Meta(description="which samples to return; longest selects by stored size")
+    ] = "first"
+    n: Annotated[int, Meta(ge=1, le=MAX_SAMPLES, description="number of samples")] = 10
+    at: Annotated[
+        int, Meta(ge=0, le=_LARGEST, description="id of the first sample, with which=first")
+    ] = 0
+    seed: Annotated[int, Meta(ge=0, le=_LARGEST, description="random seed, with which=random")] = 0
 
 
 async def get_samples(call: Call, query: SamplesQuery) -> web.StreamResponse:

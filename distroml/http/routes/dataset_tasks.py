@@ -45,7 +45,7 @@ from distroml.spec import MAX_WORKERS
 from distroml.spec.store_urls import HUB, data_url, parse_data_url
 
 _Name = Annotated[
-    str, Meta(max_length=255, description="of the dataset; the cluster numbers its versions")
+    str, Meta(max_length=255, description="dataset name; the cluster assigns version numbers")
 ]
 _Place = Annotated[
     str,
@@ -55,7 +55,12 @@ _Place = Annotated[
     ),
 ]
 _Workers = Annotated[
-    int, Meta(ge=1, le=MAX_WORKERS, description="of its job; null: one for each node with slots")
+    int,
+    Meta(
+        ge=1,
+        le=MAX_WORKERS,
+        description="number of workers for the task's job; null: one per node with slots",
+    ),
 ]
 _Count = Annotated[int, Meta(ge=1, le=2**62)]
 
@@ -68,14 +73,21 @@ class Registration(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     project: Annotated[str, Meta(max_length=63)] | None = None
     parsing: Parsing = Parsing()
     total_samples: (
-        Annotated[_Count, Meta(description="the task fails unless the files have so many")] | None
+        Annotated[
+            _Count, Meta(description="expected number of samples; the task fails on a mismatch")
+        ]
+        | None
     ) = None
     shard_size: (
-        Annotated[_Count, Meta(description="fewest samples that get_shard assigns together")] | None
+        Annotated[
+            _Count, Meta(description="minimum number of samples that get_shard assigns together")
+        ]
+        | None
     ) = None
-    shuffle: Annotated[bool, Meta(description="false: jobs read it in the order of its files")] = (
-        True
-    )
+    shuffle: Annotated[
+        bool,
+        Meta(description="whether jobs shuffle the dataset; false: they read it in file order"),
+    ] = True
     workers: _Workers | None = None
     reread: Annotated[
         bool,
@@ -93,9 +105,9 @@ class PrepareRequest(Preparation, frozen=True, forbid_unknown_fields=True, kw_on
     """A request to derive a new dataset from an existing one."""
 
     name: _Name = field(name="as")
-    to: Annotated[_Place, Meta(title="where the new files go; null: below the source")] | None = (
-        None
-    )
+    to: (
+        Annotated[_Place, Meta(title="destination of the new files; null: under the source")] | None
+    ) = None
     workers: _Workers | None = None
 
     @property
@@ -278,7 +290,7 @@ ROUTES = (
         method="POST",
         path="/api/datasets/{name}/verify",
         name="verifyDataset",
-        summary="Check that the files of a dataset are as they were registered",
+        summary="Verify that a dataset's files are unchanged since registration",
         tag="datasets",
         access=Access.SUBMIT,
         handler=verify,
@@ -294,7 +306,7 @@ ROUTES = (
         method="POST",
         path="/api/datasets/{name}/prepare",
         name="prepareDataset",
-        summary="Make a dataset of another: tokenise, filter, split",
+        summary="Derive a dataset from another by tokenizing, filtering or splitting",
         tag="datasets",
         access=Access.SUBMIT,
         handler=prepare,

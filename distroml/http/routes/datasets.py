@@ -39,7 +39,11 @@ _Reference = Annotated[
     ),
 ]
 _Project = Annotated[
-    str, Meta(max_length=63, description="default: the only one that you have, else 'default'")
+    str,
+    Meta(
+        max_length=63,
+        description="project name; defaults to your only project, otherwise 'default'",
+    ),
 ]
 DATASET_PARAMETERS: Final = {"name": _Reference}
 READ_ERRORS: Final = (NotFound, FilesAway, FilesLost, NotBuilt)
@@ -55,8 +59,15 @@ class DatasetQuery(Read, frozen=True, kw_only=True):
 class ListQuery(Read, frozen=True, kw_only=True):
     """Parameters of the list of datasets."""
 
-    project: Annotated[str, Meta(max_length=63, description="default: all of yours")] | None = None
-    name: Annotated[str, Meta(max_length=63, description="only those of this name")] | None = None
+    project: (
+        Annotated[
+            str, Meta(max_length=63, description="only this project; default: all your projects")
+        ]
+        | None
+    ) = None
+    name: Annotated[str, Meta(max_length=63, description="only datasets with this name")] | None = (
+        None
+    )
 
 
 class WriteQuery(Query, frozen=True, kw_only=True):
@@ -68,9 +79,7 @@ class WriteQuery(Query, frozen=True, kw_only=True):
 class RemoveQuery(WriteQuery, frozen=True, kw_only=True):
     """Query parameters for removing a dataset."""
 
-    all: Annotated[bool, Meta(description="a name without a version means all of its versions")] = (
-        False
-    )
+    all: Annotated[bool, Meta(description="remove all versions if the name has no version")] = False
 
 
 async def version_of(call: Call) -> DatasetVersion:
@@ -150,7 +159,7 @@ ROUTES = (
         method="GET",
         path="/api/datasets",
         name="listDatasets",
-        summary="List registered datasets, and the tasks that make them",
+        summary="List registered datasets and the tasks that create them",
         tag="datasets",
         access=Access.READ,
         handler=list_datasets,
@@ -188,14 +197,14 @@ ROUTES = (
         method="DELETE",
         path="/api/datasets/{name}",
         name="removeDataset",
-        summary="Remove a version of a dataset; its files stay",
+        summary="Remove a version of a dataset without deleting its files",
         tag="datasets",
         access=Access.SUBMIT,
         handler=remove_dataset,
         parameters=DATASET_PARAMETERS,
         query=RemoveQuery,
         write=True,
-        responses=(ResponseSpec(204, "It is removed"),),
+        responses=(ResponseSpec(204, "The version is removed"),),
         errors=(NotBuilt, NotFound),
     ),
 )

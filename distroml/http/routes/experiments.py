@@ -43,16 +43,20 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     ]
     metrics: Annotated[
         list[_MetricName],
-        Meta(max_length=MAX_METRICS, description="default: the first of metric_names"),
+        Meta(
+            max_length=MAX_METRICS,
+            description="metrics to compare; default: the first entries of metric_names",
+        ),
     ] = []
     max_metrics: Annotated[
-        int, Meta(ge=0, le=MAX_METRICS, description="how many are compared if none are named")
+        int,
+        Meta(ge=0, le=MAX_METRICS, description="number of metrics to compare if none are named"),
     ] = MAX_METRICS
     best_is: Annotated[
         dict[_MetricName, Direction],
         Meta(
             max_length=MAX_METRICS,
-            description="by metric; default: as a specification says or its name suggests",
+            description="which direction is best for each metric; default: from a job specification or the metric's name",
         ),
     ] = {}
     max_points: Annotated[
@@ -60,11 +64,16 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
         Meta(
             ge=0,
             le=2000,
-            description=f"of each curve; fewer where all together would have over {MAX_POINTS}",
+            description=f"maximum points per curve; reduced if the total would exceed {MAX_POINTS}",
         ),
     ] = 200
     from_step: Annotated[
-        int, Meta(ge=0, le=2**53, description="of the curves; best values are those of all steps")
+        int,
+        Meta(
+            ge=0,
+            le=2**53,
+            description="first step of the curves; best values still cover all steps",
+        ),
     ] = 0
     to_step: Annotated[int, Meta(ge=0, le=2**53, description="inclusive")] | None = None
 
@@ -184,7 +193,7 @@ ROUTES = (
         method="GET",
         path="/api/experiments/{run_id}",
         name="getRun",
-        summary="A run with its artifacts",
+        summary="Get a run with its artifacts",
         tag="experiments",
         access=Access.READ,
         handler=get_run,

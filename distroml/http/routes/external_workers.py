@@ -237,7 +237,7 @@ ROUTES = (
     _route(
         "register",
         "registerWorker",
-        "Take a rank in a group of workers",
+        "Register a worker as a rank of a worker group",
         register,
         views.RegistrationRequest,
         views.RegistrationView,

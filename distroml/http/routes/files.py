@@ -35,15 +35,18 @@ class FilesQuery(Read, frozen=True, kw_only=True):
     ] = ""
     search: Annotated[
         str,
-        Meta(max_length=MAX_PATH_BYTES, description="only paths with this text, in any case"),
+        Meta(
+            max_length=MAX_PATH_BYTES,
+            description="only paths that contain this string, ignoring case",
+        ),
     ] = ""
     folders: Annotated[
         bool,
-        Meta(description="one level only: each directory is one entry, with its contents' size"),
+        Meta(description="list one level only; each directory is one entry with its total size"),
     ] = False
     limit: Annotated[int, Meta(ge=1, le=10_000, description="files per page")] = 1000
     cursor: Annotated[
-        str, Meta(max_length=MAX_PATH_BYTES, description="next_cursor of the last page")
+        str, Meta(max_length=MAX_PATH_BYTES, description="next_cursor of the previous page")
     ] = ""
 
 
@@ -122,7 +125,7 @@ ROUTES = (
         responses=(
             ResponseSpec(
                 200,
-                "Its contents; the ETag is their BLAKE3",
+                "The file; the ETag is its BLAKE3 hash",
                 content_type=BYTES_TYPE,
                 headers=("ETag",),
             ),

@@ -100,7 +100,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/gpus",
         name="getClusterGpus",
-        summary="All GPUs, their state, use and jobs",
+        summary="List all GPUs with their state, usage and jobs",
         tag="cluster",
         access=Access.READ,
         handler=get_gpus,
@@ -111,14 +111,12 @@ ROUTES = (
         method="POST",
         path="/api/cluster/nodes/{name}/gpus/{gpu}/drain",
         name="drainGpu",
-        summary="Take one GPU out of use, or put it back and lift its quarantine",
+        summary="Drain a GPU, or undrain it and lift its quarantine",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=post_gpu_drain,
         parameters={
-            "gpu": Annotated[
-                str, Meta(description="its index, its UUID, or a unique start of that")
-            ]
+            "gpu": Annotated[str, Meta(description="the GPU's index, UUID or unique UUID prefix")]
         },
         body=GpuDrainRequest,
         responses=(_ALL_GPUS,),

@@ -70,21 +70,24 @@ class PurgeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
         str | Annotated[list[str], Meta(min_length=1)] | None,
         Meta(description=f"some of {', '.join(_OUTCOMES)}"),
     ] = None
-    older_than_s: Annotated[float, Meta(ge=0, description="ended at least so long ago")] | None = (
-        None
-    )
+    older_than_s: (
+        Annotated[
+            float, Meta(ge=0, description="only jobs that finished at least this many seconds ago")
+        ]
+        | None
+    ) = None
     name: NamePattern | None = None
     project: ProjectName | None = None
     group: Annotated[str, Meta(min_length=1, max_length=63)] | None = None
     tags: TagFilters = ()
-    all: Annotated[bool, Meta(description="needed where no condition is given")] = False
+    all: Annotated[bool, Meta(description="must be true if no filter is set")] = False
     dry_run: Annotated[bool, Meta(description="only report what would be removed")] = False
 
 
 class PurgeView(Struct, frozen=True):
     """The jobs that a purge deleted or, in a dry run, would delete."""
 
-    removed: Annotated[list[str], Meta(description="ids of jobs, the oldest first")]
+    removed: Annotated[list[str], Meta(description="ids of the removed jobs, oldest first")]
     count: int
     dry_run: bool
 
@@ -179,13 +182,13 @@ ROUTES = (
         method="POST",
         path="/api/jobs/purge",
         name="purgeJobs",
-        summary="Remove ended jobs by status, age, name, project, group or tag",
+        summary="Remove finished jobs by status, age, name, project, group or tag",
         tag="jobs",
         access=Access.SUBMIT,
         handler=purge,
         body=PurgeRequest,
         write=True,
-        responses=(ResponseSpec(200, "What was removed", PurgeView),),
+        responses=(ResponseSpec(200, "The removed jobs", PurgeView),),
         errors=(NotBuilt, NotFound, PermissionDenied),
     ),
     Route(

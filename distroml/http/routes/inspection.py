@@ -40,7 +40,7 @@ class StacksView(Struct, frozen=True, kw_only=True):
     nodes: Annotated[list[str], Meta(description="the node of each rank")]
     stacks: tuple[Stack, ...]
     unanswered: tuple[Unanswered, ...]
-    left_out: Annotated[int, Meta(description="entries that did not fit")]
+    left_out: Annotated[int, Meta(description="number of entries omitted for size")]
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,7 +53,9 @@ class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     rank: Annotated[int, Meta(ge=0, le=65_535)] = 0
     key: Annotated[
         str,
-        Meta(max_length=255, description="the same request with it starts no second command"),
+        Meta(
+            max_length=255, description="idempotency key; a retry does not start a second command"
+        ),
     ] = ""
 
 
@@ -64,7 +66,9 @@ class ExecView(Struct, frozen=True, kw_only=True):
     exec_id: str
     rank: int
     node: str
-    lease_s: Annotated[float, Meta(description="it is ended after so long without a request")]
+    lease_s: Annotated[
+        float, Meta(description="seconds without a request after which the command is terminated")
+    ]
 
 
 class OutputRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -80,7 +84,8 @@ class OutputView(Struct, frozen=True, kw_only=True):
     stdout: bytes
     stderr: bytes
     exit_code: Annotated[
-        int | None, Meta(description="comes with the last bytes; 128 + N after signal N")
+        int | None,
+        Meta(description="exit code, sent with the final output; 128 + N after signal N"),
     ]
 
 
@@ -95,8 +100,8 @@ class InputRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class InputView(Struct, frozen=True, kw_only=True):
     """The state of a command's standard input after a write."""
 
-    offset: Annotated[int, Meta(description="bytes taken so far; send the rest again")]
-    closed: Annotated[bool, Meta(description="nothing more is taken")]
+    offset: Annotated[int, Meta(description="bytes accepted so far; resend the rest")]
+    closed: Annotated[bool, Meta(description="whether the command accepts no more input")]
 
 
 async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
@@ -199,25 +204,25 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/stacks",
         name="getStacks",
-        summary="The Python stacks of all ranks",
+        summary="Get the Python stack traces of all ranks",
         tag="jobs",
         access=Access.READ,
         handler=get_stacks,
         query=Read,
-        responses=(ResponseSpec(200, "Equal stacks in groups", StacksView),),
+        responses=(ResponseSpec(200, "The stack traces, with identical ones grouped", StacksView),),
         errors=(Conflict,),
     ),
     Route(
         method="POST",
         path="/api/jobs/{job_id}/exec",
         name="startExec",
-        summary="Run a command beside a rank",
+        summary="Run a command in a rank's directory and environment",
         tag="jobs",
         access=Access.SUBMIT,
         handler=start_exec,
         body=ExecRequest,
         proposes=True,
-        responses=(ResponseSpec(201, "The command runs", ExecView),),
+        responses=(ResponseSpec(201, "The command has started", ExecView),),
         errors=(NotBuilt,),
     ),
     Route(
@@ -230,31 +235,31 @@ ROUTES = (
         handler=read_output,
         body=OutputRequest,
         body_required=False,
-        responses=(ResponseSpec(200, "The next bytes, perhaps none", OutputView),),
+        responses=(ResponseSpec(200, "The next output, which may be empty", OutputView),),
         errors=(Conflict,),
     ),
     Route(
         method="POST",
         path="/api/jobs/{job_id}/exec/{exec_id}/input",
         name="writeExecInput",
-        summary="Send a command its input",
+        summary="Send input to a command",
         tag="jobs",
         access=Access.SUBMIT,
         handler=write_input,
         body=InputRequest,
         body_required=False,
-        responses=(ResponseSpec(200, "How far the input has come", InputView),),
+        responses=(ResponseSpec(200, "The amount of input accepted so far", InputView),),
         errors=(Conflict,),
     ),
     Route(
         method="DELETE",
         path="/api/jobs/{job_id}/exec/{exec_id}",
         name="endExec",
-        summary="End a command",
+        summary="Terminate a command",
         tag="jobs",
         access=Access.SUBMIT,
         handler=end_exec,
-        responses=(ResponseSpec(204, "It is being ended, or had ended"),),
+        responses=(ResponseSpec(204, "The command is being terminated, or has already exited"),),
         errors=(Conflict,),
     ),
 )

@@ -17,7 +17,9 @@ from distroml.http.streams.sending import AS_WEBSOCKET, send
 class ChangesQuery(Read, frozen=True, kw_only=True):
     """Query parameters of the change stream. They mirror those of a job's stream, so one client can read both."""
 
-    cursor: Annotated[Literal["now"], Meta(description="this stream is not resumed")] = "now"
+    cursor: Annotated[
+        Literal["now"], Meta(description="always 'now': this stream cannot be resumed")
+    ] = "now"
     types: Literal["changes"] = "changes"
 
 
@@ -34,7 +36,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/stream",
         name="streamChanges",
-        summary="Follow which jobs change: WebSocket on upgrade, Server-Sent Events otherwise",
+        summary="Stream job changes over WebSocket or Server-Sent Events",
         tag="jobs",
         access=Access.READ,
         handler=stream_changes,

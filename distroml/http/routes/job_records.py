@@ -31,15 +31,20 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
 
     name: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=128)], ...],
-        Meta(max_length=MAX_METRIC_NAMES, description="may be repeated; all metrics by default"),
+        Meta(
+            max_length=MAX_METRIC_NAMES, description="metric name, repeatable; default: all metrics"
+        ),
     ] = ()
     from_step: Annotated[int, Meta(ge=0, le=2**53)] = 0
     to_step: Annotated[int, Meta(ge=0, le=2**53, description="inclusive")] | None = None
-    max_points: Annotated[int, Meta(ge=1, le=10_000, description="per metric; thinned above")] = (
-        1000
-    )
+    max_points: Annotated[
+        int,
+        Meta(
+            ge=1, le=10_000, description="maximum points per metric; longer series are downsampled"
+        ),
+    ] = 1000
     times: Annotated[
-        bool, Meta(description="each series also has times, and means if it was thinned")
+        bool, Meta(description="include timestamps, and means for downsampled series")
     ] = False
 
 
@@ -50,8 +55,7 @@ class RankMetricsQuery(MetricsQuery, frozen=True, kw_only=True):
         tuple[Annotated[int, Meta(ge=0, le=65_535)], ...],
         Meta(
             max_length=MAX_RANKS,
-            description="may be repeated: a series for each metric and rank, with fewer points where all together would have "
-            f"over {MAX_POINTS}; by default each step has the value of the lowest rank that reported it",
+            description=f"rank to return separate series for, repeatable; series are downsampled if the total would exceed {MAX_POINTS} points; by default each step has the value of the lowest rank that reported it",
         ),
     ] = ()
 
@@ -62,13 +66,13 @@ class MetricsView(Struct, frozen=True, kw_only=True):
     job_id: str
     names: Annotated[list[str], Meta(description="all metrics this job has, at most 1024")]
     names_complete: Annotated[
-        bool, Meta(description="false where the job has more; those found later are left out")
+        bool,
+        Meta(description="false if the job has more metrics; those reported later are omitted"),
     ]
     ranks: Annotated[
         list[int] | None,
         Meta(
-            description="those that have reported any metric: rank 0, and in a script each that calls distroml.log; "
-            "null in the archive"
+            description="ranks that have reported a metric: rank 0, and any rank of a script that calls distroml.log; null for archived runs"
         ),
     ] = None
     latest: views.Metrics
@@ -131,7 +135,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/metrics",
         name="getMetrics",
-        summary="Metrics over steps",
+        summary="Get a job's metrics by step",
         tag="jobs",
         access=Access.READ,
         handler=get_metrics,
@@ -142,7 +146,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/incidents",
         name="getIncidents",
-        summary="Failures and the recoveries from them, oldest first",
+        summary="List a job's failures and recoveries, oldest first",
         tag="jobs",
         access=Access.READ,
         handler=get_incidents,
@@ -153,7 +157,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/stream",
         name="streamJob",
-        summary="Follow a job: WebSocket on upgrade, Server-Sent Events otherwise",
+        summary="Follow a job over WebSocket or Server-Sent Events",
         tag="jobs",
         access=Access.READ,
         handler=stream,
@@ -166,7 +170,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/events",
         name="streamJobEvents",
-        summary="Follow a job by Server-Sent Events",
+        summary="Follow a job over Server-Sent Events",
         tag="jobs",
         access=Access.READ,
         handler=events,

@@ -57,8 +57,7 @@ class DeleteQuery(Query, frozen=True, kw_only=True):
         Annotated[
             Literal["cancel", "remove"],
             Meta(
-                description="what is meant; a job in no state for it is left as it is (409). Without it the job's "
-                "state decides, as the responding node knows it"
+                description="perform only this action, and respond with 409 if the job's state does not allow it; by default the job's state on the responding node selects the action"
             ),
         ]
         | None

@@ -43,7 +43,9 @@ class FreeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         list[Annotated[str, Meta(max_length=63)]],
         Meta(max_length=MAX_LEFTOVERS, description="ids of deleted jobs"),
     ] = []
-    all: Annotated[bool, Meta(description="instead: all that no job begins with")] = False
+    all: Annotated[
+        bool, Meta(description="select all deleted jobs whose files no other job needs")
+    ] = False
     project: ProjectName | None = None
 
 
@@ -54,12 +56,14 @@ class LeftoverView(Struct, frozen=True, kw_only=True):
     name: str
     project: str
     store: str
-    size_bytes: Annotated[int, Meta(description="what counts against the project's quota")]
+    size_bytes: Annotated[int, Meta(description="bytes that count against the project's quota")]
     forgotten_at: Timestamp
-    deleting: Annotated[bool, Meta(description="a node has yet to delete some of them")]
-    evicted: Annotated[bool, Meta(description="the cluster evicted the job; nobody removed it")] = (
-        False
-    )
+    deleting: Annotated[
+        bool, Meta(description="whether a node has yet to delete some of the files")
+    ]
+    evicted: Annotated[
+        bool, Meta(description="whether the job was evicted rather than removed by a user")
+    ] = False
 
 
 class DroppedView(Struct, frozen=True, kw_only=True):
@@ -67,7 +71,9 @@ class DroppedView(Struct, frozen=True, kw_only=True):
 
     project: str
     jobs: int
-    size_bytes: Annotated[int, Meta(description="of their files, which were left in their stores")]
+    size_bytes: Annotated[
+        int, Meta(description="size of the files that these jobs left in their stores")
+    ]
     last_at: Timestamp
 
 
@@ -83,9 +89,14 @@ class FreedView(Struct, frozen=True, kw_only=True):
 
     jobs: list[str]
     size_bytes: int
-    in_use: Annotated[list[str], Meta(description="left out: a job begins with their files")]
+    in_use: Annotated[
+        list[str], Meta(description="jobs skipped because another job needs their files")
+    ]
     awaits_confirmation: Annotated[
-        bool, Meta(description="some are in shared stores, and stay until the restore is confirmed")
+        bool,
+        Meta(
+            description="whether some files are in shared stores, where they remain until the restore is confirmed"
+        ),
     ] = False
 
 
@@ -174,7 +185,7 @@ ROUTES = (
         method="GET",
         path="/api/checkpoints/leftovers",
         name="listLeftovers",
-        summary="The files that deleted jobs have left in stores",
+        summary="List the files that deleted jobs have left in stores",
         tag="checkpoints",
         access=Access.READ,
         handler=list_leftovers,
@@ -191,7 +202,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=free,
         body=FreeRequest,
-        responses=(ResponseSpec(200, "What is deleted soon", FreedView),),
+        responses=(ResponseSpec(200, "The jobs whose files will be deleted", FreedView),),
         proposes=True,
         errors=(NotFound, PermissionDenied),
     ),

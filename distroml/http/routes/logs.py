@@ -29,7 +29,9 @@ class LogsQuery(Read, frozen=True, kw_only=True):
     """Parameters of a job's logs."""
 
     rank: Annotated[int, Meta(ge=0, le=65_535)] | None = None
-    tail: Annotated[int, Meta(ge=0, le=10_000, description="newest lines")] = 100
+    tail: Annotated[
+        int, Meta(ge=0, le=10_000, description="number of most recent lines to return")
+    ] = 100
 
 
 class LogFilter(Read, frozen=True, kw_only=True):
@@ -37,11 +39,19 @@ class LogFilter(Read, frozen=True, kw_only=True):
 
     rank: Annotated[int, Meta(ge=0, le=65_535)] | None = None
     text: Annotated[
-        str, Meta(max_length=256, description="only lines that contain this; not a pattern")
+        str, Meta(max_length=256, description="only lines that contain this literal string")
     ] = ""
     match_case: bool = False
-    since: Annotated[datetime, Meta(tz=True, description="RFC 3339")] | None = None
-    until: Annotated[datetime, Meta(tz=True, description="RFC 3339; exclusive")] | None = None
+    since: (
+        Annotated[datetime, Meta(tz=True, description="start of the time range, in RFC 3339")]
+        | None
+    ) = None
+    until: (
+        Annotated[
+            datetime, Meta(tz=True, description="exclusive end of the time range, in RFC 3339")
+        ]
+        | None
+    ) = None
 
 
 class LogPageQuery(LogFilter, frozen=True, kw_only=True):
@@ -49,7 +59,9 @@ class LogPageQuery(LogFilter, frozen=True, kw_only=True):
 
     direction: Annotated[
         Literal["backward", "forward"],
-        Meta(description="without a place to begin, backward gives the newest lines"),
+        Meta(
+            description="reading direction; without a start position, backward returns the newest lines"
+        ),
     ] = "backward"
     cursor: (
         Annotated[
@@ -62,10 +74,12 @@ class LogPageQuery(LogFilter, frozen=True, kw_only=True):
         | None
     ) = None
     line: (
-        Annotated[str, Meta(pattern=LINE_ID_PATTERN, description="begin just before this line")]
+        Annotated[str, Meta(pattern=LINE_ID_PATTERN, description="start just before this line")]
         | None
     ) = None
-    at: Annotated[datetime, Meta(tz=True, description="begin at this time; RFC 3339")] | None = None
+    at: Annotated[datetime, Meta(tz=True, description="start at this time, in RFC 3339")] | None = (
+        None
+    )
     limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_LINES)] = 500
 
 
@@ -88,27 +102,29 @@ class LogsView(Struct, frozen=True, kw_only=True):
 class LogPageLine(LogLineView, frozen=True, kw_only=True):
     """One line of a worker's output, with an id at which a page can start."""
 
-    id: Annotated[str, Meta(description="the same at every node")]
+    id: Annotated[str, Meta(description="line id, identical on every node")]
 
 
 class LogPageView(Struct, frozen=True, kw_only=True):
     """A page of log lines, ordered by generation and then by time."""
 
     job_id: str
-    lines: Annotated[list[LogPageLine], Meta(description="oldest first, in either direction")]
-    before: Annotated[str, Meta(description="the cursor for reading on backward")]
-    after: Annotated[
-        str, Meta(description="the cursor for reading on forward, also for lines yet to come")
+    lines: Annotated[
+        list[LogPageLine], Meta(description="log lines, oldest first in either direction")
     ]
+    before: Annotated[str, Meta(description="cursor for reading earlier lines")]
+    after: Annotated[str, Meta(description="cursor for reading later lines, including future ones")]
     more: Annotated[
         bool,
         Meta(
-            description="the end in this direction was not reached; a search may say so with few lines or none"
+            description="whether the log continues in this direction; in a search, it can be true with few or no lines"
         ),
     ]
-    kept_lines: Annotated[int, Meta(description="of the rank, or all; other filters do not count")]
-    dropped_lines: Annotated[int, Meta(description="older ones that are known to be gone")]
-    complete: Annotated[bool, Meta(description="false where retention has dropped any")]
+    kept_lines: Annotated[
+        int, Meta(description="number of retained lines; only the rank filter applies")
+    ]
+    dropped_lines: Annotated[int, Meta(description="number of older lines known to be dropped")]
+    complete: Annotated[bool, Meta(description="false if retention has dropped any lines")]
 
 
 async def get_logs(call: Call, query: LogsQuery) -> web.StreamResponse:
@@ -232,7 +248,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/logs",
         name="getLogs",
-        summary="The newest lines that the workers wrote",
+        summary="Get the latest log lines of a job's workers",
         tag="jobs",
         access=Access.READ,
         handler=get_logs,
@@ -270,7 +286,7 @@ ROUTES = (
         method="GET",
         path="/api/jobs/{job_id}/logs/stream",
         name="streamLogs",
-        summary="Follow what the workers write, by Server-Sent Events; Last-Event-ID resumes at any node",
+        summary="Stream a job's log as Server-Sent Events; Last-Event-ID resumes on any node",
         tag="jobs",
         access=Access.READ,
         handler=log_stream,

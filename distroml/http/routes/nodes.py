@@ -56,7 +56,7 @@ class HistoryQuery(Read, frozen=True, kw_only=True):
 
     span: Annotated[
         Literal["hour", "day"],
-        Meta(description="hour: a sample every 10 seconds; day: means of 5 minutes"),
+        Meta(description="hour: a sample every 10 seconds; day: 5-minute averages"),
     ] = "hour"
 
 
@@ -105,7 +105,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/nodes/{name}",
         name="getNode",
-        summary="One node with its disks, GPUs, certificates, workers and incidents",
+        summary="Get a node with its disks, GPUs, certificates, workers and incidents",
         tag="cluster",
         access=Access.READ,
         handler=get_node,
@@ -117,12 +117,12 @@ ROUTES = (
         method="GET",
         path="/api/cluster/nodes/{name}/history",
         name="getNodeHistory",
-        summary="A node's use of CPU, memory, disk and slots over the last hour or day",
+        summary="Get a node's CPU, memory, disk and slot usage over the last hour or day",
         tag="cluster",
         access=Access.READ,
         handler=get_node_history,
         query=HistoryQuery,
-        responses=(ResponseSpec(200, "Its load", views.NodeHistory),),
+        responses=(ResponseSpec(200, "The node's usage history", views.NodeHistory),),
         errors=(NotFound,),
         stale_ok=True,
     ),

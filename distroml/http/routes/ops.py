@@ -55,7 +55,7 @@ class ReadyQuery(Query, frozen=True, kw_only=True):
     leader: Annotated[
         Literal["required", "optional"],
         Meta(
-            description="optional: a node that has caught up stays ready without a leader, for as long as it serves reads"
+            description="with 'optional', a node that has caught up stays ready without a leader as long as it serves reads"
         ),
     ] = "required"
 
@@ -108,7 +108,7 @@ ROUTES = (
         method="GET",
         path="/health",
         name="getHealth",
-        summary="Whether this process serves, with details",
+        summary="Check the health of this process",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_health,
@@ -120,7 +120,7 @@ ROUTES = (
         method="GET",
         path="/ready",
         name="getReady",
-        summary="Whether this node can serve: it has a leader, applied the log, and can write to its disks",
+        summary="Check that this node has a leader, has applied the log and can write to its disks",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_ready,
@@ -134,7 +134,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/diagnosis",
         name="getDiagnosis",
-        summary="What is wrong with the cluster, and what to do",
+        summary="Diagnose the cluster and suggest fixes",
         tag="operations",
         access=Access.CLUSTER_ADMIN,
         handler=get_diagnosis,
@@ -146,7 +146,7 @@ ROUTES = (
         method="GET",
         path="/metrics",
         name="getPrometheus",
-        summary="Metrics in the Prometheus text format",
+        summary="Get metrics in the Prometheus text format",
         tag="operations",
         access=Access.READ,
         handler=get_metrics,
@@ -159,7 +159,7 @@ ROUTES = (
         method="GET",
         path="/openapi.json",
         name="getOpenapi",
-        summary="This description",
+        summary="Get this OpenAPI document",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_openapi,
@@ -169,7 +169,7 @@ ROUTES = (
         method="GET",
         path="/problems/{slug}",
         name="getProblem",
-        summary="What a problem type means",
+        summary="Describe a problem type",
         tag="operations",
         access=Access.PUBLIC,
         handler=get_problem,

@@ -28,10 +28,19 @@ class ForecastQuery(Read, frozen=True, kw_only=True):
     """Query parameters that describe externally scaled nodes, which the forecast then treats as a pool."""
 
     node_prefix: (
-        Annotated[str, Meta(min_length=1, max_length=63, description="how their names begin")]
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=63,
+                description="name prefix of the externally scaled nodes",
+            ),
+        ]
         | None
     ) = None
-    node_slots: Annotated[int, Meta(ge=1, le=1024, description="those of a new one")] | None = None
+    node_slots: Annotated[int, Meta(ge=1, le=1024, description="slots of each new node")] | None = (
+        None
+    )
     max_nodes: Annotated[int, Meta(ge=0, le=10 * MAX_HOSTS)] | None = None
 
 
@@ -39,7 +48,8 @@ class RemovalQuery(Query, frozen=True, kw_only=True):
     """Query parameters for removing a pool."""
 
     force: Annotated[
-        bool, Meta(description="at once; its hosts are not terminated, and become ordinary nodes")
+        bool,
+        Meta(description="remove the pool immediately; its hosts keep running as ordinary nodes"),
     ] = False
 
 
@@ -140,7 +150,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/forecast",
         name="getForecast",
-        summary="Which kinds of slots are missing or idle, and what pools should add",
+        summary="Forecast missing and idle slots, and the hosts that pools should add",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=get_forecast,
@@ -151,7 +161,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/pools",
         name="listPools",
-        summary="The pools of hosts that grow and shrink",
+        summary="List autoscaling pools",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=list_pools,
@@ -162,7 +172,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/pools/{pool}",
         name="getPool",
-        summary="One pool with its hosts",
+        summary="Get a pool with its hosts",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=get_pool,
@@ -193,7 +203,9 @@ ROUTES = (
         handler=remove_pool,
         query=RemovalQuery,
         write=True,
-        responses=(ResponseSpec(200, "The pools, with this one while it has hosts", PoolList),),
+        responses=(
+            ResponseSpec(200, "The pools, including this one while it still has hosts", PoolList),
+        ),
         errors=(NotFound, NotBuilt),
     ),
 )

@@ -47,9 +47,9 @@ from distroml.spec.store_urls import parse_project_store
 class UsageQuery(Read, frozen=True, kw_only=True):
     """Query parameters of the daily usage history."""
 
-    days: Annotated[int, Meta(ge=1, le=daily_use.MAX_DAYS, description="how many, up to today")] = (
-        30
-    )
+    days: Annotated[
+        int, Meta(ge=1, le=daily_use.MAX_DAYS, description="number of days, ending today")
+    ] = 30
 
 
 async def list_projects(call: Call, query: Read) -> web.StreamResponse:
@@ -166,7 +166,7 @@ ROUTES = (
         method="GET",
         path="/api/usage",
         name="getUsage",
-        summary="The slot and GPU time of your projects, by day",
+        summary="Get the daily slot and GPU time of your projects",
         tag="projects",
         access=Access.READ,
         handler=get_usage,

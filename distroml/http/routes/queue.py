@@ -31,7 +31,9 @@ from distroml.spec import MAX_PRIORITY
 class QueueQuery(Read, frozen=True, kw_only=True):
     """Parameters of the queue."""
 
-    project: Annotated[str, Meta(min_length=1, description="only its jobs")] | None = None
+    project: Annotated[str, Meta(min_length=1, description="only this project's jobs")] | None = (
+        None
+    )
     offset: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
 
@@ -41,7 +43,11 @@ class PriorityRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     priority: Annotated[
         int,
-        Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY, description="within a project, higher goes first"),
+        Meta(
+            ge=-MAX_PRIORITY,
+            le=MAX_PRIORITY,
+            description="within a project, jobs with a higher priority start first",
+        ),
     ]
 
 
@@ -69,7 +75,7 @@ ROUTES = (
         method="GET",
         path="/api/queue",
         name="getQueue",
-        summary="The jobs that wait, in order, with what holds each up; and the shares of projects",
+        summary="List queued jobs in order, with why each waits and the projects' fair shares",
         tag="jobs",
         access=Access.READ,
         handler=get_queue,

@@ -33,21 +33,25 @@ class RunsQuery(JobsQuery, frozen=True, kw_only=True):
         str,
         Meta(
             max_length=2000,
-            description="such as: metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'",
+            description="filter expression, such as: metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'",
         ),
     ] = ""
     search: Annotated[
         str,
         Meta(
             max_length=200,
-            description="words that must all occur, in any case, in name, ids, group, tags, notes or submitted_by",
+            description="words that must all occur in name, ids, group, tags, notes or submitted_by, ignoring case",
         ),
     ] = ""
-    active: Annotated[bool, Meta(description="true: not ended; false: ended")] | None = None
+    active: (
+        Annotated[bool, Meta(description="true: only active runs; false: only finished runs")]
+        | None
+    ) = None
     submitted_by: Annotated[str, Meta(max_length=512)] | None = None
     job_ids: (
         Annotated[
-            str, Meta(max_length=16_384, description="a comma list; unknown ones are left out")
+            str,
+            Meta(max_length=16_384, description="comma-separated job ids; unknown ids are ignored"),
         ]
         | None
     ) = None
@@ -55,10 +59,10 @@ class RunsQuery(JobsQuery, frozen=True, kw_only=True):
         str,
         Meta(
             max_length=1000,
-            description="such as: metrics.accuracy desc, params.lr; default: the newest first",
+            description="sort order, such as: metrics.accuracy desc, params.lr; default: newest first",
         ),
     ] = ""
-    offset: Annotated[int, Meta(ge=0, le=MAX_JOBS, description="how many to skip")] = 0
+    offset: Annotated[int, Meta(ge=0, le=MAX_JOBS, description="number of results to skip")] = 0
 
 
 class SearchQuery(RunsQuery, frozen=True, kw_only=True):
@@ -69,15 +73,14 @@ class SearchQuery(RunsQuery, frozen=True, kw_only=True):
             str,
             Meta(
                 max_length=8192,
-                description="such as: metrics.accuracy, params.lr; runs then have only these parameters and metrics, "
-                "and their loss",
+                description="return only these parameters and metrics, plus the loss; for example: metrics.accuracy, params.lr",
             ),
         ]
         | None
     ) = None
     limit: Annotated[int, Meta(ge=1, le=1000, description="runs per page")] = 100
     cursor: (
-        Annotated[str, Meta(max_length=4096, description="next_cursor of the last page")] | None
+        Annotated[str, Meta(max_length=4096, description="next_cursor of the previous page")] | None
     ) = None
 
 
@@ -85,11 +88,14 @@ class GroupsQuery(RunsQuery, frozen=True, kw_only=True):
     """Parameters of a list of groups."""
 
     by: Annotated[
-        str, Meta(max_length=300, description="such as params.lr, tags.data or group")
+        str,
+        Meta(
+            max_length=300, description="field to group by, such as params.lr, tags.data or group"
+        ),
     ] = "group"
     columns: Annotated[
         str,
-        Meta(max_length=8192, description="what to aggregate, such as: metrics.loss, duration_s"),
+        Meta(max_length=8192, description="fields to aggregate, such as: metrics.loss, duration_s"),
     ] = ""
     limit: Annotated[int, Meta(ge=1, le=1000, description="groups per page")] = 100
 
@@ -196,7 +202,7 @@ ROUTES = (
         method="GET",
         path="/api/experiments",
         name="searchRuns",
-        summary="Runs, filtered and sorted by any metric, parameter or tag",
+        summary="Search and sort runs by any metric, parameter or tag",
         tag="experiments",
         access=Access.READ,
         handler=search,
@@ -207,7 +213,7 @@ ROUTES = (
         method="GET",
         path="/api/experiments/groups",
         name="groupRuns",
-        summary="Runs in groups, with the mean and range of their metrics",
+        summary="Group runs, with the mean and range of their metrics",
         tag="experiments",
         access=Access.READ,
         handler=list_groups,
@@ -218,7 +224,7 @@ ROUTES = (
         method="GET",
         path="/api/experiments/names",
         name="listRunNames",
-        summary="The names of the metrics, parameters and tags of runs",
+        summary="List the metric, parameter and tag names of runs",
         tag="experiments",
         access=Access.READ,
         handler=list_names,

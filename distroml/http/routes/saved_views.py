@@ -29,7 +29,10 @@ from distroml.model.projects import SavedView, ViewName, ViewQuery
 class ViewsQuery(Read, frozen=True, kw_only=True):
     """Parameters of a list of views."""
 
-    project: Annotated[ProjectName, Meta(description="default: all of yours")] | None = None
+    project: (
+        Annotated[ProjectName, Meta(description="only this project; default: all your projects")]
+        | None
+    ) = None
 
 
 class RemovalQuery(Query, frozen=True, kw_only=True):
@@ -52,8 +55,8 @@ class SavedRunsView(Struct, frozen=True, kw_only=True):
 
     project: str
     name: str
-    query: Annotated[str, Meta(description="of the dashboard's address /#/runs")]
-    owner: Annotated[str, Meta(description="who saved it first; empty without accounts")]
+    query: Annotated[str, Meta(description="query string of the dashboard's /#/runs page")]
+    owner: Annotated[str, Meta(description="creator of the view; empty without accounts")]
     saved_at: Timestamp
 
 

@@ -36,8 +36,12 @@ class StorageQuery(Read, frozen=True, kw_only=True):
     """Query parameters that filter the storage inventory."""
 
     project: ProjectName | None = None
-    node: Annotated[str, Meta(max_length=255, description="only its loose files")] | None = None
-    loose: Annotated[bool, Meta(description="only loose files")] = False
+    node: (
+        Annotated[str, Meta(max_length=255, description="only this node's loose files")] | None
+    ) = None
+    loose: Annotated[
+        bool, Meta(description="only loose files, which no checkpoint or commit covers")
+    ] = False
     limit: Annotated[int, Meta(ge=1, le=MAX_RECORDS)] = 1000
 
 
@@ -148,7 +152,7 @@ ROUTES = (
         method="GET",
         path="/api/storage",
         name="listStorage",
-        summary="The inventory of all that is stored",
+        summary="List all stored data",
         tag="files",
         access=Access.READ,
         handler=list_storage,
@@ -160,7 +164,7 @@ ROUTES = (
         method="GET",
         path="/api/storage/{loose_id}",
         name="getLoose",
-        summary="One record of loose files",
+        summary="Get a record of loose files",
         tag="files",
         access=Access.SUBMIT,
         handler=get_loose,
@@ -176,7 +180,7 @@ ROUTES = (
         tag="files",
         access=Access.SUBMIT,
         handler=discard_loose,
-        responses=(ResponseSpec(204, "They are deleted soon"),),
+        responses=(ResponseSpec(204, "The files will be deleted soon"),),
         proposes=True,
         errors=(*_OF_RECORDS, Conflict),
     ),
@@ -184,7 +188,7 @@ ROUTES = (
         method="POST",
         path="/api/storage/{loose_id}/copy",
         name="copyLoose",
-        summary="Have loose files replicated",
+        summary="Request replication of loose files",
         tag="files",
         access=Access.SUBMIT,
         handler=copy_loose,
@@ -216,7 +220,7 @@ ROUTES = (
         responses=(
             ResponseSpec(
                 200,
-                "Its contents; the ETag is their BLAKE3",
+                "The file; the ETag is its BLAKE3 hash",
                 content_type=BYTES_TYPE,
                 headers=("ETag",),
             ),

@@ -38,16 +38,19 @@ CONFIRM_POLL_S = 0.05
 class TokenQuery(Read, frozen=True, kw_only=True):
     """Parameters of the token list."""
 
-    project: Annotated[views.ProjectOrAll, Meta(description="only tokens that open it")] | None = (
-        None
-    )
-    all: Annotated[bool, Meta(description="also revoked and expired ones")] = False
+    project: (
+        Annotated[views.ProjectOrAll, Meta(description="only tokens with access to this project")]
+        | None
+    ) = None
+    all: Annotated[bool, Meta(description="include revoked and expired tokens")] = False
 
 
 class RevokeQuery(Query, frozen=True, kw_only=True):
     """Parameters of a revocation."""
 
-    force: Annotated[bool, Meta(description="even the last admin token of the cluster")] = False
+    force: Annotated[bool, Meta(description="allow revoking the cluster's last admin token")] = (
+        False
+    )
 
 
 async def create(call: Call, query: Query) -> web.StreamResponse:

@@ -26,15 +26,19 @@ class VoterView(Struct, frozen=True, kw_only=True):
 
     name: str
     leads: bool
-    trouble: Annotated[str, Meta(description="why its vote does not count now; empty: it does")]
+    trouble: Annotated[
+        str, Meta(description="why the voter is unavailable; empty if it is available")
+    ]
 
 
 class VoterList(Struct, frozen=True, kw_only=True):
     """The voters, as the responding node knows them."""
 
     voters: list[VoterView]
-    majority: Annotated[int, Meta(description="how many of them the cluster needs")]
-    may_fail: Annotated[int, Meta(description="how many more may fail without stopping it")]
+    majority: Annotated[int, Meta(description="number of voters needed for a quorum")]
+    may_fail: Annotated[
+        int, Meta(description="how many more voters can fail without losing the quorum")
+    ]
 
 
 def _trouble(services: Services, name: str) -> str:
@@ -98,7 +102,7 @@ ROUTES = (
         method="GET",
         path="/api/cluster/voters",
         name="getVoters",
-        summary="The voters, and how many more of them may fail",
+        summary="List the voters and how many more can fail",
         tag="cluster",
         access=Access.READ,
         handler=get_voters,
@@ -120,11 +124,11 @@ ROUTES = (
             proposes=True,
         )
         for method, name, summary, handler in (
-            ("PUT", "addVoter", "Make a learner a voter", put_voter),
+            ("PUT", "addVoter", "Promote a learner to voter", put_voter),
             (
                 "DELETE",
                 "removeVoter",
-                "Take a node's vote, and remove it if it is gone",
+                "Demote a voter, and remove the node if it is gone",
                 delete_voter,
             ),
         )

@@ -78,7 +78,7 @@ class DeliveryQuery(WebhookQuery, frozen=True, kw_only=True):
 
     job_id: Name | None = None
     webhook_id: Name | None = None
-    limit: Annotated[int, Meta(ge=1, le=1000, description="the most notifications")] = 100
+    limit: Annotated[int, Meta(ge=1, le=1000, description="maximum number of notifications")] = 100
 
 
 async def list_webhooks(call: Call, query: WebhookQuery) -> web.StreamResponse:
@@ -277,7 +277,7 @@ ROUTES = (
         method="GET",
         path="/api/webhooks/allowed",
         name="getAllowedDestinations",
-        summary="Where notifications may go",
+        summary="List the allowed webhook destinations",
         tag="webhooks",
         access=Access.CLUSTER_ADMIN,
         handler=get_allowed,
@@ -288,7 +288,7 @@ ROUTES = (
         method="PATCH",
         path="/api/webhooks/allowed",
         name="allowDestinations",
-        summary="Change where notifications may go",
+        summary="Change the allowed webhook destinations",
         tag="webhooks",
         access=Access.CLUSTER_ADMIN,
         handler=allow,
@@ -300,12 +300,12 @@ ROUTES = (
         method="DELETE",
         path="/api/webhooks/{webhook_id}",
         name="removeWebhook",
-        summary="Remove a webhook with what is pending for it",
+        summary="Remove a webhook and its pending notifications",
         tag="webhooks",
         access=Access.SUBMIT,
         handler=remove,
         write=True,
-        responses=(ResponseSpec(204, "It is removed"),),
+        responses=(ResponseSpec(204, "The webhook is removed"),),
     ),
     Route(
         method="POST",
@@ -316,7 +316,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=ping,
         write=True,
-        responses=(ResponseSpec(202, "It is queued", views.QueuedPing),),
+        responses=(ResponseSpec(202, "The notification is queued", views.QueuedPing),),
         errors=(Conflict,),
     ),
 )

@@ -36,7 +36,9 @@ GROUP_PATH = "/api/worker-groups/{group}"
 PARAMETERS = {"group": Annotated[str, Meta(pattern=NAME_PATTERN)]}
 SHARDS_PER_PAGE = 1000
 
-_Project = Annotated[str, Meta(max_length=63, description="default: as for a job that names none")]
+_Project = Annotated[
+    str, Meta(max_length=63, description="project name; the default is the same as for jobs")
+]
 
 
 class InProject(Query, frozen=True, kw_only=True):
@@ -65,7 +67,9 @@ class ShardsQuery(Read, frozen=True, kw_only=True):
     epoch: Natural = 0
     seed: Natural = 0
     shuffle: bool = True
-    dataset: Annotated[str, Meta(description="each name has an order of its own")] = ""
+    dataset: Annotated[str, Meta(description="dataset name; each name has its own shard order")] = (
+        ""
+    )
     rank: views.Rank = 0
     world_size: views.WorldSize = 1
     offset: Natural = 0
@@ -140,7 +144,7 @@ ROUTES = (
         method="GET",
         path="/api/worker-groups",
         name="listWorkerGroups",
-        summary="List the groups of workers that others start",
+        summary="List groups of externally launched workers",
         tag=TAG,
         access=Access.READ,
         handler=list_groups,
@@ -153,7 +157,7 @@ ROUTES = (
         path=GROUP_PATH,
         parameters=PARAMETERS,
         name="getWorkerGroup",
-        summary="A group's workers, what they wait for, and its newest checkpoint",
+        summary="Get a group's workers, what they wait for, and its newest checkpoint",
         tag=TAG,
         access=Access.READ,
         handler=get_group,
@@ -170,14 +174,14 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=remove_group,
         query=InProject,
-        responses=(ResponseSpec(204, "It is deleted"),),
+        responses=(ResponseSpec(204, "The group is deleted"),),
         write=True,
     ),
     Route(
         method="GET",
         path="/api/shards",
         name="getShards",
-        summary="The shards of a dataset that a rank reads in an epoch",
+        summary="List the shards of a dataset that a rank reads in an epoch",
         tag=TAG,
         access=Access.READ,
         handler=get_shards,

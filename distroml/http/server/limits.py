@@ -113,8 +113,7 @@ class Read(Query, frozen=True, kw_only=True):
     consistency: Annotated[
         Literal["local", "linearizable"],
         Meta(
-            description="local: what the responding node has applied (X-DistroML-Index shows how far); "
-            "linearizable: at least everything that any node had acknowledged before this request"
+            description="local: read the responding node's state, as of the log index in X-DistroML-Index; linearizable: include every write that any node acknowledged before this request"
         ),
     ] = "local"
 

@@ -34,13 +34,15 @@ _Projects = dict[str, str]
 class ChangesMessage(Struct, frozen=True, tag=CHANGES, tag_field="type", kw_only=True):
     """The ids of the jobs that have changed since the last message. At most one comes in a second."""
 
-    changed: Annotated[list[str], Meta(description="new, or with another status, label or record")]
-    progressed: Annotated[list[str], Meta(description="their workers have another step or phase")]
+    changed: Annotated[
+        list[str], Meta(description="jobs that are new, or whose status, labels or record changed")
+    ]
+    progressed: Annotated[list[str], Meta(description="jobs whose workers changed step or phase")]
     removed: list[str]
     complete: Annotated[
         bool,
         Meta(
-            description=f"false: any job may have changed; so in the first message, and where a list would have over {MAX_IDS}"
+            description=f"false if any job may have changed: in the first message, and when a list would exceed {MAX_IDS} ids"
         ),
     ]
 

@@ -116,7 +116,7 @@ class ResourceMessage(Struct, frozen=True, tag="resource", tag_field="type", kw_
     epoch: int
     eta_s: float | None
     reason: Annotated[
-        str, Meta(description="why the job has its status and, where it waits, for what")
+        str, Meta(description="why the job has this status, and what it is waiting for")
     ] = ""
     protection: Protection | None = None
 

@@ -52,7 +52,12 @@ class StreamQuery(Read, frozen=True, kw_only=True):
 class LogStreamQuery(Read, frozen=True, kw_only=True):
     """Parameters of a stream of log lines."""
 
-    cursor: Annotated[str, Meta(description="as Last-Event-ID; now: only new lines")] | None = None
+    cursor: (
+        Annotated[
+            str, Meta(description="resume position, like Last-Event-ID; 'now' sends only new lines")
+        ]
+        | None
+    ) = None
     rank: Annotated[int, Meta(ge=0, le=65_535, description="only this rank's lines")] | None = None
 
 

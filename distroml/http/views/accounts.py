@@ -13,7 +13,7 @@ from distroml.spec import Name
 MAX_ROLES = 64
 MAX_LIFETIME_S = 100 * 365 * 86_400
 
-_ROLES_MEANING = "the role by project; '*' is all projects, also later ones"
+_ROLES_MEANING = "role by project; '*' means all current and future projects"
 Roles = Annotated[dict[str, Role], Meta(description=_ROLES_MEANING)]
 ProjectOrAll = Annotated[str, Meta(min_length=1, max_length=63)]
 
@@ -21,18 +21,22 @@ ProjectOrAll = Annotated[str, Meta(min_length=1, max_length=63)]
 class CallerView(Struct, frozen=True, kw_only=True):
     """The identity and roles of the caller who sent the request."""
 
-    accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
+    accounts: Annotated[bool, Meta(description="whether the cluster requires credentials")]
     name: str
     roles: Roles
-    token_id: Annotated[str | None, Meta(description="null: not one of the cluster's own tokens")]
+    token_id: Annotated[
+        str | None, Meta(description="id of the caller's token; null unless the cluster issued it")
+    ]
     expires_at: Timestamp | None
 
 
 class SessionView(Struct, frozen=True, kw_only=True):
     """The sign-in status of a browser."""
 
-    accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
-    caller: Annotated[CallerView | None, Meta(description="null: sign in first")]
+    accounts: Annotated[bool, Meta(description="whether the cluster requires credentials")]
+    caller: Annotated[
+        CallerView | None, Meta(description="the signed-in caller; null if sign-in is required")
+    ]
 
 
 class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,7 +49,12 @@ class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     ]
     expires_in_s: (
         Annotated[
-            int, Meta(ge=1, le=MAX_LIFETIME_S, description="default: as late as you may grant")
+            int,
+            Meta(
+                ge=1,
+                le=MAX_LIFETIME_S,
+                description="token lifetime; default: the longest that you may grant",
+            ),
         ]
         | None
     ) = None
@@ -54,8 +63,7 @@ class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             str,
             Meta(
                 pattern=r"^[0-9a-f]{64}\Z",
-                description="SHA-256 of a secret of 48 random hexadecimal digits that you keep, so that a lost "
-                "response loses nothing; the token is dml_<token_id>_<secret>. Default: the node makes the secret",
+                description="SHA-256 of a secret of 48 random hexadecimal digits that you generate, so that the token survives a lost response; the token is dml_<token_id>_<secret>. By default the node generates the secret",
             ),
         ]
         | None
@@ -72,7 +80,9 @@ class TokenView(Struct, frozen=True, kw_only=True):
     created_at: Timestamp
     created_by: str
     expires_at: Timestamp | None
-    last_used_at: Annotated[Timestamp | None, Meta(description="up to ten minutes behind")]
+    last_used_at: Annotated[
+        Timestamp | None, Meta(description="time of last use; may lag by ten minutes")
+    ]
     revoked_at: Timestamp | None
 
 
@@ -80,7 +90,8 @@ class CreatedToken(TokenView, frozen=True, kw_only=True):
     """A new token."""
 
     token: Annotated[
-        str | None, Meta(description="shown only this once; null if the request had secret_sha256")
+        str | None,
+        Meta(description="the token, shown only once; null if the request had secret_sha256"),
     ]
 
 
@@ -90,7 +101,7 @@ class RevokedToken(TokenView, frozen=True, kw_only=True):
     unconfirmed_nodes: Annotated[
         list[str],
         Meta(
-            description="nodes that have not confirmed it; they may allow reads for up to their stale_reads_ms"
+            description="nodes that have not confirmed the revocation; they may allow reads for up to their stale_reads_ms"
         ),
     ]
 

@@ -46,7 +46,9 @@ class AttentionSubject(Struct, frozen=True, kw_only=True):
     type: Literal["job", "node", "cluster"]
     id: Annotated[str, Meta(description="the job's id or the node's name; empty for the cluster")]
     name: str
-    project: Annotated[str | None, Meta(description="of a job")] = None
+    project: Annotated[
+        str | None, Meta(description="the job's project, if the subject is a job")
+    ] = None
 
 
 class AttentionItem(Struct, frozen=True, kw_only=True):
@@ -60,12 +62,14 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
         ),
     ]
     severity: Annotated[
-        Severity, Meta(description="error: something does not work; warning: it may soon not")
+        Severity, Meta(description="error: something is failing; warning: something may fail soon")
     ]
     subject: AttentionSubject
     problem: str
-    advice: Annotated[str, Meta(description="what to do")]
-    since: Annotated[Timestamp | None, Meta(description="null: not known")] = None
+    advice: Annotated[str, Meta(description="suggested fix")]
+    since: Annotated[
+        Timestamp | None, Meta(description="when the problem started; null if unknown")
+    ] = None
 
 
 class AttentionList(Struct, frozen=True, kw_only=True):
@@ -73,7 +77,8 @@ class AttentionList(Struct, frozen=True, kw_only=True):
 
     items: list[AttentionItem]
     omitted: Annotated[
-        dict[str, int], Meta(description=f"by kind: items beyond the first {MAX_OF_A_KIND}")
+        dict[str, int],
+        Meta(description=f"number of items omitted after the first {MAX_OF_A_KIND}, by kind"),
     ]
     cluster_checked: Annotated[
         bool, Meta(description="whether the diagnosis is included: only for admins of the cluster")

@@ -31,24 +31,28 @@ class CheckpointView(Struct, frozen=True, kw_only=True):
     manifest_sha256: str
     size_bytes: int
     shards: int
-    store: Annotated[str, Meta(description="as in the spec's checkpointing.store")] = "local"
+    store: Annotated[
+        str, Meta(description="checkpoint store, in the format of checkpointing.store")
+    ] = "local"
     refers_to: Annotated[
         list[str],
-        Meta(description="directories of earlier checkpoints in whose files some tensors are"),
+        Meta(description="directories of earlier checkpoints that hold some of the tensors"),
     ] = []
     metric: Annotated[
         float | None, Meta(description="value of the spec's checkpointing.best_metric")
     ] = None
     metric_not_finite: Annotated[
         str | None,
-        Meta(description="NaN, Infinity or -Infinity, where metric is null because it was that"),
+        Meta(description="NaN, Infinity or -Infinity, if metric is null because it is not finite"),
     ] = None
     save_request: Annotated[
         int, Meta(description="the newest request for a checkpoint that this one satisfies")
     ] = 0
     finite: Annotated[
         bool | None,
-        Meta(description="false: NaN or infinity in weights, optimizer or loss; null: not known"),
+        Meta(
+            description="false if weights, optimizer state or loss contain NaN or infinity; null if unknown"
+        ),
     ] = None
 
 
@@ -57,20 +61,20 @@ class CheckpointList(Struct, frozen=True, kw_only=True):
 
     job_id: str
     checkpoints: list[CheckpointView]
-    save_request: Annotated[int, Meta(description="how often a checkpoint was asked for")] = 0
+    save_request: Annotated[int, Meta(description="number of checkpoint requests so far")] = 0
     saved_request: Annotated[
-        int, Meta(description="the newest of these requests that a committed checkpoint satisfied")
+        int, Meta(description="the newest request that a committed checkpoint satisfied")
     ] = 0
     verified_step: VerifiedStep = None
     best_step: Annotated[
-        int | None, Meta(description="of the checkpoint that is kept as the best; null: none is")
+        int | None, Meta(description="step of the best checkpoint; null if none is retained")
     ] = None
     best_by: Annotated[
-        str, Meta(description="what makes a checkpoint the best, such as 'lowest eval_loss'")
+        str, Meta(description="criterion for the best checkpoint, such as 'lowest eval_loss'")
     ] = ""
-    export_best: Annotated[bool, Meta(description="as in the spec's checkpointing.export_best")] = (
-        False
-    )
+    export_best: Annotated[
+        bool, Meta(description="value of the spec's checkpointing.export_best")
+    ] = False
 
 
 class SaveRequestView(Struct, frozen=True, kw_only=True):
@@ -78,10 +82,13 @@ class SaveRequestView(Struct, frozen=True, kw_only=True):
 
     job_id: str
     save_request: Annotated[
-        int, Meta(description="it is committed once saved_request of the list is as much")
+        int,
+        Meta(
+            description="request number; the checkpoint is committed once the checkpoint list's saved_request reaches it"
+        ),
     ]
     saved_request: int
-    step: Annotated[int, Meta(description="steps completed, as this node knew")]
+    step: Annotated[int, Meta(description="steps completed, as known to the responding node")]
     status: JobStatus
 
 
@@ -92,7 +99,8 @@ class ShardView(Struct, frozen=True, kw_only=True):
     file: str
     size_bytes: int
     header_sha256: Annotated[
-        str, Meta(description="of its header, which has the hashes of the rest")
+        str,
+        Meta(description="SHA-256 of the file's header, which holds the hashes of its contents"),
     ]
 
 
@@ -103,15 +111,16 @@ class TensorView(Struct, frozen=True, kw_only=True):
     dtype: str
     shape: list[int]
     file: Annotated[
-        str, Meta(description="in the checkpoint's directory, or DIRECTORY/FILE of an earlier one")
+        str, Meta(description="file name in this checkpoint, or DIRECTORY/FILE in an earlier one")
     ]
     offset: int
     length: int
-    codec: Annotated[str, Meta(description="none or zstd")]
-    blake3: Annotated[list[str], Meta(description="of each piece of 16 MiB, as stored")]
-    region: Annotated[Region, Meta(description="only of a part of a larger tensor")] | UnsetType = (
-        UNSET
-    )
+    codec: Annotated[str, Meta(description="compression: none or zstd")]
+    blake3: Annotated[list[str], Meta(description="BLAKE3 hash of each 16 MiB piece, as stored")]
+    region: (
+        Annotated[Region, Meta(description="position in the full tensor, if this is a slice")]
+        | UnsetType
+    ) = UNSET
 
 
 class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
@@ -119,10 +128,10 @@ class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
 
     job_id: str
     run_id: str
-    world_size: Annotated[int, Meta(description="ranks that wrote it")]
+    world_size: Annotated[int, Meta(description="number of ranks that wrote the checkpoint")]
     strategy: str
     backend: str
-    cursor: Annotated[DataCursor, Meta(description="the next batch of the data")]
+    cursor: Annotated[DataCursor, Meta(description="position of the next batch in the data")]
     has_optimizer: bool
     sample_digest: Annotated[
         str, Meta(description="rolling SHA-256 over the sample ids that each step so far consumed")
@@ -131,7 +140,7 @@ class CheckpointDetail(CheckpointView, frozen=True, kw_only=True):
     tensors: list[TensorView]
     data: Annotated[
         DataPosition | None,
-        Meta(description="where it stands in registered datasets; null: the job read none"),
+        Meta(description="read position in registered datasets; null if the job read none"),
     ] = None
 
 
@@ -140,7 +149,9 @@ class FileView(Struct, frozen=True, kw_only=True):
 
     path: str
     size_bytes: int
-    problem: Annotated[str, Meta(description="empty: every byte is as committed")]
+    problem: Annotated[
+        str, Meta(description="why verification failed; empty if the file is intact")
+    ]
 
 
 class VerificationView(Struct, frozen=True, kw_only=True):
@@ -157,8 +168,12 @@ class ImportedJobView(Struct, frozen=True, kw_only=True):
 
     job_id: str
     run_id: str
-    steps: Annotated[list[int], Meta(description="of the checkpoints that are known now")]
-    problem: Annotated[str, Meta(description="why not all are; empty: they are")]
+    steps: Annotated[
+        list[int], Meta(description="steps of the checkpoints that are now registered")
+    ]
+    problem: Annotated[
+        str, Meta(description="why some checkpoints were not imported; empty if all were")
+    ]
 
 
 class UnusableView(Struct, frozen=True, kw_only=True):
@@ -174,8 +189,8 @@ class ImportView(Struct, frozen=True, kw_only=True):
     store: str
     jobs: list[ImportedJobView]
     unusable: list[UnusableView]
-    projects: Annotated[dict[str, str], Meta(description="by job: the project that has it now")]
-    assumed: Annotated[list[str], Meta(description="the jobs of which the store names no project")]
+    projects: Annotated[dict[str, str], Meta(description="project that each job now belongs to")]
+    assumed: Annotated[list[str], Meta(description="jobs that were stored without a project")]
 
 
 def diverged_metrics(job: Job, series: Series) -> dict[int, str]:

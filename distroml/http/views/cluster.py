@@ -19,11 +19,13 @@ from distroml.model.nodes.loose_files import LooseFiles
 from distroml.model.reports import StepTiming
 from distroml.runtime.coordinator.scheduling.pending_reason import named
 
-MemoryUsed = Annotated[int | None, Meta(description="in use of what the node may use")]
+MemoryUsed = Annotated[int | None, Meta(description="memory in use, out of the node's limit")]
 MemoryLimit = Annotated[
-    int | None, Meta(description="what the node may use: of its control group, or machine")
+    int | None, Meta(description="memory limit of the node's control group or machine")
 ]
-CpuUse = Annotated[float | None, Meta(description="use of the CPU time that the node may have")]
+CpuUse = Annotated[
+    float | None, Meta(description="utilization of the CPU time available to the node")
+]
 Cpus = Annotated[float | None, Meta(description="CPUs that the node may use")]
 
 
@@ -31,9 +33,9 @@ class SetAsideView(Struct, frozen=True, kw_only=True):
     """The reason why a node is set aside after failures, and the projects whose new ranks avoid it."""
 
     reason: str
-    projects: Annotated[list[str], Meta(description="those that these jobs belong to; '*': all")]
+    projects: Annotated[list[str], Meta(description="projects of the affected jobs; '*' means all")]
     jobs: Annotated[
-        list[str], Meta(description="those that failed there, as far as the caller may see them")
+        list[str], Meta(description="jobs that failed on the node and are visible to the caller")
     ]
 
 
@@ -43,7 +45,7 @@ class MarkView(Struct, frozen=True, kw_only=True):
     kind: FailureKind
     job_id: str
     project: str
-    gpu: Annotated[str | None, Meta(description="its UUID; null if the rank had none")]
+    gpu: Annotated[str | None, Meta(description="UUID of the rank's GPU; null if it had none")]
     at: Timestamp
     expires_at: Timestamp
 
@@ -54,53 +56,71 @@ class NodeView(Struct, frozen=True, kw_only=True):
     name: str
     status: NodeStatus
     reason: str
-    http: Annotated[str, Meta(description="base URL of its API")]
+    http: Annotated[str, Meta(description="base URL of the node's API")]
     incarnation: Annotated[int, Meta(description="restart counter")]
     slots: int
     slots_used: int
-    role: Annotated[str, Meta(description="voter, or learner: it follows the log without a vote")]
+    role: Annotated[
+        str, Meta(description="voter, or learner (replicates the log but does not vote)")
+    ]
     leader: bool
     self: Annotated[bool, Meta(description="true for the node that responds")]
     connected: bool
     heartbeat_age_s: float | None
     ready: bool
     unfit: Annotated[
-        str, Meta(description="why no worker can be started there; empty where nothing is known")
+        str, Meta(description="why the node cannot start workers; empty if no problem is known")
     ] = ""
     unfit_for_adapters: Annotated[
-        str, Meta(description="why adapters cannot use its torch; scripts still run there")
+        str, Meta(description="why adapters cannot use the node's torch; scripts can still run")
     ] = ""
     torch_warning: Annotated[
-        str, Meta(description="why some jobs may fail with its torch; empty where nothing is known")
+        str,
+        Meta(
+            description="why some jobs may fail with the node's torch; empty if no problem is known"
+        ),
     ] = ""
     drained: Annotated[
-        bool, Meta(description="by request, whatever its status; it lasts until it is undone")
+        bool,
+        Meta(
+            description="whether the node was drained by request; independent of status, and lasts until it is undrained"
+        ),
     ] = False
     set_aside: Annotated[
-        SetAsideView | None, Meta(description="null: not for any project that the caller may see")
+        SetAsideView | None,
+        Meta(
+            description="details if the node is set aside for a project visible to the caller; otherwise null"
+        ),
     ] = None
     marks: Annotated[
-        list[MarkView], Meta(description="of the projects that the caller may see, oldest first")
+        list[MarkView],
+        Meta(
+            description="anomalies attributed to the node in projects visible to the caller, oldest first"
+        ),
     ] = []
-    labels: Annotated[dict[str, str], Meta(description="as it last reported them")] = {}
-    gpus: Annotated[int | None, Meta(description="null: not known")] = None
+    labels: Annotated[dict[str, str], Meta(description="labels that the node last reported")] = {}
+    gpus: Annotated[int | None, Meta(description="number of GPUs; null if unknown")] = None
     packages: Annotated[
-        dict[str, bool], Meta(description="whether it has these optional packages")
+        dict[str, bool], Meta(description="whether each optional package is installed")
     ] = {}
     secrets: Annotated[
         dict[str, list[str]] | None,
-        Meta(description="their names, for each project that the caller may see; null: not known"),
+        Meta(
+            description="names of the node's secrets, by project visible to the caller; null if unknown"
+        ),
     ] = None
     only_copies: Annotated[
         int, Meta(description="directories of loose files that no other node has")
     ] = 0
     handing_over: Annotated[
-        bool, Meta(description="it is drained, and still looks for loose files or copies them")
+        bool, Meta(description="whether the drained node is still finding or copying loose files")
     ] = False
     draining: bool
     notice_s: Annotated[
         float | None,
-        Meta(description="seconds until its ranks must be gone; null: it has no notice"),
+        Meta(
+            description="seconds until ranks must have left the node; null without a termination notice"
+        ),
     ] = None
     applied_index: int | None
     memory_bytes: MemoryUsed
@@ -110,18 +130,18 @@ class NodeView(Struct, frozen=True, kw_only=True):
     ranks_at: Annotated[
         str | None,
         Meta(
-            description="address at which its ranks listen for those of other nodes; null: not tried yet, or no need"
+            description="address at which the node's ranks accept connections from other nodes; null if not yet probed or not needed"
         ),
     ]
     apart_from: Annotated[
         list[str],
         Meta(
-            description="nodes with whose ranks its own cannot connect, so that no job gets both; '*': all others"
+            description="nodes that this node's ranks cannot connect to, so no job spans both; '*' means all others"
         ),
     ]
-    disk_bytes: Annotated[int | None, Meta(description="size of its fullest disk")] = None
+    disk_bytes: Annotated[int | None, Meta(description="size of the node's fullest disk")] = None
     disk_free_bytes: int | None = None
-    version: Annotated[str | None, Meta(description="null: not known")] = None
+    version: Annotated[str | None, Meta(description="DistroML version; null if unknown")] = None
     registered_at: Timestamp
     changed_at: Timestamp
 
@@ -139,9 +159,11 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
     job_name: str | None
     run_id: str
     generation: int
-    current: Annotated[bool, Meta(description="false: of a generation that is over, or a spare")]
+    current: Annotated[
+        bool, Meta(description="false for a spare, or a worker of a past generation")
+    ]
     rank: int
-    worker: Annotated[int, Meta(description="names the process on its node")]
+    worker: Annotated[int, Meta(description="name of the worker process on its node")]
     node: str
     pid: Pid
     worker_pid: WorkerPid
@@ -150,7 +172,8 @@ class ClusterWorker(Struct, frozen=True, kw_only=True):
     epoch: int
     started_at: Timestamp | None
     timing: Annotated[
-        StepTiming | None, Meta(description="where its time goes; null until it has trained")
+        StepTiming | None,
+        Meta(description="breakdown of step time; null until the worker has trained"),
     ]
 
 
@@ -184,8 +207,10 @@ class GpuCounts(Struct, frozen=True, kw_only=True):
     """Counts of the registered GPUs on running nodes."""
 
     total: int = 0
-    used: Annotated[int, Meta(description="by ranks of all projects")] = 0
-    out_of_use: Annotated[int, Meta(description="drained, suspect, quarantined or missing")] = 0
+    used: Annotated[int, Meta(description="GPUs used by ranks of any project")] = 0
+    out_of_use: Annotated[
+        int, Meta(description="GPUs that are drained, suspect, quarantined or missing")
+    ] = 0
 
 
 class ResourcesView(Struct, frozen=True, kw_only=True):
@@ -201,7 +226,7 @@ class ResourcesView(Struct, frozen=True, kw_only=True):
 class LeaderView(Struct, frozen=True, kw_only=True):
     """The Raft leader and term, as the responding node knows them."""
 
-    leader: Annotated[str | None, Meta(description="null during an election")]
+    leader: Annotated[str | None, Meta(description="name of the leader; null during an election")]
     term: int
     url: str | None
     self: str
@@ -214,7 +239,7 @@ class DigestView(Struct, frozen=True, kw_only=True):
     """A hash of the responding node's replicated state. All nodes have the same hash at the same index."""
 
     self: str
-    index: Annotated[int, Meta(description="log index up to which it is applied")]
+    index: Annotated[int, Meta(description="last log index applied to the state")]
     sha256: str
 
 

@@ -18,14 +18,14 @@ class HostShare(Struct, frozen=True, kw_only=True):
     files: int
     size_bytes: int
     shards: Annotated[
-        list[int], Meta(description="the logical shards of its ranks; empty without a job")
+        list[int], Meta(description="logical shards of the host's ranks; empty without a job")
     ]
 
 
 class PlacedFile(Struct, frozen=True, kw_only=True):
     """A dataset file on one host. For a job, size and samples count only the chunks read on that host."""
 
-    number: Annotated[int, Meta(description="from 0, in the order of the files' names")]
+    number: Annotated[int, Meta(description="zero-based position in file name order")]
     name: str
     size_bytes: int
     samples: int
@@ -36,12 +36,14 @@ class DatasetPlacement(Struct, frozen=True, kw_only=True):
 
     dataset: str
     job_id: str | None
-    generation: Annotated[int | None, Meta(description="of the job, whose ranks are meant")]
+    generation: Annotated[int | None, Meta(description="job generation that the ranks belong to")]
     total_files: int
-    hosts: Annotated[list[HostShare], Meta(description="all of them, by name")]
-    host: Annotated[str | None, Meta(description="the one whose files are listed")]
+    hosts: Annotated[list[HostShare], Meta(description="all hosts, ordered by name")]
+    host: Annotated[str | None, Meta(description="host whose files are listed")]
     files: list[PlacedFile]
-    next_at: Annotated[int | None, Meta(description="'at' of the next page; null: none follows")]
+    next_at: Annotated[
+        int | None, Meta(description="'at' value of the next page; null on the last")
+    ]
 
 
 def host_shares(holdings: Mapping[str, Holding], nodes: Sequence[str]) -> list[HostShare]:

@@ -20,24 +20,28 @@ if TYPE_CHECKING:  # a node without slots may have no numpy
 class DatasetView(Struct, frozen=True, kw_only=True):
     """One version of a registered dataset."""
 
-    reference: Annotated[str, Meta(description="name and version, as a job names it: wiki@3")]
+    reference: Annotated[str, Meta(description="name and version to use in a job, such as wiki@3")]
     project: str
     name: str
     version: int
-    url: Annotated[str, Meta(description="where its files are")]
+    url: Annotated[str, Meta(description="location of the dataset's files")]
     format: str
-    digest: Annotated[str, Meta(description="of its contents, wherever they are")]
-    index: Annotated[str, Meta(description="name of the tree in which the nodes keep its index")]
+    digest: Annotated[str, Meta(description="hash of the contents, independent of their location")]
+    index: Annotated[str, Meta(description="name of the file tree that stores the dataset's index")]
     files: int
-    chunks: Annotated[int, Meta(description="the parts in which its files are fetched and mixed")]
+    chunks: Annotated[
+        int, Meta(description="number of chunks, the units of fetching and shuffling")
+    ]
     samples: int
     size_bytes: int
     largest_chunk_bytes: int
-    skipped: Annotated[int, Meta(description="broken samples that were left out")]
+    skipped: Annotated[int, Meta(description="number of malformed samples skipped")]
     shuffle: bool
     shard_size: int | None
     created_at: Timestamp
-    created_by: Annotated[str, Meta(description="empty where the cluster had no accounts")]
+    created_by: Annotated[
+        str, Meta(description="creator's name; empty if the cluster had no accounts")
+    ]
     log_index: int
 
 
@@ -45,14 +49,16 @@ class FieldView(Struct, frozen=True):
     """The name and type of one field of a dataset's samples."""
 
     name: str
-    type: Annotated[str, Meta(description="for people, such as int64, string or image")]
+    type: Annotated[str, Meta(description="human-readable type, such as int64, string or image")]
 
 
 class FindingView(Struct, frozen=True):
     """A file or sample that was skipped during indexing, with the reason."""
 
     file: str
-    line: Annotated[int, Meta(description="from 1, or the number of a sample; 0: the whole file")]
+    line: Annotated[
+        int, Meta(description="line number from 1, or sample number; 0 means the whole file")
+    ]
     reason: str
 
 
@@ -62,27 +68,37 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
     fields: list[FieldView]
     classes: Annotated[
         list[str],
-        Meta(description="of image folders, or of the first ClassLabel: the name of each label"),
+        Meta(description="label names, from image folders or the first ClassLabel"),
     ]
-    findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
-    warnings: Annotated[tuple[str, ...], Meta(description="notes from its registration")]
-    lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
+    findings: Annotated[
+        list[FindingView], Meta(description="the first problems that caused data to be skipped")
+    ]
+    warnings: Annotated[
+        tuple[str, ...], Meta(description="warnings from the dataset's registration")
+    ]
+    lanes: Annotated[
+        Lanes, Meta(description="parameters of the sample order for a single-worker job")
+    ]
 
 
 class TaskView(Struct, frozen=True, kw_only=True):
     """A task that indexes, verifies or prepares a dataset."""
 
     job_id: Annotated[
-        str, Meta(description="of the job that does the work, and shows its progress")
+        str, Meta(description="id of the job that runs the task and reports its progress")
     ]
     kind: Kind
-    name: Annotated[str, Meta(description="of the dataset that gets a version, or is verified")]
+    name: Annotated[str, Meta(description="name of the dataset being created or verified")]
     project: str
     url: str
     status: TaskStatus
-    dataset: Annotated[DatasetView | None, Meta(description="the version; null until it is done")]
-    reason: Annotated[str, Meta(description="how it ended, for people; empty while it runs")]
-    notes: Annotated[tuple[str, ...], Meta(description="warnings, and other notes of its job")]
+    dataset: Annotated[
+        DatasetView | None, Meta(description="dataset version; null until the task is done")
+    ]
+    reason: Annotated[str, Meta(description="human-readable outcome; empty while the task runs")]
+    notes: Annotated[
+        tuple[str, ...], Meta(description="warnings and other notes from the task's job")
+    ]
     created_at: Timestamp
     finished_at: Timestamp | None
 

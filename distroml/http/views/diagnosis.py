@@ -44,9 +44,9 @@ class Finding(Struct, frozen=True):
     """A problem found by a diagnostic check, with advice on how to resolve it."""
 
     severity: Annotated[
-        Severity, Meta(description="error: something does not work; warning: it may soon not")
+        Severity, Meta(description="error: something is failing; warning: something may fail soon")
     ]
-    node: Annotated[str | None, Meta(description="null: it is about the whole cluster")]
+    node: Annotated[str | None, Meta(description="affected node; null for the whole cluster")]
     problem: str
     advice: str = ""
 
@@ -61,7 +61,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     ]
     heard: Annotated[list[str], Meta(description="the nodes whose reports were checked")]
     checks: Annotated[
-        dict[str, list[Finding]], Meta(description="by check; empty if there is no problem")
+        dict[str, list[Finding]],
+        Meta(description="findings by check; empty if there is no problem"),
     ]
 
 

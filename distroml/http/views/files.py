@@ -23,10 +23,10 @@ class JobFile(Struct, frozen=True, kw_only=True):
     size_bytes: int
     modified_at: Timestamp | None
     executable: bool
-    blake3: Annotated[str | None, Meta(description="of a file's contents")]
-    link: Annotated[str | None, Meta(description="where a link points")]
+    blake3: Annotated[str | None, Meta(description="BLAKE3 hash of the file's contents")]
+    link: Annotated[str | None, Meta(description="target of a symbolic link")]
     contains: Annotated[
-        int, Meta(description="with folders: entries below a directory, on all levels")
+        int, Meta(description="with folders=true: number of entries in the directory, recursively")
     ] = 0
 
 
@@ -35,13 +35,15 @@ class JobFileList(Struct, frozen=True, kw_only=True):
 
     job_id: str
     files: list[JobFile]
-    total_files: Annotated[int, Meta(description="on all pages")]
-    size_bytes: Annotated[int, Meta(description="of all pages")]
-    next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+    total_files: Annotated[int, Meta(description="number of files on all pages")]
+    size_bytes: Annotated[int, Meta(description="total size on all pages")]
+    next_cursor: Annotated[
+        str | None, Meta(description="cursor of the next page; null on the last")
+    ]
     set_aside: Annotated[
         list[JobFile],
         Meta(
-            description=f"the first files that restarts took back, if no path was asked for; the path {SET_ASIDE} lists all"
+            description=f"the first files displaced by restarts, if no path was requested; the path {SET_ASIDE} lists them all"
         ),
     ] = []
 

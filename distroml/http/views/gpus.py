@@ -22,26 +22,39 @@ class GpuView(Struct, frozen=True, kw_only=True):
     """A GPU or MIG instance. Measurements that the driver or the node does not report are null."""
 
     node: str
-    index: Annotated[int, Meta(description="as nvidia-smi counts; of a MIG instance, its GPU's")]
+    index: Annotated[
+        int, Meta(description="index in nvidia-smi; for a MIG instance, that of its parent GPU")
+    ]
     uuid: str
     model: str
-    memory_bytes: Annotated[int | None, Meta(description="null: it shares that of its host")]
+    memory_bytes: Annotated[
+        int | None, Meta(description="total memory; null if the GPU shares host memory")
+    ]
     mig: bool
-    links: Annotated[list[int], Meta(description="indexes of the GPUs that it reaches over NVLink")]
+    links: Annotated[list[int], Meta(description="indexes of the GPUs connected by NVLink")]
     state: GpuState
-    drained: Annotated[bool, Meta(description="by request, whatever its state")]
-    missing: Annotated[bool, Meta(description="its node no longer finds it")]
-    usable: Annotated[bool, Meta(description="whether it and its node take new workers")]
+    drained: Annotated[
+        bool, Meta(description="whether the GPU was drained by request, in any state")
+    ]
+    missing: Annotated[bool, Meta(description="whether the node no longer detects the GPU")]
+    usable: Annotated[bool, Meta(description="whether the GPU and its node accept new workers")]
     reason: str
     changed_at: Timestamp
-    in_use: Annotated[bool, Meta(description="a rank has it, of whichever project")]
-    job_id: Annotated[str | None, Meta(description="null also if the caller may not see that job")]
+    in_use: Annotated[bool, Meta(description="whether a rank of any project uses the GPU")]
+    job_id: Annotated[
+        str | None,
+        Meta(description="job that uses the GPU; null if none, or not visible to the caller"),
+    ]
     job_name: str | None
     rank: int | None
     utilization_percent: int | None
     memory_used_bytes: int | None
-    ecc_errors: Annotated[int | None, Meta(description="uncorrectable ones since its last reset")]
-    recovery_action: Annotated[str, Meta(description="what the driver asks for; empty if nothing")]
+    ecc_errors: Annotated[
+        int | None, Meta(description="uncorrectable ECC errors since the last reset")
+    ]
+    recovery_action: Annotated[
+        str, Meta(description="recovery action that the driver requests; empty if none")
+    ]
 
 
 class GpuNodeView(Struct, frozen=True, kw_only=True):
@@ -50,9 +63,13 @@ class GpuNodeView(Struct, frozen=True, kw_only=True):
     name: str
     status: NodeStatus
     driver_version: str | None
-    cuda_version: Annotated[str | None, Meta(description="the newest that the driver supports")]
-    problem: Annotated[str, Meta(description="why its GPUs are not listed or not measured")]
-    misfit: Annotated[str, Meta(description="why its torch cannot use them, and how to fix that")]
+    cuda_version: Annotated[
+        str | None, Meta(description="newest CUDA version that the driver supports")
+    ]
+    problem: Annotated[str, Meta(description="why the node's GPUs cannot be listed or measured")]
+    misfit: Annotated[
+        str, Meta(description="why the node's torch cannot use its GPUs, and how to fix that")
+    ]
 
 
 class GpuList(Struct, frozen=True):

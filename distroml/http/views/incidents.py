@@ -15,7 +15,7 @@ class IncidentView(Struct, frozen=True, kw_only=True):
     """A failure and the recovery from it, or an anomaly that needed none."""
 
     number: int
-    generation: Annotated[int, Meta(description="the one that failed")]
+    generation: Annotated[int, Meta(description="generation that failed")]
     next_generation: int | None
     reason: str
     cause: Cause
@@ -28,9 +28,12 @@ class IncidentView(Struct, frozen=True, kw_only=True):
     highest_step: int
     resume_step: int | None
     steps_lost: Annotated[
-        int | None, Meta(description="completed steps done again; null until a generation resumed")
+        int | None,
+        Meta(
+            description="completed steps that had to be repeated; null until a generation has resumed"
+        ),
     ]
-    source: Annotated[str, Meta(description="where the state came from; empty until it is known")]
+    source: Annotated[str, Meta(description="source of the restored state; empty until known")]
     phases_ms: Annotated[
         dict[str, float],
         Meta(
@@ -39,10 +42,10 @@ class IncidentView(Struct, frozen=True, kw_only=True):
         ),
     ]
     remedy: Annotated[
-        Remedy | None, Meta(description="what an anomaly called for; null for other failures")
+        Remedy | None, Meta(description="remedy for an anomaly; null for other failures")
     ] = None
     ends_generation: Annotated[
-        bool, Meta(description="false for an anomaly without a recovery of its own")
+        bool, Meta(description="false for an anomaly that caused no separate recovery")
     ] = True
 
 

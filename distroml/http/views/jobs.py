@@ -31,31 +31,32 @@ from distroml.spec import JobSpec, tracking
 from distroml.spec.health import given_skips
 
 NotFiniteStep = Annotated[
-    int | None, Meta(description="the first step of an adapter whose loss was NaN or infinite")
+    int | None, Meta(description="first step at which an adapter's loss was NaN or infinite")
 ]
 Timestamp = Annotated[
     str, Meta(description="RFC 3339, UTC, milliseconds", examples=["2026-01-31T12:00:00.250Z"])
 ]
 PENDING = "PENDING"
-OUTCOME_MEANING = (
-    "how it ended: COMPLETED, FAILED, CANCELLED, or STOPPED where a request to stop did it (the status is CANCELLED "
-    "then, too); null while it is active"
-)
+OUTCOME_MEANING = "final outcome: COMPLETED, FAILED, CANCELLED, or STOPPED after a stop request (the status is then CANCELLED); null while the job is active"
 
 Metrics = Mapping[str, float | None]
 """Metric values by name. NaN and infinities are serialized as null."""
 NotFinite = Annotated[
     dict[str, str],
     Meta(
-        description="which metrics are null above because JSON has no such number: NaN, Infinity or -Infinity"
+        description="values of metrics that are null because JSON cannot represent them: NaN, Infinity or -Infinity"
     ),
 ]
 
 Pid = Annotated[
-    int | None, Meta(description="of what trains: of a script job the script, null while none runs")
+    int | None,
+    Meta(
+        description="id of the training process; in a script job, the script's, or null while it is not running"
+    ),
 ]
 WorkerPid = Annotated[
-    int | None, Meta(description="of the process that starts a script; else the same as pid")
+    int | None,
+    Meta(description="id of the process that launches the script; equal to pid in other jobs"),
 ]
 
 
@@ -70,22 +71,30 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     ]
     step: Annotated[int, Meta(description="steps completed, earlier generations included")]
     worker: Annotated[
-        int | None, Meta(description="names the process on its node; it outlives generations")
+        int | None,
+        Meta(description="name of the worker process on its node, stable across generations"),
     ] = None
     timing: Annotated[
-        StepTiming | None, Meta(description="where its time goes; null until it has trained")
+        StepTiming | None,
+        Meta(description="breakdown of step time; null until the worker has trained"),
     ] = None
     worker_pid: WorkerPid = None
     standby: Annotated[
-        Standby | None, Meta(description="what takes over from a script; null where nothing does")
+        Standby | None,
+        Meta(description="standby process that can take over from the script; null if none"),
     ] = None
     data_waiting_s: Annotated[
-        float, Meta(description="for how long it has been waiting for a registered dataset")
+        float, Meta(description="duration of the current wait for a registered dataset")
     ] = 0.0
     data_problem: Annotated[
-        str, Meta(description="why that dataset's store is unavailable; empty if it is only slow")
+        str,
+        Meta(
+            description="why the awaited dataset's store is unavailable; empty if it is only slow"
+        ),
     ] = ""
-    gpu: Annotated[str | None, Meta(description="UUID of its GPU; null without one")] = None
+    gpu: Annotated[str | None, Meta(description="UUID of the worker's GPU; null without one")] = (
+        None
+    )
 
 
 class GenerationView(Struct, frozen=True, kw_only=True):
@@ -97,21 +106,29 @@ class GenerationView(Struct, frozen=True, kw_only=True):
     running_at: Timestamp | None
     resume_step: int
     checkpoint_step: Annotated[
-        int | None, Meta(description="what ranks read if none has a state; null: from scratch")
+        int | None,
+        Meta(
+            description="step of the checkpoint to load if no rank has state; null: start from scratch"
+        ),
     ]
     world_size: Annotated[int, Meta(description="number of ranks")] = 0
     planned: Annotated[
-        bool, Meta(description="not because of a failure: its ranks change over at a step boundary")
+        bool,
+        Meta(description="true for a planned change at a step boundary, rather than a recovery"),
     ] = False
     joining: Annotated[
-        list[int], Meta(description="ranks that had no part in the generation before")
+        list[int], Meta(description="ranks that were not in the previous generation")
     ] = []
-    spares: Annotated[list[str], Meta(description="nodes of its prepared processes")] = []
+    spares: Annotated[
+        list[str], Meta(description="nodes that host the generation's spare workers")
+    ] = []
 
 
 VerifiedStep = Annotated[
     int | None,
-    Meta(description="of the checkpoint that a failed audit would go back to; null: none so far"),
+    Meta(
+        description="step of the checkpoint that a failed audit would roll back to; null if none yet"
+    ),
 ]
 
 
@@ -120,7 +137,12 @@ class CheckpointSummary(Struct, frozen=True, kw_only=True):
 
     count: int
     newest_step: int | None
-    newest_finite: Annotated[bool | None, Meta(description="its finite; null: not known")] = None
+    newest_finite: Annotated[
+        bool | None,
+        Meta(
+            description="whether the newest checkpoint is free of NaN and infinity; null if unknown"
+        ),
+    ] = None
     verified_step: VerifiedStep = None
 
 
@@ -129,11 +151,13 @@ class PlatformView(Struct, frozen=True, kw_only=True):
 
     processor: str
     instructions: Annotated[str, Meta(description="the vector instructions that torch used")]
-    gpu: Annotated[str, Meta(description="empty without one")]
+    gpu: Annotated[str, Meta(description="GPU model; empty without a GPU")]
     torch: str
     threads: int
-    rounding: Annotated[str, Meta(description="equal for platforms that round alike")]
-    first_step: Annotated[int, Meta(description="the first in which it took part")]
+    rounding: Annotated[
+        str, Meta(description="fingerprint shared by platforms that round identically")
+    ]
+    first_step: Annotated[int, Meta(description="first step computed on this platform")]
     last_step: int
 
 
@@ -143,13 +167,13 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     state_digest: Annotated[
         str,
         Meta(
-            description="SHA-256 over the final model and optimizer tensors in name order; empty of a script"
+            description="SHA-256 over the final model and optimizer tensors in name order; empty for scripts"
         ),
     ]
     sample_digest: Annotated[
         str,
         Meta(
-            description="rolling SHA-256 over the sample ids that each step consumed; empty of a script"
+            description="rolling SHA-256 over the sample ids that each step consumed; empty for scripts"
         ),
     ]
     step: int
@@ -160,19 +184,19 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     duration_s: float
     platforms: Annotated[
         list[PlatformView],
-        Meta(description="what its bitwise result depends on; absent of a script"),
+        Meta(description="platforms that the bitwise result depends on; absent for scripts"),
     ] = []
     not_finite_step: NotFiniteStep = None
     skipped_steps: Annotated[
         list[list[int]],
         Meta(
-            description="[first, last] of the steps whose batches were left out, as health.skip_steps takes them"
+            description="[first, last] ranges of steps whose batches were skipped, in the format of health.skip_steps"
         ),
     ] = []
     deterministic_kernels: Annotated[
         bool | None,
         Meta(
-            description="whether its GPUs ran only deterministic kernels, so that no failure changed its bits; absent of a script and without GPUs"
+            description="whether the GPUs ran only deterministic kernels, so that failures did not change the result; absent for scripts and without GPUs"
         ),
     ] = None
 
@@ -181,19 +205,29 @@ class TrackerView(Struct, frozen=True, kw_only=True):
     """The progress of exporting a job to an experiment tracker, such as MLflow."""
 
     status: tracking.TrackerStatus
-    link: Annotated[str | None, Meta(description="of the run; null until it is made")]
-    step: Annotated[int | None, Meta(description="the highest that the tracker has confirmed")]
-    incomplete: Annotated[bool, Meta(description="metrics were lost before they could be sent")]
-    last_error: Annotated[str | None, Meta(description="stays when the tracker works again")]
-    last_error_at: Annotated[Timestamp | None, Meta(description="when that error began")]
+    link: Annotated[
+        str | None, Meta(description="URL of the tracker's run; null until it is created")
+    ]
+    step: Annotated[int | None, Meta(description="highest step that the tracker has confirmed")]
+    incomplete: Annotated[
+        bool, Meta(description="whether metrics were lost before they could be sent")
+    ]
+    last_error: Annotated[
+        str | None, Meta(description="most recent error; not cleared when the tracker recovers")
+    ]
+    last_error_at: Annotated[Timestamp | None, Meta(description="when last_error first occurred")]
 
 
 class UnstoredView(Struct, frozen=True, kw_only=True):
     """Output of a job, either files or a checkpoint, that is not durably stored."""
 
-    node: Annotated[str | None, Meta(description="that has the files; null for a checkpoint")]
+    node: Annotated[
+        str | None, Meta(description="node that holds the files; null for a checkpoint")
+    ]
     kind: Annotated[str, Meta(description=f"{', '.join(UnstoredKind)}; more may be added")]
-    message: Annotated[str, Meta(description="what is missing and why; for people")]
+    message: Annotated[
+        str, Meta(description="human-readable description of what is missing and why")
+    ]
     since: Timestamp
 
 
@@ -204,28 +238,37 @@ class JobView(Struct, frozen=True, kw_only=True):
     run_id: str
     name: str
     project: str
-    submitted_by: Annotated[str, Meta(description="empty where the cluster had no accounts")]
+    submitted_by: Annotated[
+        str, Meta(description="submitter's name; empty if the cluster had no accounts")
+    ]
     tags: Annotated[
         dict[str, str],
-        Meta(description="as they are now; spec has those that it was submitted with"),
+        Meta(description="current tags; spec has the tags at submission"),
     ]
     notes: str
     group: str
-    world_size: Annotated[int, Meta(description="workers that it asks for")]
+    world_size: Annotated[int, Meta(description="number of workers requested")]
     status: JobStatus
     outcome: Annotated[str | None, Meta(description=OUTCOME_MEANING)]
     reason: Annotated[
-        str, Meta(description="why it has this status and, where it waits, for what; for people")
+        str,
+        Meta(
+            description="human-readable reason for the status, including what the job is waiting for"
+        ),
     ]
-    generation: Annotated[int, Meta(description="0 before the first is formed")]
+    generation: Annotated[int, Meta(description="generation number; 0 before the first is formed")]
     restarts: int
     step: Annotated[int, Meta(description="steps completed")]
     total_steps: Annotated[
         int | None,
-        Meta(description="null until the workers know it, and for data that has no length"),
+        Meta(
+            description="total steps; null until the workers report it, and for data of unknown length"
+        ),
     ]
     epoch: int
-    eta_s: Annotated[float | None, Meta(description="estimate from this generation's pace")]
+    eta_s: Annotated[
+        float | None, Meta(description="estimated seconds remaining, at this generation's rate")
+    ]
     created_at: Timestamp
     changed_at: Timestamp
     started_at: Timestamp | None
@@ -237,7 +280,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     checkpoints: CheckpointSummary
     incidents: Annotated[int, Meta(description="number of failures and anomalies so far")]
     anomalies: Annotated[
-        dict[FailureKind, int], Meta(description="how many of each kind its ranks have found")
+        dict[FailureKind, int], Meta(description="number of detected anomalies by kind")
     ] = {}
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
@@ -245,12 +288,12 @@ class JobView(Struct, frozen=True, kw_only=True):
     skipped_steps: Annotated[
         list[list[int]],
         Meta(
-            description="[first, last] of the steps whose batches are left out, as asked or after spikes"
+            description="[first, last] ranges of steps whose batches are skipped, by request or after spikes"
         ),
     ] = []
     audits_all: Annotated[
         bool,
-        Meta(description="each step is audited, since the job cannot run without a faulty host"),
+        Meta(description="whether every step is audited because the job has to use a faulty host"),
     ] = False
     protection: Annotated[
         Protection | None,
@@ -261,25 +304,28 @@ class JobView(Struct, frozen=True, kw_only=True):
     result: ResultView | None
     trackers: dict[str, TrackerView] = {}
     trace_id: Annotated[
-        str | None, Meta(description="of its OpenTelemetry trace; null if it has none")
+        str | None, Meta(description="id of the job's OpenTelemetry trace; null if it has none")
     ] = None
     layout: Annotated[
-        LayoutView | None, Meta(description="null for data_parallel without compression")
+        LayoutView | None,
+        Meta(description="parallel layout; null for data_parallel without compression"),
     ] = None
     datasets: Annotated[
-        list[PinView], Meta(description="the registered datasets that it trains on")
+        list[PinView], Meta(description="registered datasets that the job trains on")
     ] = []
     has_files: Annotated[
         bool, Meta(description="whether the cluster has stored a script's files as this job's own")
     ] = False
     unstored: Annotated[
         list[UnstoredView],
-        Meta(description="what its files or checkpoints lack; empty if all is stored"),
+        Meta(
+            description="files or checkpoints that could not be stored; empty if everything is stored"
+        ),
     ] = []
     arithmetic: Annotated[
         int | None,
         Meta(
-            description="version of how an adapter's steps are computed; null until it has begun, and of a script"
+            description="version of the arithmetic of an adapter's steps; null before the job starts, and for scripts"
         ),
     ] = None
     spec: JobSpec
@@ -303,7 +349,9 @@ class JobList(Struct, frozen=True):
     """A page of jobs, newest first."""
 
     jobs: list[JobView]
-    next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+    next_cursor: Annotated[
+        str | None, Meta(description="cursor of the next page; null on the last")
+    ]
 
 
 def timestamp(at: float) -> str:

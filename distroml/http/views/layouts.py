@@ -17,17 +17,19 @@ class LayoutView(Struct, frozen=True, kw_only=True):
     """A job's parallelism strategy, and the ranks that hold each piece of its state."""
 
     strategy: str
-    compression: Annotated[str | None, Meta(description="the method in use")]
+    compression: Annotated[str | None, Meta(description="compression method in use")]
     mesh: Annotated[dict[str, int], Meta(description="sizes of the axes that are longer than 1")]
     holders: Annotated[
         tuple[tuple[int, ...], ...],
         Meta(
-            description="the ranks of current_generation that hold each piece, its owner first; empty without ranks, "
-            "where each has everything, and for scripts"
+            description="ranks of current_generation that hold each shard, owner first; empty without ranks, if every rank holds everything, and for scripts"
         ),
     ]
     warning: Annotated[
-        str, Meta(description="which single loss would cost steps, for people; empty: none")
+        str,
+        Meta(
+            description="human-readable warning if a single failure would lose steps; otherwise empty"
+        ),
     ]
 
 

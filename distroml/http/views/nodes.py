@@ -33,10 +33,12 @@ GAP_INTERVALS: Final = 2.5
 class CertificateView(Struct, frozen=True, kw_only=True):
     """A certificate that a node uses."""
 
-    use: Annotated[str, Meta(description="api, links or links_ca")]
+    use: Annotated[str, Meta(description="purpose: api, links or links_ca")]
     title: str
     expires_at: Timestamp
-    ends_soon: Annotated[bool, Meta(description="it has expired, or will within 14 days")]
+    ends_soon: Annotated[
+        bool, Meta(description="whether the certificate has expired or expires within 14 days")
+    ]
 
 
 class NodeIncident(Struct, frozen=True, kw_only=True):
@@ -45,7 +47,7 @@ class NodeIncident(Struct, frozen=True, kw_only=True):
     job_id: str
     job_name: str
     project: str
-    number: Annotated[int, Meta(description="among the incidents of that job")]
+    number: Annotated[int, Meta(description="number of the incident within its job")]
     kind: FailureKind
     rank: int | None
     reason: str
@@ -59,23 +61,29 @@ class NodeDetail(Struct, frozen=True, kw_only=True):
     node: NodeView
     disks: list[DiskFact]
     gpus: list[GpuView]
-    driver: Annotated[GpuNodeView | None, Meta(description="null: it has not looked for GPUs")]
+    driver: Annotated[
+        GpuNodeView | None,
+        Meta(description="GPU driver details; null if the node has not looked for GPUs"),
+    ]
     workers: list[ClusterWorker]
     incidents: Annotated[
         list[NodeIncident],
-        Meta(description=f"the newest {MAX_INCIDENTS} that the caller's jobs keep, newest first"),
+        Meta(
+            description=f"up to {MAX_INCIDENTS} retained incidents of the caller's jobs, newest first"
+        ),
     ]
-    incident_count: Annotated[int, Meta(description="those that are not listed included")]
+    incident_count: Annotated[int, Meta(description="number of incidents, including unlisted ones")]
     certificates: Annotated[
-        list[CertificateView] | None, Meta(description="null: only for admins of the cluster")
+        list[CertificateView] | None,
+        Meta(description="the node's certificates; null unless the caller is a cluster admin"),
     ]
     findings: Annotated[
         list[Finding] | None,
-        Meta(description="of the diagnosis; null: only for admins of the cluster"),
+        Meta(description="diagnosis findings; null unless the caller is a cluster admin"),
     ]
 
 
-_Percents = Annotated[list[float | None], Meta(description="null: not reported")]
+_Percents = Annotated[list[float | None], Meta(description="percentages; null where not reported")]
 
 
 class GpuHistory(Struct, frozen=True, kw_only=True):
@@ -84,21 +92,27 @@ class GpuHistory(Struct, frozen=True, kw_only=True):
     uuid: str
     index: int
     utilization_percent: list[float | None]
-    memory_used_bytes: Annotated[list[int | None], Meta(description="exact to three digits")]
+    memory_used_bytes: Annotated[
+        list[int | None], Meta(description="memory in use, to three significant digits")
+    ]
 
 
 class NodeHistory(Struct, frozen=True, kw_only=True):
     """A node's load as parallel arrays, oldest first. A point whose values are all null marks a gap in reports."""
 
     node: str
-    recorded_by: Annotated[str, Meta(description="the responding node, which keeps it in memory")]
-    recorded_since: Annotated[Timestamp, Meta(description="when that one was started")]
+    recorded_by: Annotated[
+        str, Meta(description="the responding node, which holds this history in memory")
+    ]
+    recorded_since: Annotated[Timestamp, Meta(description="when the recording node started")]
     interval_s: float
-    at: Annotated[list[float], Meta(description="Unix seconds")]
+    at: Annotated[list[float], Meta(description="sample times in Unix seconds")]
     cpu_percent: _Percents
     memory_percent: _Percents
-    disk_percent: Annotated[list[float | None], Meta(description="in use of its fullest disk")]
-    slots_used: Annotated[list[float | None], Meta(description="ranks at work, of all projects")]
+    disk_percent: Annotated[
+        list[float | None], Meta(description="usage of the node's fullest disk")
+    ]
+    slots_used: Annotated[list[float | None], Meta(description="active ranks of all projects")]
     gpus: list[GpuHistory] = []
 
 

@@ -16,9 +16,9 @@ class PinView(Struct, frozen=True, kw_only=True):
     dataset: Annotated[str, Meta(description="name and version, such as wiki@3")]
     digest: str
     samples: int
-    weight: Annotated[float, Meta(description="relative to the others of a mix")]
+    weight: Annotated[float, Meta(description="weight relative to the other datasets of a mix")]
     lanes: Annotated[
-        Lanes, Meta(description="with digest and seed, they give the order of samples")
+        Lanes, Meta(description="parameters that, with digest and seed, determine the sample order")
     ]
 
 

@@ -40,7 +40,7 @@ class PoolProblem(Struct, frozen=True):
         ),
     ]
     severity: Literal["error", "warning", "note"]
-    host: Annotated[str | None, Meta(description="null: it is about the whole pool")]
+    host: Annotated[str | None, Meta(description="affected host; null for the whole pool")]
     problem: str
     advice: str
 

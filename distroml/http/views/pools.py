@@ -21,7 +21,10 @@ class PoolHostView(Struct, frozen=True, kw_only=True):
     changed_at: Timestamp
     provider_id: str
     only_copy: Annotated[
-        str, Meta(description="what keeps it from being terminated, such as checkpoints")
+        str,
+        Meta(
+            description="data that exists only on this host and blocks its termination, such as checkpoints"
+        ),
     ]
 
 
@@ -31,14 +34,22 @@ class PoolView(Struct, frozen=True, kw_only=True):
     name: str
     settings: PoolSettings
     hosts: list[PoolHostView]
-    removing: Annotated[bool, Meta(description="it is removed once its hosts are terminated")]
-    backing_off: Annotated[bool, Meta(description="it requests no hosts for a while")]
-    failures: Annotated[int, Meta(description="how often hosts did not come since one did")]
-    failure: Annotated[str, Meta(description="why, the last time")]
+    removing: Annotated[
+        bool, Meta(description="whether the pool will be removed once its hosts are terminated")
+    ]
+    backing_off: Annotated[
+        bool, Meta(description="whether the pool has temporarily stopped requesting hosts")
+    ]
+    failures: Annotated[
+        int, Meta(description="failed attempts to add hosts since a host last joined")
+    ]
+    failure: Annotated[str, Meta(description="reason for the latest failed attempt")]
     trouble: Annotated[str, Meta(description="why the provider cannot be called, or fails")]
     strays: Annotated[
         tuple[str, ...],
-        Meta(description="hosts that only the provider knows; they are never terminated"),
+        Meta(
+            description="hosts that the provider lists but the pool does not track; they are never terminated"
+        ),
     ]
     problems: list[PoolProblem]
 

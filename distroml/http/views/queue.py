@@ -28,7 +28,7 @@ class BlockerView(Struct, frozen=True, kw_only=True):
     name: str
     project: str
     status: JobStatus
-    slots: Annotated[int, Meta(description="that it holds now")]
+    slots: Annotated[int, Meta(description="slots that the blocking job holds")]
 
 
 class QueueWaitView(Struct, frozen=True, kw_only=True):
@@ -39,12 +39,14 @@ class QueueWaitView(Struct, frozen=True, kw_only=True):
     blocked_by: Annotated[
         list[BlockerView],
         Meta(
-            description=f"the job that goes first, or the {MAX_BLOCKERS} largest of those that hold what it needs"
+            description=f"the job ahead in the queue, or the {MAX_BLOCKERS} largest jobs that hold the needed resources"
         ),
     ]
-    blocked_by_more: Annotated[int, Meta(description="further jobs that you may read")]
+    blocked_by_more: Annotated[
+        int, Meta(description="number of additional blocking jobs visible to you")
+    ]
     blocked_by_others: Annotated[
-        bool, Meta(description="also by a job of a project that you may not read")
+        bool, Meta(description="whether a job that is not visible to you also blocks this one")
     ]
 
 
@@ -58,15 +60,19 @@ class QueuedJobView(Struct, frozen=True, kw_only=True):
     priority: int
     position: Annotated[
         int | None,
-        Meta(description="from 1, among the jobs that you may read; null if it is passed over"),
+        Meta(
+            description="queue position from 1, among jobs visible to you; null if the scheduler skips the job"
+        ),
     ]
-    project_position: Annotated[int | None, Meta(description="the same within its project")]
+    project_position: Annotated[
+        int | None, Meta(description="queue position within the job's project")
+    ]
     workers: int
     min_workers: int
-    gpus: Annotated[bool, Meta(description="whether each worker takes a GPU")]
+    gpus: Annotated[bool, Meta(description="whether each worker needs a GPU")]
     created_at: Timestamp
     wait: QueueWaitView
-    blocks: Annotated[int, Meta(description="jobs that you may read and that wait behind it")]
+    blocks: Annotated[int, Meta(description="jobs visible to you that wait behind this one")]
 
 
 class ShareView(Struct, frozen=True, kw_only=True):
@@ -74,13 +80,18 @@ class ShareView(Struct, frozen=True, kw_only=True):
 
     project: str
     weight: float
-    slots: Annotated[int, Meta(description="in use")]
+    slots: Annotated[int, Meta(description="slots in use")]
     fair_slots: Annotated[
-        float, Meta(description="its part by weight; what a project cannot use goes to the others")
+        float,
+        Meta(
+            description="the project's weighted fair share; slots that it cannot use go to other projects"
+        ),
     ]
     quota_slots: int | None
-    gpus: Annotated[int, Meta(description="in use")]
-    fair_gpus: Annotated[float | None, Meta(description="null where no GPUs are known")]
+    gpus: Annotated[int, Meta(description="GPUs in use")]
+    fair_gpus: Annotated[
+        float | None, Meta(description="fair share of GPUs; null if no GPUs are known")
+    ]
     running_jobs: int
     waiting_jobs: int
 
@@ -92,8 +103,8 @@ class QueueView(Struct, frozen=True, kw_only=True):
     """
 
     jobs: list[QueuedJobView]
-    total: Annotated[int, Meta(description="on all pages")]
-    slots: Annotated[int, Meta(description="of all nodes that take work")]
+    total: Annotated[int, Meta(description="number of jobs on all pages")]
+    slots: Annotated[int, Meta(description="total slots of all schedulable nodes")]
     shares: list[ShareView]
 
 

@@ -15,7 +15,9 @@ class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The values of one metric over steps, as parallel arrays."""
 
     name: str
-    rank: Annotated[int | None, Meta(description="left out unless ranks were asked for")] = None
+    rank: Annotated[
+        int | None, Meta(description="reporting rank; omitted unless ranks were requested")
+    ] = None
     steps: list[int]
     values: list[float | None]
     times: Annotated[
@@ -28,22 +30,20 @@ class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     means: Annotated[
         list[float | None],
         Meta(
-            description="thinning keeps the extremes; for smoothing, this is the mean of the finite values after the previous "
-            "point, up to this one; left out if nothing was thinned, or the other values are not at hand"
+            description="mean of the finite values since the previous point, for smoothing, since downsampling keeps the extremes; omitted if the series was not downsampled or the other values are unavailable"
         ),
     ] = []
     not_finite: Annotated[
         dict[str, str],
         Meta(
-            description="by step, what null stands for, since JSON has no such number: NaN, Infinity or -Infinity"
+            description="values that are null because JSON cannot represent them, by step: NaN, Infinity or -Infinity"
         ),
     ] = {}
-    total: Annotated[int, Meta(description="points in the range before thinning")]
+    total: Annotated[int, Meta(description="points in the range before downsampling")]
     whole_from_step: Annotated[
         int,
         Meta(
-            description="the first step from which on all points are kept: a very long run keeps the lowest and the highest "
-            "values of its older steps only; left out where all of the range is kept"
+            description="first step stored at full resolution; a very long run retains only the minima and maxima of older steps; omitted if the whole range has full resolution"
         ),
     ] = 0
 

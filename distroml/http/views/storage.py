@@ -25,20 +25,22 @@ class LooseView(Struct, frozen=True, kw_only=True):
     file_count: int
     status: Annotated[
         LooseStatus,
-        Meta(description="unreachable, lost: the node with the only copy is down, or is gone"),
+        Meta(
+            description="unreachable: the node with the only copy is down; lost: that node is gone"
+        ),
     ]
-    problem: Annotated[str, Meta(description="why the last attempt at a copy failed")]
+    problem: Annotated[str, Meta(description="why the last attempt to copy the files failed")]
     found_at: Timestamp
 
 
 class StoredItem(Struct, frozen=True, kw_only=True):
     """An entry of the storage inventory: one type of data of one job or dataset, in one location."""
 
-    owner: Annotated[str | None, Meta(description="a job or a dataset; null: not known")]
+    owner: Annotated[str | None, Meta(description="owning job or dataset; null if unknown")]
     project: str | None
     kind: inventory.Kind
-    size_bytes: Annotated[int, Meta(description="of one copy")]
-    counted_bytes: Annotated[int, Meta(description="what counts against the project's quota")]
+    size_bytes: Annotated[int, Meta(description="size of one copy")]
+    counted_bytes: Annotated[int, Meta(description="bytes that count against the project's quota")]
     store: str
     loose: LooseView | None
 

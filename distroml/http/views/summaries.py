@@ -11,7 +11,7 @@ from distroml.http.views.jobs import OUTCOME_MEANING, JobView, NotFinite, Timest
 from distroml.model import ASSIGNED, Job, JobStatus
 
 Duration = Annotated[
-    float | None, Meta(description="how long it ran, without pauses; null until it has ended")
+    float | None, Meta(description="run time excluding pauses; null until the job has finished")
 ]
 
 
@@ -25,19 +25,27 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     status: JobStatus
     outcome: Annotated[str | None, Meta(description=OUTCOME_MEANING)]
     reason: str
-    world_size: Annotated[int, Meta(description="workers that it asks for")]
+    world_size: Annotated[int, Meta(description="number of workers requested")]
     step: Annotated[int, Meta(description="steps completed")]
     total_steps: int | None
-    progress: Annotated[float | None, Meta(description="0 to 1; null while the total is unknown")]
+    progress: Annotated[
+        float | None,
+        Meta(description="fraction completed, 0 to 1; null while the total is unknown"),
+    ]
     steps_per_s: Annotated[
         float | None,
-        Meta(description="its present pace, or its mean once it has ended; null if unknown"),
+        Meta(description="current rate, or the mean rate of a finished job; null if unknown"),
     ]
-    eta_s: Annotated[float | None, Meta(description="null unless it trains towards a known total")]
-    elapsed_s: Annotated[float | None, Meta(description="how long it has run, without pauses")]
+    eta_s: Annotated[
+        float | None,
+        Meta(description="estimated seconds remaining; null unless training with a known total"),
+    ]
+    elapsed_s: Annotated[float | None, Meta(description="run time so far, excluding pauses")]
     loss: Annotated[
         float | None,
-        Meta(description="the newest; from a metric such as train/loss if none is named loss"),
+        Meta(
+            description="latest loss; taken from a metric such as train/loss if none is named loss"
+        ),
     ]
     not_finite: NotFinite
     restarts: int
@@ -48,7 +56,9 @@ class JobSummaryList(Struct, frozen=True):
     """A page of summaries, newest first."""
 
     summaries: list[JobSummary]
-    next_cursor: Annotated[str | None, Meta(description="null on the last page")]
+    next_cursor: Annotated[
+        str | None, Meta(description="cursor of the next page; null on the last")
+    ]
 
 
 def summary_of(job: Job, view: JobView, now: float) -> JobSummary:

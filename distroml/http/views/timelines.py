@@ -21,7 +21,7 @@ from distroml.model.jobs.accounting.timelines import (
 )
 from distroml.model.jobs.accounting.timesheets import Loss, TimePart, Totals
 
-_End = Annotated[Timestamp | None, Meta(description="null while it lasts")]
+_End = Annotated[Timestamp | None, Meta(description="end time; null while ongoing")]
 
 
 class PeriodView(Struct, frozen=True, kw_only=True):
@@ -30,16 +30,19 @@ class PeriodView(Struct, frozen=True, kw_only=True):
     part: TimePart
     began_at: Timestamp
     ended_at: _End
-    generation: Annotated[int | None, Meta(description="null without ranks, or if it is not known")]
+    generation: Annotated[
+        int | None, Meta(description="generation number; null without ranks, or if unknown")
+    ]
     reason: Annotated[
         str,
-        Meta(description="why it began, shortened; empty if a generation only began to train"),
+        Meta(
+            description="why the period started, abridged; empty if a generation merely started training"
+        ),
     ]
     inferred: Annotated[
         bool,
         Meta(
-            description="from the job's incidents, since it lies before the upgrade to level 13; "
-            "it may include starts, pauses and planned changes"
+            description="whether the period predates the upgrade to level 13 and was inferred from incidents; it may then include starts, pauses and planned changes"
         ),
     ]
 
@@ -58,13 +61,14 @@ class PastGenerationView(Struct, frozen=True, kw_only=True):
     number: int
     began_at: Timestamp
     ended_at: _End
-    ended_because: Annotated[str, Meta(description="shortened; empty while it lasts")]
+    ended_because: Annotated[
+        str, Meta(description="why the generation ended, abridged; empty while it runs")
+    ]
     world_size: int
     placed: Annotated[
         list[RanksView],
         Meta(
-            description="the ranks that are new, or on another node than in the generation listed "
-            "before; all ranks of the first one"
+            description="ranks that are new or have moved since the previous listed generation; all ranks for the first"
         ),
     ]
 
@@ -74,14 +78,16 @@ class FailureView(Struct, frozen=True, kw_only=True):
 
     number: int
     kind: FailureKind
-    reason: Annotated[str, Meta(description="may be shortened")]
+    reason: Annotated[str, Meta(description="cause of the failure, possibly abridged")]
     rank: int | None
     node: str | None
     observed_at: Timestamp
     decided_at: Timestamp
     lost_s: Annotated[
         float | None,
-        Meta(description="time so far to detect it, recover and repeat steps; null: not recorded"),
+        Meta(
+            description="time spent so far on detection, recovery and repeated steps; null if not recorded"
+        ),
     ]
 
 
@@ -90,7 +96,7 @@ class CommitView(Struct, frozen=True, kw_only=True):
 
     step: int
     committed_at: Timestamp
-    kept: Annotated[bool, Meta(description="false once it is deleted or corrupt")]
+    kept: Annotated[bool, Meta(description="false once the checkpoint is deleted or corrupt")]
 
 
 class LossView(Struct, frozen=True, kw_only=True):
@@ -106,22 +112,24 @@ class TimelineView(Struct, frozen=True, kw_only=True):
     """The history of a job's activity and failures. Lists are oldest first; totals cover the job's whole life."""
 
     job_id: str
-    as_of: Annotated[Timestamp, Meta(description="now, or when the job ended")]
+    as_of: Annotated[Timestamp, Meta(description="current time, or when the job finished")]
     goodput: Annotated[
         float | None,
         Meta(
-            description="of the time outside the queue and pauses, the share that went neither "
-            "into starts nor into failures; null if no such time was counted"
+            description="fraction of time not lost to starts and failures, excluding time queued or paused; null if no such time was recorded"
         ),
     ]
-    seconds: Annotated[dict[str, float], Meta(description="by part")]
+    seconds: Annotated[dict[str, float], Meta(description="seconds spent on each activity")]
     losses: list[LossView]
-    periods: Annotated[list[PeriodView], Meta(description="nothing is known of a gap between two")]
-    dropped_periods: Annotated[int, Meta(description="older ones that are no longer kept")]
+    periods: Annotated[
+        list[PeriodView],
+        Meta(description="recorded periods; there is no data for gaps between them"),
+    ]
+    dropped_periods: Annotated[int, Meta(description="number of older periods that were discarded")]
     generations: list[PastGenerationView]
     failures: list[FailureView]
     checkpoints: Annotated[
-        list[CommitView], Meta(description="the 64 newest, and all that are kept")
+        list[CommitView], Meta(description="the 64 newest checkpoints, plus all retained ones")
     ]
 
 

@@ -19,14 +19,19 @@ class NodeVersion(Struct, frozen=True, kw_only=True):
     """The version that a node runs, and the newest feature level that it supports."""
 
     name: str
-    role: Annotated[str, Meta(description="voter, or learner: it follows the log without a vote")]
-    version: Annotated[str | None, Meta(description="null: not known")]
+    role: Annotated[
+        str, Meta(description="voter, or learner (replicates the log but does not vote)")
+    ]
+    version: Annotated[str | None, Meta(description="DistroML version; null if unknown")]
     newest_level: Annotated[
-        int | None, Meta(description="the newest level that it knows; null: it does not report")
+        int | None,
+        Meta(description="newest level that the node supports; null if the node is not reporting"),
     ]
     holds_back: Annotated[
         str,
-        Meta(description="why the upgrade cannot be finished yet, and what to do; empty: it can"),
+        Meta(
+            description="why this node blocks the upgrade, and how to fix that; empty if it does not"
+        ),
     ]
 
 
@@ -34,29 +39,35 @@ class Difference(Struct, frozen=True, kw_only=True):
     """A node whose replicated state differs from the responding node's, which indicates a bug."""
 
     node: str
-    index: Annotated[int, Meta(description="index of the log where that was seen last")]
+    index: Annotated[int, Meta(description="log index at which the difference was last seen")]
 
 
 class ComingLevel(Struct, frozen=True, kw_only=True):
     """A feature level that finishing the upgrade will enable."""
 
     level: int
-    brings: Annotated[str | None, Meta(description="null: the responding node does not know it")]
+    brings: Annotated[
+        str | None,
+        Meta(description="features of the level; null if unknown to the responding node"),
+    ]
 
 
 class ClusterView(Struct, frozen=True, kw_only=True):
     """The cluster's current feature level, and the progress of an upgrade to a newer one."""
 
-    level: Annotated[int, Meta(description="what is newer is not used yet")]
-    newest_level: Annotated[int, Meta(description="the newest that any node knows")]
+    level: Annotated[int, Meta(description="active level; features of newer levels are disabled")]
+    newest_level: Annotated[int, Meta(description="newest level that any node supports")]
     can_finish: Annotated[
-        bool, Meta(description="all nodes know the newest level, and it is not in use yet")
+        bool,
+        Meta(description="whether all nodes support the newest level and it is not active yet"),
     ]
-    coming: Annotated[list[ComingLevel], Meta(description="what finishing the upgrade brings")]
+    coming: Annotated[
+        list[ComingLevel], Meta(description="levels that finishing the upgrade enables")
+    ]
     nodes: list[NodeVersion]
     differing: Annotated[
         list[Difference],
-        Meta(description="nodes whose state is not the same; empty if there is no problem"),
+        Meta(description="nodes whose replicated state has diverged; normally empty"),
     ]
 
 

@@ -37,7 +37,9 @@ class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_on
     worker_id: Label
     rank: Rank
     world_size: WorldSize
-    ip: Annotated[str, Meta(max_length=253, description="where other workers reach it")] = ""
+    ip: Annotated[
+        str, Meta(max_length=253, description="address at which other workers reach this one")
+    ] = ""
     port: Annotated[int, Meta(ge=0, le=65535)] = 0
     heartbeat_timeout_s: Annotated[float, Meta(ge=1, le=3600)] = HEARTBEAT_TIMEOUT_S
     session: Session | None = None
@@ -56,7 +58,7 @@ class WaitingRequest(WorkerRequest, frozen=True, kw_only=True):
     """A long-polling request that a worker repeats until all ranks have sent it."""
 
     wait_s: Annotated[
-        float, Meta(ge=0, le=30, description="the longest time that the response is held back")
+        float, Meta(ge=0, le=30, description="maximum seconds to wait before responding")
     ] = 5.0
 
 

@@ -90,13 +90,14 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         | None
     ) = None
     context: (
-        Annotated[int, Meta(ge=1, le=2**24, description="tokens that a sample predicts")] | None
+        Annotated[
+            int, Meta(ge=1, le=2**24, description="context length: tokens predicted per sample")
+        ]
+        | None
     ) = None
     chunk_bytes: Annotated[
         int,
-        Meta(
-            ge=256, le=2**28, description="size of the parts in which files are fetched and mixed"
-        ),
+        Meta(ge=256, le=2**28, description="size of a chunk, the unit of fetching and shuffling"),
     ] = 2**20
     quote: Annotated[Quote, Meta(description="quote character of CSV values")] | None = None
     escape: (
@@ -126,7 +127,7 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     ) = None
     missing_shards: Annotated[
         MissingShards,
-        Meta(description="what happens where the names of files show that some are missing"),
+        Meta(description="action if file names show that shards are missing"),
     ] = "warn"
     images: (
         Annotated[
@@ -144,9 +145,9 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         ]
         | None
     ) = None
-    sample_by: Annotated[SampleBy, Meta(description="what a sample of a text file is")] | None = (
-        None
-    )
+    sample_by: (
+        Annotated[SampleBy, Meta(description="unit of a text file that forms one sample")] | None
+    ) = None
     split: (
         Annotated[_Text, Meta(description="only the files of this split, such as train")] | None
     ) = None
@@ -167,7 +168,7 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             Meta(
                 min_length=1,
                 max_length=MAX_COLUMNS,
-                description="another type for a field, such as float32",
+                description="type to convert each field to, such as float32",
             ),
         ]
         | None

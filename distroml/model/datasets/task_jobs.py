@@ -101,7 +101,7 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
             Meta(
                 ge=1,
                 le=2**24,
-                description="tokens that a sample predicts, or has with chat or isolate; null: 1024",
+                description="tokens predicted per sample, or the sample length with chat or isolate; null: 1024",
             ),
         ]
         | None
@@ -121,7 +121,7 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     ) = None
     lot_bytes: Annotated[
         int,
-        Meta(ge=256, le=2**32, description="how much of the source a worker takes at a time"),
+        Meta(ge=256, le=2**32, description="bytes of the source that a worker processes at a time"),
     ] = 32 * 2**20
     chat: (
         Annotated[
@@ -140,10 +140,12 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
     ) = None
     split_turns: Annotated[
         bool,
-        Meta(description="a chat becomes several documents where the template rewrites its turns"),
+        Meta(
+            description="split a chat into several documents where the template rewrites its turns"
+        ),
     ] = False
     isolate: Annotated[
-        bool, Meta(description="texts are packed as chats are: unsplit, and with their boundaries")
+        bool, Meta(description="pack texts like chats: unsplit, and with document boundaries")
     ] = False
     too_long: (
         Annotated[

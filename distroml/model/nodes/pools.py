@@ -108,7 +108,10 @@ class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fiel
     gpu_model: Annotated[str, Meta(max_length=100)] | UnsetType = UNSET
     labels: dict[str, str] | UnsetType = UNSET
     priority: (
-        Annotated[int, Meta(ge=-1000, le=1000, description="higher pools grow first")] | UnsetType
+        Annotated[
+            int, Meta(ge=-1000, le=1000, description="pools with a higher priority grow first")
+        ]
+        | UnsetType
     ) = UNSET
     grow_after_s: (
         Annotated[
@@ -132,7 +135,7 @@ class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fiel
     ) = UNSET
     join_timeout_s: (
         Annotated[
-            float, Meta(ge=1, le=86_400, description="how long a new or lost host is waited for")
+            float, Meta(ge=1, le=86_400, description="how long to wait for a new or lost host")
         ]
         | UnsetType
     ) = UNSET

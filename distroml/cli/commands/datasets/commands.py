@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 dataset = with_subcommands("dataset")
 
 Reference = Annotated[
-    str, Parameter(name="DATASET", help="such as wiki@3, or wiki for its newest version")
+    str, Parameter(name="DATASET", help="dataset version such as wiki@3, or wiki for the newest")
 ]
 Workers = Annotated[
     int | None, Parameter(help="number of workers for the job; default: one per node")
@@ -393,7 +393,7 @@ def placement(
 
 @dataset.command(sort_key=7)
 def rm(
-    reference: Annotated[str, Parameter(name="DATASET", help="such as wiki@3")],
+    reference: Annotated[str, Parameter(name="DATASET", help="dataset version, such as wiki@3")],
     /,
     *,
     every: Annotated[Switch, Parameter(name="--all")] = False,

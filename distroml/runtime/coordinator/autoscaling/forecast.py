@@ -43,18 +43,18 @@ class MissingSlots(Struct, kw_only=True):
     outlook: Outlook
     slots: int = 0
     jobs: int = 0
-    job_id: Annotated[str, Meta(description="the first of them")]
-    reason: Annotated[str, Meta(description="why that one is unservable")] = ""
+    job_id: Annotated[str, Meta(description="the first job that needs these slots")]
+    reason: Annotated[str, Meta(description="why that job cannot be served")] = ""
 
 
 class IdleSlots(Struct, kw_only=True):
     """Slots of one kind that are free, and that no waiting job will take."""
 
-    pool: Annotated[str, Meta(description="empty for nodes outside of pools")]
+    pool: Annotated[str, Meta(description="pool name; empty for nodes outside of pools")]
     gpu_model: str
     slots: int = 0
     gpus: int = 0
-    hosts: Annotated[int, Meta(description="those that are idle as a whole")] = 0
+    hosts: Annotated[int, Meta(description="hosts that are completely idle")] = 0
 
 
 class HeldJobs(Struct, kw_only=True):
@@ -69,25 +69,27 @@ class PoolForecast(Struct, frozen=True, kw_only=True):
     """The demand for one pool's hosts, before its scaling delays and minimum size are applied."""
 
     name: str
-    add: Annotated[int, Meta(description="hosts beyond those that run or are starting")]
-    hosts: Annotated[int, Meta(description="all that would be in use then")]
-    unsuited: Annotated[int, Meta(description="unservable jobs that its new hosts do not suit")]
+    add: Annotated[int, Meta(description="hosts to add to those running or starting")]
+    hosts: Annotated[int, Meta(description="hosts that would be in use after scaling")]
+    unsuited: Annotated[
+        int, Meta(description="unservable jobs that cannot run on the pool's new hosts")
+    ]
 
 
 class Forecast(Struct, frozen=True, kw_only=True):
     """The capacity that would be missing or idle if every eligible job were placed now."""
 
-    index: Annotated[int, Meta(description="of the log entry that it is as of")]
+    index: Annotated[int, Meta(description="log index that the forecast is based on")]
     missing: list[MissingSlots]
     idle: list[IdleSlots]
     held: list[HeldJobs]
     pools: list[PoolForecast]
-    needed: Annotated[
-        frozenset[str], Meta(description="hosts of pools that waiting jobs are counting on")
-    ]
+    needed: Annotated[frozenset[str], Meta(description="pool hosts that waiting jobs need")]
     replace: Annotated[
         frozenset[str],
-        Meta(description="drained or broken hosts of full pools that jobs need new ones for"),
+        Meta(
+            description="drained or broken hosts of full pools that must be replaced for jobs to run"
+        ),
     ] = frozenset()
 
 
