@@ -1,5 +1,5 @@
-"""Checkpoints: their ``format`` and ``replicas``, what a worker writes and reads, what the agent commits.
+"""Checkpoint format, writing, reading, committing and replication.
 
-Nothing in this package imports torch or numpy: a shard is named byte ranges. ``checkpointing.checkpointer`` turns tensors
-into them and back.
+Nothing in this package imports torch: it treats a shard as named byte ranges. ``checkpointing.checkpointer`` converts
+between those ranges and tensors.
 """

@@ -33,18 +33,18 @@ from distroml.runtime.checkpoint.format.shard_file import (
 from distroml.runtime.storage.stores.interface import Buffer
 
 BATCH_BYTES = 2 * 1024 * 1024
-"""Smaller pieces that follow each other are written as one."""
+"""Size up to which adjacent small pieces are combined into one write."""
 _UNKNOWN = "0" * 64
 
 _T = TypeVar("_T")
 
 Base = Mapping[str, TensorRecord]
-"""Tensors of an earlier checkpoint by name; ``file`` relative to the run's ``checkpoints`` directory."""
+"""Tensors of an earlier checkpoint by name, with ``file`` relative to the run's ``checkpoints`` directory."""
 
 
 @dataclass
 class Draft:
-    """One tensor and what will be written of it."""
+    """A tensor being prepared for writing: its pieces, their hashes and their compression."""
 
     tensor: TensorBytes
     pieces: list[memoryview]
@@ -55,7 +55,7 @@ class Draft:
 
     @property
     def entry(self) -> TensorBytes | BytesEntry:
-        """The tensor as other tools see it."""
+        """The tensor's entry in the safetensors header; a compressed tensor is listed as bytes."""
         if self.codec == "none":
             return self.tensor
         return BytesEntry(self.tensor.name, sum(map(len, self.pieces)))
@@ -73,8 +73,8 @@ class Assembly:
     Args:
         note: the shard's metadata, still without digests, references and compression details.
         tensors: in the order of the file; their memory belongs to this shard until it is durable.
-        base: tensors that may be referred to; None: all are written.
-        threads: does the work.
+        base: earlier tensors that the shard may refer to. If None, all tensors are written.
+        threads: the executor that hashes, compresses and writes.
         after_reading: called whenever some of the tensors have been read.
     """
 
@@ -92,7 +92,7 @@ class Assembly:
         self._references: list[TensorRecord] = []
         self._drafts = [_draft(tensor) for tensor in tensors]
         if base is None and codec != "none" and note.format == SHARDED_FORMAT:
-            base = {}  # for the hashes of the content, by which the commit compares what several shards have
+            base = {}  # Forces content hashes, which the commit uses to compare tensors stored in several shards.
         if base is not None:
             self._refer(base)
         if codec != "none":
@@ -110,23 +110,25 @@ class Assembly:
         )
 
     def header(self) -> bytes:
-        """The file's header. Its length never changes; its content is final once everything is
-        hashed."""
+        """Return the encoded file header.
+
+        Its length never changes. Its content is final once all pieces are hashed.
+        """
         digests = {draft.tensor.name: tuple(draft.blake3) for draft in self._drafts}
         return encode_header(
             [draft.entry for draft in self._drafts], replace(self._note, digests=digests)
         )
 
     def header_sha256(self) -> str:
-        """SHA-256 of the final header, which identifies the whole shard."""
+        """Return the SHA-256 of the final header, which identifies the whole shard."""
         return hashlib.sha256(self.header()).hexdigest()
 
     def hash(self) -> None:
-        """Hash what is not hashed yet."""
+        """Hash all pieces that have no hash yet."""
         self._each(_hash, self._places())
 
     def write(self, write: Callable[[int, Buffer], None]) -> None:
-        """Hash and write everything.
+        """Hash and write all pieces, then write the header.
 
         Args:
             write: puts bytes at an offset of the file; called in any order from several threads.
@@ -135,7 +137,7 @@ class Assembly:
         write(0, self.header())
 
     def parts(self) -> list[Buffer]:
-        """The whole file in order, for callers that have called ``hash``."""
+        """Return the file's contents as buffers in order. Call ``hash`` first."""
         return [self.header(), *(piece for draft in self._drafts for piece in draft.pieces)]
 
     def _places(self) -> Iterator[_Place]:
@@ -146,14 +148,14 @@ class Assembly:
                 at += len(piece)
 
     def _refer(self, base: Base) -> None:
-        """Leave out what ``base`` has already, and refer to it."""
+        """Replace tensors that are unchanged since ``base`` with references to their earlier files."""
         self._each(_hash, (_Place(d, n, 0) for d in self._drafts for n in range(len(d.pieces))))
         changed = []
         for draft in self._drafts:
             tensor, digests = draft.tensor, tuple(draft.blake3)
-            known = base.get(tensor.name)
-            if known and known.content == (tensor.name, tensor.dtype, tensor.shape, digests):
-                self._references.append(known)
+            previous = base.get(tensor.name)
+            if previous and previous.content == (tensor.name, tensor.dtype, tensor.shape, digests):
+                self._references.append(previous)
             else:
                 changed.append(draft)
         self._drafts = changed
@@ -176,6 +178,8 @@ class Assembly:
                 draft.pieces[number] = memoryview(frame)
 
     def _each(self, work: Callable[[_T], None], items: Iterable[_T]) -> None:
+        """Run ``work`` on every item in the thread pool and wait; on an error, cancel the rest."""
+
         def read(item: _T) -> None:
             work(item)
             self._after_reading()
@@ -193,7 +197,7 @@ class Assembly:
 
 @dataclass(frozen=True)
 class _Place:
-    """A piece and where it lies in the file."""
+    """One piece of a tensor and its offset in the shard file."""
 
     draft: Draft
     number: int

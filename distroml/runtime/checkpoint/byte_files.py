@@ -1,7 +1,7 @@
-"""Checkpoints that are plain bytes: one file for each save, which holds just those bytes.
+"""Checkpoints of raw bytes, stored as one file per save.
 
-Its name has the step and the hash, so the file and its description appear in one atomic step. A step that is saved
-again gets a new file with a higher serial number.
+The file name contains the step and the hash, so the data and its metadata appear atomically. Saving a step again
+creates a new file with a higher serial number.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NAME = re.compile(r"step_(\d{12})\.(\d{1,9})\.([0-9a-f]{64})\.bin\Z")
 
 
 class SavedBytes(NamedTuple):
-    """A durable file; its path is inside the store."""
+    """A durably saved byte checkpoint; ``path`` is relative to the store's root."""
 
     step: int
     serial: int
@@ -31,14 +31,14 @@ class SavedBytes(NamedTuple):
 
 
 class LoadedBytes(NamedTuple):
-    """What was saved, verified."""
+    """The step and the verified data of a loaded byte checkpoint."""
 
     step: int
     data: bytes
 
 
 def frozen(data: Buffer, step: int) -> bytes:
-    """``data`` as bytes that the caller can no longer change. Raises InvalidRequest if it cannot be saved at ``step``."""
+    """Return ``data`` as immutable bytes. Raises InvalidRequest if ``data`` or ``step`` is invalid."""
     if not isinstance(step, int) or not 0 <= step <= MAX_STEP:
         raise InvalidRequest(f"step {step!r} is not from 0 to {MAX_STEP:,}.", field="step")
     if not isinstance(data, Buffer):
@@ -47,17 +47,17 @@ def frozen(data: Buffer, step: int) -> bytes:
 
 
 def read_verified(store: CheckpointStore, path: str, sha256: str) -> bytes:
-    """A whole file. Raises CorruptCheckpoint if it has another hash."""
+    """Read a whole file. Raises CorruptCheckpoint if its hash is not ``sha256``."""
     data = store.read(path)
-    if (found := hashlib.sha256(data).hexdigest()) != sha256:
+    if (actual := hashlib.sha256(data).hexdigest()) != sha256:
         raise CorruptCheckpoint(
-            f"'{path}' is damaged: its SHA-256 is {found}, not {sha256}.", path=path
+            f"'{path}' is damaged: its SHA-256 is {actual}, not {sha256}.", path=path
         )
     return data
 
 
 class ByteFiles:
-    """The saves of one rank, below ``directory`` of a store. Every method blocks."""
+    """The byte checkpoints of one rank under ``directory`` of a store. Every method blocks."""
 
     def __init__(self, store: CheckpointStore, directory: str, rank: int, keep_last: int) -> None:
         if not isinstance(keep_last, int) or keep_last < 1:
@@ -67,7 +67,7 @@ class ByteFiles:
         self._keep_last = keep_last
 
     def saves(self) -> list[SavedBytes]:
-        """All of them, the newest last."""
+        """Return all saves, sorted by step and serial number."""
         return sorted(
             SavedBytes(int(match[1]), int(match[2]), match[3], path)
             for path in self._store.list(self._directory)
@@ -75,24 +75,24 @@ class ByteFiles:
         )
 
     def write(self, data: bytes, step: int) -> SavedBytes:
-        """Make ``data`` durable; no other file changes."""
-        serial = max((one.serial + 1 for one in self.saves() if one.step == step), default=0)
+        """Write ``data`` durably to a new file, leaving existing files unchanged."""
+        serial = max((save.serial + 1 for save in self.saves() if save.step == step), default=0)
         sha256 = hashlib.sha256(data).hexdigest()
         path = f"{self._directory}/step_{step:012d}.{serial}.{sha256}.bin"
         self._store.put_if_absent(path, [data])
         return SavedBytes(step, serial, sha256, path)
 
     def prune(self, newest: SavedBytes, spare: Container[str] = ()) -> None:
-        """Keep ``keep_last`` steps up to ``newest``, and the paths in ``spare``.
+        """Delete old saves, keeping the last ``keep_last`` steps up to ``newest`` and the paths in ``spare``.
 
-        Later saves stay too: they may be a successor's, and committed.
+        Saves after ``newest`` are also kept, because a successor may have written and committed them.
         """
         try:
-            saves = [one for one in self.saves() if one <= newest]
-            kept = set(list({one.step: one for one in saves}.values())[-self._keep_last :])
-            for one in saves:
-                if one not in kept and one.path not in spare:
-                    self._store.delete(one.path)
+            saves = [save for save in self.saves() if save <= newest]
+            kept = set(list({save.step: save for save in saves}.values())[-self._keep_last :])
+            for save in saves:
+                if save not in kept and save.path not in spare:
+                    self._store.delete(save.path)
             self._store.remove_orphans(self._directory, time.time())
         except StoreError as error:  # the save itself is good, and the next one tries again
             warnings.warn(
@@ -100,16 +100,19 @@ class ByteFiles:
             )
 
     def load(self, step: int | None) -> LoadedBytes | None:
-        """See ``CheckpointManager.load``."""
-        by_step = {one.step: one for one in self.saves()}
+        """Load the save of ``step``, or the newest intact save if ``step`` is None.
+
+        See ``CheckpointManager.load`` for the details.
+        """
+        by_step = {save.step: save for save in self.saves()}
         if step is not None and step not in by_step:
-            there = ", ".join(map(str, list(by_step)[-10:])) or "none"
-            raise NotFound(f"There is no checkpoint of step {step}; there are: {there}.")
+            available = ", ".join(map(str, list(by_step)[-10:])) or "none"
+            raise NotFound(f"There is no checkpoint of step {step}; there are: {available}.")
         candidates = list(by_step.values()) if step is None else [by_step[step]]
         while candidates:
-            one = candidates.pop()
+            save = candidates.pop()
             try:
-                return LoadedBytes(one.step, read_verified(self._store, one.path, one.sha256))
+                return LoadedBytes(save.step, read_verified(self._store, save.path, save.sha256))
             except (CorruptCheckpoint, MissingFile) as error:
                 if not candidates:
                     raise

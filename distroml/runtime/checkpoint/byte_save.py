@@ -1,4 +1,4 @@
-"""One save of bytes in the background, which asynchronous and blocking code can both wait for."""
+"""Background saving of a byte checkpoint, which both async and blocking code can wait for."""
 
 from __future__ import annotations
 
@@ -10,18 +10,21 @@ from distroml.runtime.checkpoint.byte_files import ByteFiles, SavedBytes
 
 
 class ByteSave:
-    """Begins at once. The interpreter does not exit before it has ended."""
+    """A save of a byte checkpoint that runs in a background thread.
+
+    The thread starts on construction, and the interpreter does not exit until it finishes.
+    """
 
     def __init__(self, files: ByteFiles, data: bytes, step: int) -> None:
         self._outcome: Future[SavedBytes] = Future()
-        self._outcome.set_running_or_notify_cancel()  # a waiter that is cancelled does not end it
+        self._outcome.set_running_or_notify_cancel()  # cancelling a waiter must not cancel the save
         self._told = False
         threading.Thread(
             target=self._save, args=(files, data, step), name="distroml-save", daemon=False
         ).start()
 
     async def durable(self) -> SavedBytes:
-        """The file, once it is durable. Raises StoreError if the save failed."""
+        """Wait until the file is durable and return it. Raises StoreError if the save failed."""
         try:
             return await asyncio.wrap_future(self._outcome)
         except Exception:
@@ -29,7 +32,7 @@ class ByteSave:
             raise
 
     def wait(self) -> None:
-        """Block until it has ended, and raise its error unless it was already reported."""
+        """Block until the save finishes, and raise its error unless that was already raised."""
         if (error := self._outcome.exception()) and not self._told:
             self._told = True
             raise error

@@ -1,7 +1,7 @@
-"""The coordinator's side of a checkpoint: when all shards are durable, write the manifest.
+"""The coordinator's side of a checkpoint: writing the manifest once all shards are durable.
 
-Both functions block on the store and are called in a thread. The manifest is not the commit: the
-``CommitCheckpoint`` entry that carries the returned record is.
+Functions that take a store block, so call them in a thread. Writing the manifest does not commit the checkpoint; the
+``CommitCheckpoint`` log entry that carries the returned record does.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from distroml.runtime.storage.stores.opening import LOCAL
 
 
 class UnfitShards(StoreError):
-    """No checkpoint can be made of these shards, however often it is tried."""
+    """The shards cannot form a checkpoint, and retrying will not help."""
 
 
 def write_manifest(
@@ -67,12 +67,12 @@ def write_manifest(
         shards: the durable shards of one step, one per rank of the generation.
         committed_at: Unix seconds; only passed on.
         best_metric: the metric whose value at this step is recorded, if the state has it.
-        store_name: what specs call ``store``.
+        store_name: the store's name or URL, as written in specs.
         scattered: see ``file_names``.
-        project: the job's; empty: the manifest names none.
+        project: the job's project, or "" to omit it from the manifest.
 
     Raises:
-        UnfitShards: they do not fit together.
+        UnfitShards: the shards are incomplete or inconsistent.
         StoreError: the store failed.
     """
     if not shards:
@@ -143,12 +143,12 @@ def recover(
             lambda file: header_of(store, f"{directory}/{file}"), [fact.file for fact in facts]
         )
         referred = _by_file(
-            partial(_read_referred, store, directory), [one.file for one in claimed.referred]
+            partial(_read_referred, store, directory), [record.file for record in claimed.referred]
         )
-        found = encode_manifest(
+        rebuilt = encode_manifest(
             compose(claimed.generation, facts, headers, referred, claimed.project)
         )
-        if found != data:
+        if rebuilt != data:
             raise ValueError("its tensors or values differ from those of its shards")
     except MissingFile as error:
         raise CorruptCheckpoint(f"{path} is not usable: {error.detail}", path=path) from None
@@ -160,7 +160,10 @@ def recover(
 
 
 def metric_of(manifest: Manifest, name: str) -> float | None:
-    """The newest value of a metric in the saved state; None if it is missing, not a number, or of another step's evaluation."""
+    """Return the latest value of a metric in the saved state.
+
+    Returns None if the metric is missing, is not a finite number, or was measured at another step.
+    """
     measured_at = manifest.values.get(MEASURED_VALUE)
     if isinstance(measured_at, dict) and measured_at.get(name, manifest.step) != manifest.step:
         return None
@@ -172,7 +175,9 @@ def metric_of(manifest: Manifest, name: str) -> float | None:
 
 
 def publish_latest(store: CheckpointStore, checkpoint: Checkpoint) -> None:
-    """Point ``LATEST`` of the run at a committed checkpoint: for people, and for an import where no log is left.
+    """Point the run's ``LATEST`` file at a committed checkpoint.
+
+    The file is meant for people, and for imports after the log is lost.
 
     Raises:
         StoreError: the store failed.
@@ -188,7 +193,7 @@ def publish_latest(store: CheckpointStore, checkpoint: Checkpoint) -> None:
 
 
 def read_header(store: CheckpointStore, path: str) -> ShardHeader:
-    """The header of the shard under ``path``.
+    """Read and validate the header of the shard at ``path``.
 
     Raises:
         StoreError: the store failed, or it is not a shard.
@@ -219,7 +224,7 @@ def _read_referred(store: CheckpointStore, directory: str, file: str) -> ShardHe
 def record_of(
     manifest: Manifest, directory: str, file: str, data: bytes, *, metric: str = ""
 ) -> Checkpoint:
-    """Describe a checkpoint by its manifest. The caller fills in when and where it was committed.
+    """Build a checkpoint record from its manifest. The caller sets the commit time and the store.
 
     Args:
         file: the manifest's name in ``directory``.
@@ -239,13 +244,14 @@ def record_of(
         committed_at=0.0,
         metric=metric_of(manifest, metric),
         not_finite_step=step if type(step) is int and 0 < step <= manifest.step else None,
-        refers_to=referred_directories(directory, (one.file for one in manifest.referred)),
+        refers_to=referred_directories(directory, (record.file for record in manifest.referred)),
     )
 
 
 def _put(
     store: CheckpointStore, directory: str, generation: int, data: bytes, *, scattered: bool
 ) -> str:
+    """Store the manifest under the first name that is free or has identical contents; return that name."""
     digest = hashlib.sha256(data).hexdigest()
     for file in file_names(MANIFEST_FILE, generation, scattered=scattered):
         if store.put_if_absent(f"{directory}/{file}", [data]).sha256 == digest:

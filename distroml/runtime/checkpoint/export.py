@@ -1,8 +1,8 @@
-"""A checkpoint as one plain safetensors file, for use without DistroML.
+"""Export of a checkpoint as one plain safetensors file, for use without DistroML.
 
-The weights have the names that the model gives them; with ``everything``, the optimizer's tensors
-are added under ``optimizer.``. Tensors are put at their places as the reader verifies them, in
-whatever order they come, and regions are joined there.
+Weights keep their names in the model. With ``everything``, optimizer tensors are added under ``optimizer.``. Each
+tensor is written at its final offset as soon as the reader has verified it, which also joins the regions of sharded
+tensors.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ def write_plain(
     values: bool = False,
     checkpoint_time: Callable[[], None] = lambda: None,
 ) -> int:
-    """Write the file and return its size in bytes.
+    """Export a checkpoint to ``target`` as one safetensors file, and return its size in bytes.
 
     Args:
-        everything: the optimizer's and the strategy's tensors too, and those that are inside of values.
-        values: those that are inside of values too, and the plain values as JSON in the metadata.
-        checkpoint_time: called between writes; what it raises ends the work.
+        everything: also export optimizer and strategy tensors, and tensors nested in values.
+        values: also export tensors nested in values, and the plain values as JSON in the metadata.
+        checkpoint_time: called between writes; it may raise to abort.
 
     Raises:
         CorruptCheckpoint: bytes are missing or differ from what was committed.
@@ -58,11 +58,11 @@ def write_plain(
     """
     manifest = read_manifest(store, checkpoint)
     chosen = plain_names(manifest, everything=everything, values=values)
-    header, places = layout(manifest, chosen, values=values)
+    header, offsets = layout(manifest, chosen, values=values)
     wanted = {
-        record.name: (len(header) + places[whole.name], region)
+        record.name: (len(header) + offsets[whole.name], region)
         for whole in manifest.whole_tensors()
-        if whole.name in places
+        if whole.name in offsets
         for record, region in whole.parts
     }
     with target.open("xb") as file:
@@ -107,7 +107,7 @@ def plain_names(manifest: Manifest, *, everything: bool, values: bool = False) -
 def layout(
     manifest: Manifest, names: dict[str, str], *, values: bool = False
 ) -> tuple[bytes, dict[str, int]]:
-    """The file's header, and each written tensor's offset from the end of the header.
+    """Return the file's header and each exported tensor's offset from the end of the header.
 
     Larger element types come first, so that each tensor lies at a multiple of its element size.
     """
@@ -115,7 +115,7 @@ def layout(
     def order(tensor: WholeTensor) -> tuple[int, str]:
         return -ITEM_BYTES[tensor.dtype], names[tensor.name]
 
-    places: dict[str, int] = {}
+    offsets: dict[str, int] = {}
     entries: dict[str, object] = {
         "__metadata__": {
             "format": "pt",
@@ -133,10 +133,10 @@ def layout(
             "shape": tensor.shape,
             "data_offsets": (at, end),
         }
-        places[tensor.name], at = at, end
+        offsets[tensor.name], at = at, end
     body = msgspec.json.encode(entries)
     body += b" " * (-len(body) % ALIGNMENT)
-    return LENGTH.pack(len(body)) + body, places
+    return LENGTH.pack(len(body)) + body, offsets
 
 
 def _write_at(descriptor: int, data: memoryview, offset: int) -> None:

@@ -1,6 +1,8 @@
-"""Large host memory buffers. Touching a page for the first time costs several times as much as a
-copy, less so with huge pages. So buffers are reused, and those that cannot be are allocated in huge
-pages if available."""
+"""Allocation of large host memory buffers.
+
+The first access to a page costs several times as much as a copy, though less with huge pages. Buffers are therefore
+reused, and those that cannot be are allocated in huge pages if available.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ TOUCH_BYTES = 2 * 1024 * 1024
 
 
 def allocate(size_bytes: int) -> memoryview:
-    """``size_bytes`` of zeros, which live as long as any view of them."""
+    """Allocate a zero-filled buffer that lives as long as any view of it."""
     if size_bytes < HUGE_FROM_BYTES:
         return memoryview(bytearray(size_bytes))
     memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -24,7 +26,7 @@ def allocate(size_bytes: int) -> memoryview:
 
 
 def touch(memory: memoryview, enough: Callable[[], bool]) -> None:
-    """Pre-fault the pages of ``memory``, or as many as there is time for."""
+    """Pre-fault the pages of ``memory`` by zeroing them, stopping early once ``enough`` returns True."""
     zeros = bytes(TOUCH_BYTES)
     for begin in range(0, len(memory), TOUCH_BYTES):
         if enough():

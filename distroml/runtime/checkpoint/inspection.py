@@ -49,16 +49,16 @@ Stopped = Callable[[], bool]
 
 
 class Stop(Exception):
-    """Nobody waits for the result any more."""
+    """Raised to abort an inspection that the caller has cancelled."""
 
 
 class FileCheck(Struct, frozen=True, kw_only=True):
-    """The result for one file."""
+    """The result of verifying one file of a checkpoint."""
 
     path: str
     size_bytes: int
     problem: str = ""
-    """Empty: every byte is as committed."""
+    """A description of the damage, or "" if the file is intact."""
 
 
 class Found(Struct, frozen=True, kw_only=True):
@@ -68,7 +68,7 @@ class Found(Struct, frozen=True, kw_only=True):
     run_id: str
     checkpoint: Checkpoint
     project: str = ""
-    """Empty if its manifest names none."""
+    """The project named in the manifest, or "" if there is none."""
 
 
 class Unusable(Struct, frozen=True, kw_only=True):
@@ -79,7 +79,7 @@ class Unusable(Struct, frozen=True, kw_only=True):
 
 
 class Survey(Struct, frozen=True, kw_only=True):
-    """What is in a store, by job, run and step."""
+    """The usable and unusable checkpoints in a store, sorted by job, run and step."""
 
     found: tuple[Found, ...]
     unusable: tuple[Unusable, ...]
@@ -100,21 +100,21 @@ def verify(
         StoreError: the store cannot be read.
         Stop: ``stopped`` returned True.
     """
-    referred = [one for one in others if one.directory in checkpoint.refers_to]
+    referred = [other for other in others if other.directory in checkpoint.refers_to]
     checks: list[FileCheck] = []
-    for one in (checkpoint, *referred):
-        path = f"{one.directory}/{one.manifest}"
+    for current in (checkpoint, *referred):
+        path = f"{current.directory}/{current.manifest}"
         try:
-            manifest = read_manifest(store, one)
+            manifest = read_manifest(store, current)
         except CorruptCheckpoint as error:
             checks.append(FileCheck(path=path, size_bytes=0, problem=error.detail))
             continue
         checks.append(FileCheck(path=path, size_bytes=store.size(path)))
         for shard in manifest.shards:
-            path = f"{one.directory}/{shard.file}"
+            path = f"{current.directory}/{shard.file}"
             problem = _difference(store, path, shard, stopped)
             checks.append(FileCheck(path=path, size_bytes=shard.size_bytes, problem=problem))
-    missing = set(checkpoint.refers_to) - {one.directory for one in referred}
+    missing = set(checkpoint.refers_to) - {other.directory for other in referred}
     checks += [
         FileCheck(path=name, size_bytes=0, problem="it is referred to and not listed any more")
         for name in sorted(missing)
@@ -123,7 +123,7 @@ def verify(
 
 
 def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: Stopped) -> str:
-    """How a file differs from what was committed; empty: not at all."""
+    """Return how a shard file differs from what was committed, or "" if it is intact."""
 
     def check_stop() -> None:
         if stopped():
@@ -138,21 +138,21 @@ def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: 
         return "is missing"
 
 
-# --- what a store has --------------------------------------------------------------------------------------------
+# --- listing a store's checkpoints ---
 
 
 def survey(
     store: CheckpointStore, name: str, *, thorough: bool, stopped: Stopped, below: str = ""
 ) -> Survey:
-    """All checkpoints below the store's root whose manifest is usable and whose files are there.
+    """List the checkpoints in a store, and check that each has a valid manifest and all its files.
 
     If a step has several manifests, the one that ``LATEST`` names wins, otherwise the newest
     generation's.
 
     Args:
-        name: of the store, as in a spec.
+        name: the store's name or URL, as written in specs.
         thorough: read and compare every byte as well.
-        below: only this directory.
+        below: restricts the search to this directory.
 
     Raises:
         StoreError: the store cannot be read, or has more than ``MAX_FOUND`` checkpoints.
@@ -199,9 +199,9 @@ def _consistent(
 ) -> Survey:
     """Filter out checkpoints that refer to a missing file or, if ``thorough``, to an
     altered one."""
-    good = {one.checkpoint.directory: one for one in found}
-    for one in found:  # by run and step: what is referred to comes first
-        checkpoint = one.checkpoint
+    good = {entry.checkpoint.directory: entry for entry in found}
+    for entry in found:  # sorted by run and step, so referenced checkpoints come first
+        checkpoint = entry.checkpoint
         problem = next(
             (
                 f"it refers to {name}, which is not usable"
@@ -219,7 +219,7 @@ def _consistent(
             unusable.append(Unusable(directory=checkpoint.directory, reason=problem))
     return Survey(
         found=tuple(good.values()),
-        unusable=tuple(sorted(unusable, key=lambda one: one.directory)),
+        unusable=tuple(sorted(unusable, key=lambda entry: entry.directory)),
     )
 
 
@@ -231,7 +231,7 @@ def _inspect(
     latest: tuple[str, str],
     cutoffs: tuple[Cutoff, ...],
 ) -> Found:
-    """The checkpoint in a directory. Raises ValueError with the reason if there is none."""
+    """Return the checkpoint in ``directory``. Raises ValueError with the reason if none is usable."""
     reasons = []
     for file in _manifests(files, latest[1] if latest[0] == directory.rpartition("/")[2] else ""):
         try:
@@ -239,14 +239,14 @@ def _inspect(
         except ValueError as error:
             reasons.append(f"{file}: {error}")
             continue
-        if not any(one.covers(found.checkpoint) for one in cutoffs):
+        if not any(cutoff.covers(found.checkpoint) for cutoff in cutoffs):
             return found
         reasons.append(f"{file}: a rollback has taken it out of use")
     raise ValueError("; ".join(reasons) or "it has no manifest: it was never completed")
 
 
 def _manifests(files: Iterable[str], first: str) -> Iterator[str]:
-    """Manifest files, the most trusted first."""
+    """Yield the manifest names among ``files``: ``first``, then the rest by descending generation."""
     matches = {file: match for file in files if (match := _MANIFEST.match(file))}
     if first in matches:
         yield first
@@ -256,6 +256,7 @@ def _manifests(files: Iterable[str], first: str) -> Iterator[str]:
 
 
 def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Found:
+    """Build a checkpoint's record from one manifest. Raises ValueError if the files do not match it."""
     path = f"{directory}/{file}"
     size = store.size(path)
     if size > MAX_MANIFEST_BYTES:
@@ -270,11 +271,11 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
         )
     for shard in manifest.shards:
         try:
-            there = store.size(f"{directory}/{shard.file}")
+            actual_bytes = store.size(f"{directory}/{shard.file}")
         except MissingFile:
             raise ValueError(f"{shard.file} is missing") from None
-        if there != shard.size_bytes:
-            raise ValueError(f"{shard.file} has {there} bytes instead of {shard.size_bytes}")
+        if actual_bytes != shard.size_bytes:
+            raise ValueError(f"{shard.file} has {actual_bytes} bytes instead of {shard.size_bytes}")
     return Found(
         job_id=manifest.job_id,
         run_id=manifest.run_id,
@@ -286,7 +287,7 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
 
 
 def cutoffs_of(store: CheckpointStore, parent: str) -> tuple[Cutoff, ...]:
-    """What the store says of the rollbacks of a run. Raises ValueError if that is damaged."""
+    """Read a run's rollback cutoffs from its ``ROLLBACKS`` file. Raises ValueError if that is damaged."""
     path = f"{parent}/{ROLLBACKS_FILE}"
     try:
         return decode_rollbacks(store.read(path, 0, min(store.size(path), MAX_ROLLBACKS_BYTES)))
@@ -295,7 +296,7 @@ def cutoffs_of(store: CheckpointStore, parent: str) -> tuple[Cutoff, ...]:
 
 
 def _latest(store: CheckpointStore, parent: str) -> tuple[str, str]:
-    """Directory and manifest that ``LATEST`` of a run names; empty where it names none."""
+    """Return the directory and manifest named by a run's ``LATEST`` file, or empty strings."""
     try:
         raw = msgspec.json.decode(store.read(f"{parent}/{LATEST_FILE}"), type=dict[str, object])
         return str(raw.get("directory", "")), str(raw.get("manifest", ""))

@@ -1,4 +1,4 @@
-"""Into which project a run that was found in a store is imported. Pure."""
+"""Choice of the project into which a run found in a store is imported."""
 
 from __future__ import annotations
 
@@ -11,27 +11,34 @@ from distroml.spec.names import DEFAULT_PROJECT
 
 
 class Destination(NamedTuple):
+    """The project that an imported run goes to, or the reason why it cannot be imported."""
+
     project: str = ""
     problem: str = ""
-    """Why there is none."""
+    """The reason why no project could be chosen."""
     assumed: bool = False
-    """The run's project is not recorded anywhere."""
+    """Whether the project is a fallback, because the run's own is not recorded anywhere."""
 
 
 def owners_of(state: ClusterState, job_id: str, named: Iterable[str]) -> list[str]:
-    """The projects recorded for a run. The cluster's state overrides manifests: the run may have been moved.
+    """Return the projects recorded as owning a run.
+
+    The cluster's state overrides the manifests, because the run may have been moved.
 
     Args:
-        named: by each of its manifests; those of earlier versions name none.
+        named: the project in each of the run's manifests; "" for manifests of earlier versions.
     """
-    known = state.jobs.get(job_id) or state.leftovers.get(job_id)
-    return [known.project] if known else sorted(set(named) - {""})
+    record = state.jobs.get(job_id) or state.leftovers.get(job_id)
+    return [record.project] if record else sorted(set(named) - {""})
 
 
 def destination(
     state: ClusterState, owners: list[str], project: str | None, from_project: str | None
 ) -> Destination:
-    """Where a run of ``owners`` goes if an import names these. It changes its project only if both are named."""
+    """Choose the project for an imported run that belongs to ``owners``.
+
+    A run moves to another project only if the import names both ``project`` and ``from_project``.
+    """
     if not owners:
         return Destination(project or DEFAULT_PROJECT, assumed=True)
     if project is not None and from_project in owners:

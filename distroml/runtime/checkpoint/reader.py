@@ -41,7 +41,7 @@ from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFi
 JOINED_BYTES = 2 * 1024 * 1024
 """Small adjacent pieces are read together, up to this size."""
 WINDOW_BYTES = 256 * 1024 * 1024
-"""What ``read_tensors`` reads ahead of its caller."""
+"""Approximate number of bytes that ``read_tensors`` reads ahead of its caller."""
 
 Targets = Mapping[str, memoryview]
 
@@ -56,7 +56,7 @@ class Span(Struct, frozen=True):
 
 
 def read_manifest(store: CheckpointStore, checkpoint: Checkpoint) -> Manifest:
-    """The manifest that ``checkpoint`` committed.
+    """Read a checkpoint's manifest and verify it against the committed hash.
 
     Raises:
         CorruptCheckpoint: missing, or other bytes than those committed; names file and hashes.
@@ -75,7 +75,7 @@ def decode_committed(checkpoint: Checkpoint, path: str, data: bytes) -> Manifest
     """Decode a manifest from bytes that match the committed hash.
 
     Raises:
-        CorruptCheckpoint: they are not a manifest of this checkpoint.
+        CorruptCheckpoint: the bytes are not a manifest of this checkpoint.
         StoreError: another version wrote it.
     """
     try:
@@ -92,7 +92,7 @@ def decode_committed(checkpoint: Checkpoint, path: str, data: bytes) -> Manifest
 def read_into(
     store: CheckpointStore, checkpoint: Checkpoint, manifest: Manifest, targets: Targets
 ) -> None:
-    """Fill ``targets`` with the bytes of the stored tensors that they name, and verify all of those.
+    """Read the stored tensors named in ``targets`` into those buffers, verifying every byte.
 
     Args:
         targets: writable memory of exactly each tensor's size. Its content is valid only if nothing
@@ -110,7 +110,7 @@ def read_into(
 def read_tensors(
     store: CheckpointStore, checkpoint: Checkpoint, manifest: Manifest
 ) -> Iterator[TensorBytes]:
-    """All stored tensors in the order of their files, each verified before it is handed out.
+    """Yield all stored tensors in file order, verifying each one first.
 
     Each has its own memory, which the caller may keep; about ``WINDOW_BYTES`` are read ahead.
 
@@ -133,20 +133,20 @@ def read_tensors(
 def read_tensor(
     store: CheckpointStore, checkpoint: Checkpoint, tensor: TensorRecord
 ) -> TensorBytes:
-    """One stored tensor, verified, in memory of its own. Raises as ``read_into``."""
+    """Read and verify one stored tensor into a new buffer. Raises the same errors as ``read_into``."""
     return next(_read_window(store, checkpoint, [tensor]))
 
 
 def spans(tensors: Iterable[TensorRecord]) -> list[Span]:
-    """The ranges to be read for ``tensors``, in the order of files."""
-    found: list[Span] = []
+    """Return the file ranges to read for ``tensors`` in file order, merging small adjacent pieces."""
+    ranges: list[Span] = []
     pending: list[tuple[TensorRecord, Piece]] = []
 
     def close() -> None:
         if pending:
             record, piece = pending[0]
             length = sum(piece.length for _, piece in pending)
-            found.append(Span(record.file, piece.offset, length, tuple(pending)))
+            ranges.append(Span(record.file, piece.offset, length, tuple(pending)))
             pending.clear()
 
     end = 0
@@ -159,7 +159,7 @@ def spans(tensors: Iterable[TensorRecord]) -> list[Span]:
             pending.append((record, piece))
             end = piece.offset + piece.length
     close()
-    return found
+    return ranges
 
 
 def _place_of(record: TensorRecord) -> tuple[str, int]:

@@ -37,13 +37,13 @@ from distroml.runtime.storage.thread_priority import give_way
 MAX_ATTEMPTS = 5
 RETRY = Backoff(first_s=0.2, limit_s=5.0)
 SMALL_BYTES = 1024 * 1024
-"""Smaller shards are written at once and at normal priority: that takes less time than starting threads."""
+"""Size below which a shard is written without a low-priority thread pool, whose startup would take longer."""
 WRITE_THREADS = 2
-"""Hashing and the page cache each keep about half a core busy at the speed of a fast disk."""
+"""Threads per shard. Hashing and the page cache each need about half a core to saturate a fast disk."""
 
 
 class ShardIdentity(Struct, frozen=True, kw_only=True):
-    """Whose shards a writer writes."""
+    """The job, run, generation and rank that a shard belongs to."""
 
     job_id: str
     run_id: str
@@ -62,7 +62,7 @@ class ShardWriter:
         on_abandoned: called in the writing thread with (identity, step, reason) when it was given
             up.
         base: called in the writing thread with (identity, step): tensors of an earlier checkpoint
-            that the shard may refer to; None: it refers to none.
+            that the shard may refer to. If None, every shard is self-contained.
         scattered: see ``file_names``.
     """
 
@@ -91,7 +91,7 @@ class ShardWriter:
         self.durable: tuple[int, int] | None = None
         """Generation and step of the newest shard that is durable."""
         self.store_problem = ""
-        """How the store failed, if that is why the last shard was abandoned."""
+        """The store's error message, if a store failure caused the last abandoned shard."""
 
     @property
     def busy(self) -> bool:
@@ -99,18 +99,18 @@ class ShardWriter:
         return self._thread is not None and self._thread.is_alive()
 
     def buffer(self, size_bytes: int) -> memoryview:
-        """The host buffer, at least ``size_bytes`` long, for the next ``write``; only while not busy."""
+        """Return ``size_bytes`` of the host buffer for the next ``write``. Must not be called while ``busy``."""
         if self._toucher is not None:
             self._enough.set()
             self._toucher.join()
             self._toucher = None
         if len(self._buffer) < size_bytes:
-            self._buffer = memoryview(b"")  # before the larger one is allocated
+            self._buffer = memoryview(b"")  # free the old buffer before allocating a larger one
             self._buffer = allocate(size_bytes)
         return self._buffer[:size_bytes]
 
     def drop_buffer(self) -> None:
-        """Let go of the buffer; a shard in flight keeps it until it is written."""
+        """Release the buffer. A shard in flight holds on to it until the write finishes."""
         self._buffer = memoryview(b"")
 
     def make_room(self, size_bytes: int) -> None:
@@ -140,10 +140,11 @@ class ShardWriter:
         is_finite: Callable[[TensorBytes], bool] | None = None,
         after_reading: Callable[[], None] = lambda: None,
     ) -> None:
-        """Start writing the shard of ``step``; ``tensors`` are copies, and the writer's until it is durable.
+        """Start writing the shard of ``step`` in the background.
 
         Args:
-            regions: those of ``tensors`` that are parts of larger ones; None: each rank has the whole state.
+            tensors: copies of the state's tensors, which the writer owns until the shard is durable.
+            regions: the region of each tensor that is part of a larger one; None if the state is fully replicated.
             is_finite: called with each of ``tensors`` in the writing thread, for ``ShardFact.finite``.
             after_reading: see ``Assembly``.
         """
@@ -166,28 +167,28 @@ class ShardWriter:
         self._thread.start()
 
     def wait(self) -> None:
-        """Return when the shard in flight is durable or abandoned."""
+        """Block until the shard in flight is durable or abandoned."""
         if self._thread is not None:
             self._thread.join()
 
     def _run(
         self,
-        me: ShardIdentity,
+        identity: ShardIdentity,
         note: ShardNote,
         tensors: Sequence[TensorBytes],
         is_finite: Callable[[TensorBytes], bool] | None,
         after_reading: Callable[[], None],
     ) -> None:
         def check(tensor: TensorBytes) -> bool:
-            found = is_finite is None or is_finite(tensor)
+            passed = is_finite is None or is_finite(tensor)
             after_reading()
-            return found
+            return passed
 
         step, cursor = note.step, note.cursor
         try:
-            base = self._base(me, step) if self._base else None
+            base = self._base(identity, step) if self._base else None
             with _threads(sum(tensor.size_bytes for tensor in tensors)) as threads:
-                # First, since compression overwrites the bytes.
+                # Check before assembling, because compression overwrites the bytes.
                 finite = all(list(threads.map(check, tensors))) if is_finite else None
                 shard = Assembly(
                     note,
@@ -197,11 +198,11 @@ class ShardWriter:
                     codec=self._codec,
                     after_reading=after_reading,
                 )
-                file = self._store_shard(me, step, shard)
+                file = self._store_shard(identity, step, shard)
             fact = ShardFact(
                 step=step,
                 cursor=cursor,
-                rank=me.rank,
+                rank=identity.rank,
                 file=file,
                 size_bytes=shard.size_bytes,
                 sha256=shard.header_sha256(),
@@ -209,16 +210,18 @@ class ShardWriter:
             )
         except Exception as error:
             self.store_problem = error.detail if isinstance(error, StoreError) else ""
-            self._on_abandoned(me, step, f"rank {me.rank}: {error}")
+            self._on_abandoned(identity, step, f"rank {identity.rank}: {error}")
             return
-        self.durable = (me.generation, step)
-        self._on_durable(me, fact)
+        self.durable = (identity.generation, step)
+        self._on_durable(identity, fact)
 
-    def _store_shard(self, me: ShardIdentity, step: int, shard: Assembly) -> str:
-        own = _own_name(me.rank)  # shared by all attempts: an earlier one may have made the file
+    def _store_shard(self, identity: ShardIdentity, step: int, shard: Assembly) -> str:
+        own = _own_name(
+            identity.rank
+        )  # shared by all attempts: an earlier one may have made the file
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
-                return self._put(me, step, shard, own)
+                return self._put(identity, step, shard, own)
             except StoreError as error:
                 if attempt == MAX_ATTEMPTS:
                     raise StoreError(
@@ -227,14 +230,14 @@ class ShardWriter:
                 self._wait_s(RETRY.pause_s(attempt))
         raise AssertionError("unreachable")
 
-    def _put(self, me: ShardIdentity, step: int, shard: Assembly, own: str) -> str:
-        """Name under which the shard is now durable."""
-        directory = checkpoint_directory(me.job_id, me.run_id, step)
-        plain = f"worker_{me.rank}.safetensors"
+    def _put(self, identity: ShardIdentity, step: int, shard: Assembly, unique_name: str) -> str:
+        """Store the shard durably, or reuse an identical existing file, and return the file name."""
+        directory = checkpoint_directory(identity.job_id, identity.run_id, step)
+        plain = f"worker_{identity.rank}.safetensors"
         # Another generation may have died while writing other bytes under the plain name.
-        names = file_names(plain, me.generation, scattered=self._scattered)
+        names = file_names(plain, identity.generation, scattered=self._scattered)
         if isinstance(self._store, StagingStore) and not self._store.guards_names(shard.size_bytes):
-            plain, names = own, (own,)
+            plain, names = unique_name, (unique_name,)
         for file in dict.fromkeys((plain, *names)):
             path = f"{directory}/{file}"
             if not exists(self._store, path):
@@ -259,7 +262,7 @@ class ShardWriter:
 
 
 def _own_name(rank: int) -> str:
-    """A name that no other writer takes, for stores that may let two of them have the same one.
+    """Return a random shard name, for stores that cannot stop two writers from using the same name.
 
     It looks like a generation's name, so every version can read it, but no real generation has so
     high a number.
@@ -268,7 +271,7 @@ def _own_name(rank: int) -> str:
 
 
 class _Here(Executor):
-    """An executor that does the work at once, in the thread that asks for it."""
+    """An executor that runs each call synchronously in the submitting thread."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -280,7 +283,7 @@ class _Here(Executor):
 
 
 def _threads(size_bytes: int) -> Executor:
-    """The executor for a shard of this size."""
+    """Return an inline executor for a small shard, or a low-priority thread pool for a large one."""
     if size_bytes < SMALL_BYTES:
         return _Here()
     return ThreadPoolExecutor(WRITE_THREADS, "shard-write", initializer=give_way)

@@ -1,4 +1,4 @@
-"""The same work on many files or ranges of a store, some at a time."""
+"""A parallel map with bounded concurrency, for operations on many files or ranges of a store."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 MAX_AT_ONCE = 8
-"""Enough to hide the latency of an object store, and few enough for a disk."""
+"""Maximum concurrent calls: enough to hide an object store's latency without overloading a disk."""
 
 _In = TypeVar("_In")
 _Out = TypeVar("_Out")
 
 
 def for_each(work: Callable[[_In], _Out], items: Sequence[_In]) -> list[_Out]:
-    """Call ``work`` for each item and return the results in order. After the first failure the rest is left undone."""
+    """Call ``work`` on each item in threads and return the results in order. A failure cancels the rest."""
     if len(items) <= 1:
         return [work(item) for item in items]
     with ThreadPoolExecutor(min(MAX_AT_ONCE, len(items)), "checkpoint-read") as threads:

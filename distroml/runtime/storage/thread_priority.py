@@ -1,4 +1,4 @@
-"""Threads that serve checkpoints have a lower priority than those that train."""
+"""Lowers the priority of checkpoint threads below that of training threads."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What a job's code runs in: its working directory, packages, secrets and Unix user."""
+"""The workspace in which a job's code runs: working directory, packages, secrets and Unix user."""

@@ -1,4 +1,4 @@
-"""Makes the stack that a job asks for ready on this node. Workers of scripts and of adapters both call this."""
+"""Provisions a job's stack on this node, for both script and adapter workers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from distroml.runtime.workspace.workdir.code import unpack_code
 
 
 def stack_for(plan: WorkerPlan, link: ControlLink, check: Callable[[], None]) -> Stack:
-    """Return the job's stack, building it first if this node lacks it. Progress goes to the job's log.
+    """Return the job's stack, building it first if necessary. Progress goes to the job's log.
 
     Args:
-        check: called while it waits; what it raises ends the build.
+        check: called periodically while waiting; if it raises, the build is aborted.
 
     Raises:
         InvalidSpec: the stack cannot be built.
-        Unavailable: the same, where another try may succeed.
+        Unavailable: the build failed, but a retry may succeed.
     """
     if plan.spec.image is not None:
         return preparing.stack_for(

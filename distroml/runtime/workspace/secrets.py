@@ -1,7 +1,7 @@
-"""The secrets that a node was given, and those of them that a job gets.
+"""Lookup of a node's secrets for the jobs that request them.
 
-A job has their names only. The agent looks up the values when it starts a worker, so they never leave their node.
-Each project has a directory of them; the files at the top and the node's variables are the default project's.
+A job's spec contains only names. The agent looks up the values when it starts a worker, so they never leave the node.
+Each project has its own directory; top-level files and the node's environment variables belong to the default project.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ PREFIX = "DISTROML_SECRET_"
 PROJECTS = "projects"
 NODE_CREDENTIALS = frozenset({"DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CREDENTIALS_FILE"})
 MAX_SECRET_BYTES = 64 * 1024
-"""Linux starts no process with a variable of more than twice this."""
+"""Maximum size of a secret; half of Linux's limit for one environment variable."""
 
 
 def directory_of(root: Path, project: str) -> Path:
-    """Where a project's secrets are, below the node's directory of secrets."""
+    """Return the directory of a project's secrets under the node's secrets directory ``root``."""
     return root if project == DEFAULT_PROJECT else root / PROJECTS / project
 
 
 def look_up_for(plan: WorkerPlan, environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Those that a job names, as far as its project has them on this node."""
+    """Return the secrets that a job requests, omitting those that its project does not have on this node."""
     variables = environ if plan.spec.project == DEFAULT_PROJECT else {}
     return look_up(Path(plan.secrets_dir), plan.spec.secrets, variables)
 
 
 def all_values(root: Path) -> set[str]:
-    """The secrets of all projects, to be masked."""
+    """Return the secret values of all projects, for masking in output."""
     directories = (root, *root.glob(f"{PROJECTS}/*"))
     return {value for directory in directories for value in look_up(directory).values()}
 
@@ -44,36 +44,37 @@ def all_values(root: Path) -> set[str]:
 def names_by_project(
     root: Path, environ: Mapping[str, str] = os.environ
 ) -> dict[str, tuple[str, ...]]:
-    """The names of the files and variables that hold secrets; none is read.
+    """Return the names of each project's secrets, without reading any secret file.
 
     Raises:
         OSError: a directory cannot be listed.
     """
-    found = {project: _listed(root / PROJECTS / project) for project in _listed(root / PROJECTS)}
+    by_project = {
+        project: _listed(root / PROJECTS / project) for project in _listed(root / PROJECTS)
+    }
     variables = {name for key, value in environ.items() if value and (name := _secret_in(key))}
     variables = set(filter(str.isascii, variables))
     files = _listed(root) - ({PROJECTS} if (root / PROJECTS).is_dir() else set())
-    found[DEFAULT_PROJECT] = files | variables
-    return {project: tuple(sorted(names)) for project, names in found.items() if names}
+    by_project[DEFAULT_PROJECT] = files | variables
+    return {project: tuple(sorted(names)) for project, names in by_project.items() if names}
 
 
 def look_up(
     directory: Path, names: Iterable[str] | None = None, environ: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """Those of ``names`` that this node has, or all that it has. A variable takes precedence over a
-    file."""
+    """Return the available secrets among ``names``, or all if it is None. Variables override files."""
     variables = {name: value for key, value in environ.items() if (name := _secret_in(key))}
     if names is None:
         names = [*variables, *(path.name for path in directory.glob("*"))]
-    found = {}
+    values = {}
     for name in names:
         with contextlib.suppress(OSError, Unreadable):  # the worker reports why
-            found[name] = _checked(variables.get(name) or _read(_file_of(directory, name)))
-    return found
+            values[name] = _checked(variables.get(name) or _read(_file_of(directory, name)))
+    return values
 
 
 def without_secrets(environ: Mapping[str, str]) -> dict[str, str]:
-    """A node's variables that every job may see."""
+    """Return ``environ`` without the node's secrets and credentials, so that any job may see it."""
     return {
         key: value
         for key, value in environ.items()
@@ -82,7 +83,7 @@ def without_secrets(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def secrets_of(plan: WorkerPlan) -> dict[str, str]:
-    """The secrets that the job names, as variables of its code.
+    """Return the secrets that a job requests, as environment variables for its code.
 
     Raises:
         InvalidSpec: one is missing on this node; names both.
@@ -95,7 +96,7 @@ def secrets_of(plan: WorkerPlan) -> dict[str, str]:
 
 
 def why_missing(node: str, project: str, directory: Path, name: str) -> str:
-    """Why a secret was not found in its project's ``directory``, and what to do."""
+    """Explain why a secret is unavailable in its project's ``directory``, and how to fix that."""
     file = _file_of(directory, name)
     try:
         if os.path.lexists(file):
@@ -109,23 +110,23 @@ def why_missing(node: str, project: str, directory: Path, name: str) -> str:
 
 
 def _bare(variable: str) -> str:
-    """An env file's first variable may begin with a byte-order mark."""
+    """Strip blanks from a variable name, and the byte-order mark that may start an env file."""
     return variable.strip("\ufeff \t")
 
 
 def _secret_in(variable: str) -> str:
-    """Name of the secret that a variable holds."""
+    """Return the name of the secret that an environment variable holds, or ""."""
     name = _bare(variable)
     return name.removeprefix(PREFIX) if name.startswith(PREFIX) else ""
 
 
 def _file_of(directory: Path, name: str) -> Path:
-    files = [directory / one for one in secret_files(name)]
+    files = [directory / file_name for file_name in secret_files(name)]
     return next(filter(os.path.lexists, files), files[0])
 
 
 def _listed(directory: Path) -> set[str]:
-    """Without what cannot be a secret's or a project's name, such as the ``..data`` of Kubernetes."""
+    """List the entries of a directory that can name a secret or project, unlike Kubernetes's ``..data``."""
     try:
         return {name for name in os.listdir(directory) if name.isascii() and name[0] != "."}
     except (FileNotFoundError, NotADirectoryError):
@@ -144,8 +145,7 @@ def _read(file: Path) -> str:
 
 
 def _checked(text: str) -> str:
-    """A value without the line end that editors and ``echo`` add; a multi-line value, such as a
-    key, keeps it."""
+    """Validate a secret's value and strip its trailing newline, unless it has several lines, like a key."""
     line = text.rstrip("\r\n")
     if not line:
         raise Unreadable("it is empty")

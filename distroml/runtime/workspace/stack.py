@@ -10,43 +10,43 @@ from pathlib import Path
 from msgspec import Struct
 
 DEFERRED = "DISTROML_IN_IMAGE_"
-"""As in ``images.entering``, which can import nothing of the package."""
+"""Duplicate of ``images.entering.DEFERRED``, since that module cannot import from the package."""
 MAX_LINKS = 40
 """How many symbolic links Linux follows in one path."""
 
 
 class ContainerFiles(Struct, frozen=True):
-    """The file system of a container, as a process outside of it can reach that."""
+    """Access to a container's file system from a process outside the container."""
 
     pid: int
     """The container's main process."""
     namespaces: tuple[int, ...]
-    """Descriptors of this process, which its children can enter without a ``prefix``."""
+    """Open descriptors of the container's namespaces, which child processes can enter without a ``prefix``."""
     python: str
     """The image's ``python3``."""
 
     def on_node(self, path: Path) -> Path:
-        """Return where the node finds an absolute path of the container. Absolute links stay in the container."""
-        root = found = Path(f"/proc/{self.pid}/root")
+        """Translate an absolute container path to a path on the node, resolving symlinks inside the container."""
+        root = resolved = Path(f"/proc/{self.pid}/root")
         rest, links = list(path.parts), 0
         while rest:
             part = rest.pop(0)
-            if part.startswith("/") or (part == ".." and found == root):
-                found = root
+            if part.startswith("/") or (part == ".." and resolved == root):
+                resolved = root
             elif part == "..":
-                found = found.parent
-            elif links < MAX_LINKS and os.path.islink(found / part):
-                rest[:0], links = (found / part).readlink().parts, links + 1
+                resolved = resolved.parent
+            elif links < MAX_LINKS and os.path.islink(resolved / part):
+                rest[:0], links = (resolved / part).readlink().parts, links + 1
             else:
-                found /= part
-        return found
+                resolved /= part
+        return resolved
 
 
 class Stack(Struct, frozen=True, kw_only=True):
-    """A stack that is ready for use on this node. The defaults describe the node's own."""
+    """The interpreter, variables and container in which a job runs. The defaults describe the node's own."""
 
     python: str = sys.executable
-    """The interpreter, which can import ``distroml``. With a ``prefix``, the path may exist only behind that."""
+    """Path of an interpreter that can import ``distroml``. With a ``prefix``, it may exist only in the container."""
     variables: dict[str, str | None] = {}
     """Changes to the node's environment variables; None removes one. The job's own are applied afterwards."""
     python_path: str = ""
@@ -62,7 +62,7 @@ class Stack(Struct, frozen=True, kw_only=True):
         return [*self.prefix, *words]
 
     def before_prefix(self, variables: Mapping[str, str]) -> dict[str, str]:
-        """Return what to start a ``command`` with, so that it has ``variables`` in the stack.
+        """Return the environment in which to start ``command`` so that it sees ``variables`` inside the stack.
 
         The prefix is a program of the node, and so needs the node's settings for the dynamic loader.
         """

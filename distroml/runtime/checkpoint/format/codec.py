@@ -1,8 +1,8 @@
-"""Compression of a piece of a tensor: its bytes sorted by their place in an element, then Zstandard.
+"""Compression of tensor pieces: a byte shuffle followed by Zstandard.
 
-Sign, exponent and leading digits of neighbouring floats are alike, their last digits are noise; sorting the bytes puts what
-is alike side by side (as Blosc's shuffle does). numpy and zstandard are imported when first needed only: most
-checkpoints are not compressed, and an agent needs neither.
+Neighbouring floats have similar signs, exponents and leading digits, while their last digits are noise. Grouping bytes
+by their position in the element puts similar bytes together, as Blosc's shuffle does. numpy and zstandard are imported
+lazily, because most checkpoints are not compressed and an agent needs neither.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from distroml.common.missing_packages import advice
 from distroml.errors import StoreError
 
 LEVEL = 1
-"""The fastest regular level of Zstandard: the noise in weights does not reward more work."""
+"""The fastest regular Zstandard level. Weights are too noisy for higher levels to pay off."""
 
 
 def compress(data: memoryview, item_bytes: int) -> bytes:
-    """``data`` as one frame, which has a checksum and its content's size."""
+    """Compress ``data`` into one frame that includes a checksum and the uncompressed size."""
     import zstandard
 
     compressor = zstandard.ZstdCompressor(level=LEVEL, write_checksum=True)
@@ -25,7 +25,7 @@ def compress(data: memoryview, item_bytes: int) -> bytes:
 
 
 def decompress_into(target: memoryview, frame: memoryview, item_bytes: int) -> None:
-    """Undo ``compress``; ``target`` has exactly the size of the content.
+    """Decompress a frame into ``target``, which must have exactly the uncompressed size.
 
     Raises:
         ValueError: the frame is invalid or has different content; memory use never exceeds the size

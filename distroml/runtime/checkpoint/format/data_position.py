@@ -1,6 +1,7 @@
-"""Where in registered datasets a checkpoint stands, for people. Pure.
+"""A human-readable record of a checkpoint's position in its registered datasets.
 
-A run resumes from its step alone. This is written beside it, so that it can be read without the dataset's index.
+A run resumes from its step number alone. The position is saved as well so that it can be shown without the dataset's
+index.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 POSITION_VALUE = "distroml.data"
-"""Its key among the values of a state."""
+"""Key of the data position among a state's values."""
 MAX_PLACED_SHARDS = 64
 MAX_PLACES = 256
 
@@ -29,7 +30,7 @@ class DatasetRead(Struct, frozen=True, kw_only=True):
 
 
 class NextSample(Struct, frozen=True, kw_only=True):
-    """The first sample that a logical shard has of a dataset in the next step."""
+    """The first sample that a logical shard reads from a dataset in the next step."""
 
     shard: int
     dataset: str
@@ -53,7 +54,7 @@ class DataPosition(Struct, frozen=True, kw_only=True):
 
 
 def position_in(values: Mapping[str, Any]) -> DataPosition | None:
-    """The position that a manifest's values record; None where the run read no registered dataset."""
+    """Return the data position in a manifest's values, or None if the run read no registered dataset."""
     try:
         return msgspec.convert(values.get(POSITION_VALUE), DataPosition)
     except msgspec.ValidationError:

@@ -1,8 +1,7 @@
-"""What a checkpoint is: its location, its partition across ranks, and the manifest that makes it
-whole. Pure.
+"""Checkpoint paths, the partitioning of tensors across ranks, and the manifest. Does no I/O.
 
-The ranks cut the replicated state with ``partition`` and write a shard each; ``compose`` joins the facts they
-reported and the headers of their files into one ``Manifest``, whose canonical bytes are hashed into the log.
+The ranks split the replicated state with ``partition`` and each writes one shard. ``compose`` joins their reports and
+file headers into a ``Manifest``. The log stores the hash of the manifest's canonical encoding.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ VALUES_PREFIX = "values/"
 METRICS_VALUE = "metrics"
 """Key, among a state's values, of the newest value of each metric."""
 MEASURED_VALUE = "metrics_measured_at"
-"""Key of the step at which each metric was measured, for those that describe no other step's weights."""
+"""Key of the step at which each metric was measured, for metrics that apply only to that step's weights."""
 LEDGER_VALUE = "ledger"
 """Key of the rolling digest of the sample ids that the steps consumed."""
 NOT_FINITE_VALUE = "not_finite_step"
@@ -68,11 +67,11 @@ class ShardRecord(Struct, frozen=True, kw_only=True):
     size_bytes: Size
     header_bytes: Size
     header_sha256: Sha256
-    """SHA-256 of the first ``header_bytes``, which hold the hashes of all that follows."""
+    """SHA-256 of the first ``header_bytes`` bytes, which contain the hashes of the rest of the file."""
 
 
 class ReferredRecord(ShardRecord, frozen=True, kw_only=True):
-    """A file of an earlier checkpoint that has tensors of this one."""
+    """A shard file of an earlier checkpoint that holds tensors which this checkpoint refers to."""
 
     file: Reference
 
@@ -84,7 +83,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
     job_id: str
     run_id: str
     project: str | UnsetType = UNSET
-    """Whose it is. Missing where a cluster below level 10 or a script by itself saved it."""
+    """The owning project. Unset if a cluster below level 10 or a standalone script saved the checkpoint."""
     generation: int
     step: int
     epoch: int
@@ -96,21 +95,21 @@ class Manifest(Struct, frozen=True, kw_only=True):
     """Generators are seeded from (seed, step, rank) at each step: there is no generator state."""
     has_optimizer: bool
     values: dict[str, Any]
-    """JSON-able part of the state: hyperparameters, the last metrics, the user's own."""
+    """The JSON-serializable part of the state: hyperparameters, latest metrics and user values."""
     shards: tuple[ShardRecord, ...]
     referred: tuple[ReferredRecord, ...] = ()
     tensors: tuple[TensorRecord, ...]
-    """As they are stored."""
+    """The stored tensors; each region of a sharded tensor has its own entry."""
     regions: dict[str, Region] | UnsetType = UNSET
-    """Only in ``SHARDED_FORMAT``: those of the stored tensors that are parts of larger ones."""
+    """The region of each stored tensor that is part of a larger one. Only in ``SHARDED_FORMAT``."""
 
     def whole_tensors(self) -> list[WholeTensor]:
-        """The tensors of the state, however they are cut."""
+        """Return the state's full tensors, each with the stored regions that it consists of."""
         return join_regions(self.tensors, self.regions or {})
 
     @property
     def files(self) -> tuple[ShardRecord, ...]:
-        """All files that hold its tensors."""
+        """All files that hold the checkpoint's tensors, including those of earlier checkpoints."""
         return (*self.shards, *self.referred)
 
     @property
@@ -120,18 +119,19 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
 
 def checkpoints_directory(job_id: str, run_id: str) -> str:
-    """Where a run's checkpoints are, relative to the store's root."""
+    """Return the directory of a run's checkpoints, relative to the store's root."""
     return f"{job_id}/{run_id}/checkpoints"
 
 
 def checkpoint_directory(job_id: str, run_id: str, step: int) -> str:
-    """Where the checkpoint of ``step`` is, relative to the store's root."""
+    """Return the directory of the checkpoint at ``step``, relative to the store's root."""
     return f"{checkpoints_directory(job_id, run_id)}/ckpt_step_{step:08d}"
 
 
 def file_names(plain: str, generation: int, *, scattered: bool) -> tuple[str, ...]:
-    """Candidate names for a generation's file. The first that is free, or already holds this same
-    file, is used.
+    """Return the candidate names for a file that ``generation`` writes.
+
+    The caller uses the first name that is free or already has identical contents.
 
     Args:
         plain: the usual name, such as ``manifest.json``.
@@ -139,17 +139,17 @@ def file_names(plain: str, generation: int, *, scattered: bool) -> tuple[str, ..
             taken: only the first generation then uses the usual name.
     """
     stem, _, suffix = plain.partition(".")
-    own = f"{stem}.g{generation}.{suffix}"
+    with_generation = f"{stem}.g{generation}.{suffix}"
     if scattered:
-        return (plain if generation == 1 else own,)
-    return (plain, own)
+        return (plain if generation == 1 else with_generation,)
+    return (plain, with_generation)
 
 
 def partition(sizes: Mapping[str, int], world_size: int) -> list[list[str]]:
-    """Give each rank whole tensors of about the same number of bytes.
+    """Assign whole tensors to ranks so that each rank gets about the same number of bytes.
 
-    Largest first, always to the rank with the least so far (Graham, 1969): the largest share is at most one
-    tensor above the mean. The names of each share are sorted. Depends on nothing but the arguments.
+    Tensors go largest first to the least loaded rank (Graham, 1969), so the largest share is at most one tensor above
+    the mean. The result is deterministic, and the names in each share are sorted.
     """
     loads = [0] * world_size
     shares: list[list[str]] = [[] for _ in range(world_size)]
@@ -169,7 +169,7 @@ def path_of(directory: str, file: str) -> str:
 
 
 def referred_directories(directory: str, files: Iterable[str]) -> tuple[str, ...]:
-    """The sorted directories of the earlier checkpoints that the one in ``directory`` refers to."""
+    """Return the sorted directories of the earlier checkpoints that ``files`` refer to."""
     paths = {path_of(directory, file).rpartition("/")[0] for file in files if "/" in file}
     return tuple(sorted(paths))
 
@@ -177,8 +177,7 @@ def referred_directories(directory: str, files: Iterable[str]) -> tuple[str, ...
 def base_for(
     job_id: str, run_id: str, step: int, checkpoint: Checkpoint, manifest: Manifest
 ) -> dict[str, TensorRecord]:
-    """The tensors of ``checkpoint`` that the run's checkpoint at ``step`` may refer to, as
-    references."""
+    """Return references to the tensors of ``checkpoint`` that a delta checkpoint at ``step`` may reuse."""
     parent, _, directory = checkpoint.directory.rpartition("/")
     if parent != checkpoints_directory(job_id, run_id) or manifest.step >= step:
         return {}
@@ -219,13 +218,13 @@ def compose(
         _check_shard(fact, headers[fact.file], first)
     tensors, regions = _contents({fact.file: headers[fact.file] for fact in shards})
     used = sorted({record.file for record in tensors.values() if "/" in record.file})
-    there = {
+    referred_tensors = {
         file: {place.name: place for place in header.tensors}
         for file, header in (referred or {}).items()
     }
     for record in tensors.values():
         if "/" in record.file:
-            place = there.get(record.file, {}).get(record.name)
+            place = referred_tensors.get(record.file, {}).get(record.name)
             _check_reference(record, first, (referred or {}).get(record.file), place)
     return Manifest(
         format=FORMAT if regions is UNSET else SHARDED_FORMAT,
@@ -269,8 +268,8 @@ def compose(
 def _contents(
     headers: Mapping[str, ShardHeader],
 ) -> tuple[dict[str, TensorRecord], dict[str, Region] | UnsetType]:
-    """Stored tensors and regions of all files. Of a tensor that several have alike, the first counts."""
-    sharded = [one.note for one in headers.values() if one.note.format == SHARDED_FORMAT]
+    """Collect the stored tensors and regions of all shards. Among identical duplicates, the first is used."""
+    sharded = [header.note for header in headers.values() if header.note.format == SHARDED_FORMAT]
     tensors: dict[str, TensorRecord] = {}
     for file, header in headers.items():
         own = [_record(place, file) for place in header.tensors]
@@ -317,7 +316,7 @@ def _check_shard(fact: ShardFact, header: ShardHeader, first: Any) -> None:
 
 
 def _check_reference(
-    record: TensorRecord, first: Any, header: ShardHeader | None, there: TensorPlace | None
+    record: TensorRecord, first: Any, header: ShardHeader | None, target: TensorPlace | None
 ) -> None:
     """Check that a shard's reference exactly matches a tensor in an earlier checkpoint of
     the run."""
@@ -328,12 +327,12 @@ def _check_reference(
     note = header.note
     if (note.job_id, note.run_id, note.step) != (first.job_id, first.run_id, step):
         raise ValueError(f"{what}, which is of run {note.run_id}, step {note.step}")
-    if there is None or _record(there, record.file) != record:
+    if target is None or _record(target, record.file) != record:
         raise ValueError(f"{what}, which does not have it there")
 
 
 def _step_referred_to(file: str, step: int) -> int:
-    """The step of the earlier checkpoint that a reference of the checkpoint of ``step`` leads to."""
+    """Return the step of the checkpoint that the reference ``file`` points to; it must precede ``step``."""
     match = _REFERENCE.match(file)
     if match is None:
         raise ValueError(f"'{file}' is not a file of an earlier checkpoint of the run")
@@ -343,16 +342,16 @@ def _step_referred_to(file: str, step: int) -> int:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Canonical JSON: the same manifest always gives the same bytes."""
+    """Serialize a manifest as canonical JSON, so that equal manifests have identical bytes."""
     return msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1) + b"\n"
 
 
 _decoder = msgspec.json.Decoder(Manifest)
-"""Made here, once: see ``shard_file``."""
+"""The manifest decoder, created at import for thread safety (see ``shard_file``)."""
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Read a manifest back and check that it is consistent in itself.
+    """Parse a manifest and check that it is internally consistent.
 
     Nothing in it is trusted until then. Afterwards a reader may safely allocate memory for its
     tensors: they do not overlap, fit the stated file sizes, lie in files inside the run, and add
@@ -390,8 +389,10 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def of_another_version(path: str, error: UnknownFormat, **extra: Any) -> StoreError:
-    """The error for a file that this version cannot read, which must not cause a fallback to an
-    older checkpoint."""
+    """Return the error for a file in a format that this version cannot read.
+
+    It is not a CorruptCheckpoint, because it must not cause a fallback to an older checkpoint.
+    """
     return StoreError(
         f"{path} is of another version of DistroML ({error}). Nothing is wrong with it: "
         "start the version that wrote it.",
@@ -403,7 +404,7 @@ def of_another_version(path: str, error: UnknownFormat, **extra: Any) -> StoreEr
 def _check_layout(tensors: Iterable[TensorRecord], files: Mapping[str, ShardRecord]) -> None:
     """Check that each tensor lies within its file's data and overlaps no other."""
     ends: dict[str, int] = {}
-    for tensor in sorted(tensors, key=lambda one: (one.file, one.offset, one.length)):
+    for tensor in sorted(tensors, key=lambda tensor: (tensor.file, tensor.offset, tensor.length)):
         file = files.get(tensor.file)
         if file is None or tensor.offset < file.header_bytes:
             raise ValueError(f"tensor '{tensor.name}' lies outside of its file")

@@ -1,4 +1,4 @@
-"""``Region``: a box within a tensor. Pieces of a state are made of them, in memory and in checkpoints."""
+"""Rectangular regions of tensors, which describe sharded state in memory and in checkpoints."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from math import prod
 from msgspec import Struct
 
 MAX_CUT_DIMENSIONS = 4
-"""Along how many dimensions one tensor may be cut; each doubles the work of ``check_cover``."""
+"""Maximum number of dimensions along which a tensor may be split; each doubles the work of ``check_cover``."""
 
 
 class Region(Struct, frozen=True, gc=False):
-    """``sizes`` elements from ``offsets`` on, in each dimension of a tensor of ``shape``. It may be empty."""
+    """A box of ``sizes`` elements starting at ``offsets`` in a tensor of ``shape``. It may be empty."""
 
     shape: tuple[int, ...]
     offsets: tuple[int, ...]
@@ -22,22 +22,22 @@ class Region(Struct, frozen=True, gc=False):
 
     @classmethod
     def whole(cls, shape: Sequence[int]) -> Region:
-        """All of a tensor."""
+        """Return the region that covers a whole tensor of ``shape``."""
         return cls(tuple(shape), (0,) * len(shape), tuple(shape))
 
     @property
     def numel(self) -> int:
-        """Number of its elements."""
+        """The number of elements in the region."""
         return prod(self.sizes)
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is all of the tensor."""
+        """Whether the region covers the whole tensor."""
         return self.sizes == self.shape
 
     @property
     def is_inside(self) -> bool:
-        """Whether it lies within the tensor, which one that was read from a file may not."""
+        """Whether the region is within the tensor's bounds; a region read from a file may not be."""
         return len(self.shape) == len(self.offsets) == len(self.sizes) and all(
             0 <= side.start <= side.stop <= length
             for side, length in zip(self.index, self.shape, strict=True)
@@ -45,40 +45,42 @@ class Region(Struct, frozen=True, gc=False):
 
     @property
     def cut_dimensions(self) -> list[int]:
-        """Those in which it is shorter than the tensor."""
+        """The dimensions in which the region is shorter than the tensor."""
         return [at for at, size in enumerate(self.sizes) if size != self.shape[at]]
 
     @property
     def index(self) -> tuple[slice, ...]:
-        """What selects it from the whole tensor."""
+        """The slices that select the region from the whole tensor."""
         return tuple(
             slice(begin, begin + size) for begin, size in zip(self.offsets, self.sizes, strict=True)
         )
 
     def chunk(self, number: int, count: int, dimension: int = 0) -> Region:
-        """One of ``count`` parts, cut as by ``torch.chunk``: the last ones may be shorter, or empty."""
+        """Return part ``number`` of ``count``, split like ``torch.chunk``; the last parts may be short or empty."""
         length = self.sizes[dimension]
-        most = -(-length // count)
-        begin = min(number * most, length)
+        chunk_size = -(-length // count)
+        begin = min(number * chunk_size, length)
         offsets, sizes = list(self.offsets), list(self.sizes)
         offsets[dimension] += begin
-        sizes[dimension] = min(most, length - begin)
+        sizes[dimension] = min(chunk_size, length - begin)
         return Region(self.shape, tuple(offsets), tuple(sizes))
 
     def intersection(self, other: Region) -> Region:
-        """What it has in common with another region of the same tensor."""
+        """Return the overlap with another region of the same tensor."""
         sides = list(zip(self.index, other.index, strict=True))
         offsets = tuple(max(a.start, b.start) for a, b in sides)
         sizes = tuple(max(0, min(a.stop, b.stop) - max(a.start, b.start)) for a, b in sides)
         return Region(self.shape, offsets, sizes)
 
     def within(self, outer: Region) -> Region:
-        """The same elements, as a region of a tensor that has only ``outer``."""
-        offsets = tuple(own - its for own, its in zip(self.offsets, outer.offsets, strict=True))
+        """Return this region in coordinates relative to the enclosing region ``outer``."""
+        offsets = tuple(
+            offset - origin for offset, origin in zip(self.offsets, outer.offsets, strict=True)
+        )
         return Region(outer.sizes, offsets, self.sizes)
 
     def runs(self) -> Iterator[tuple[int, int]]:
-        """Begin and length of each stretch of its elements in the flattened tensor, in order."""
+        """Yield the start and length of each contiguous run of the region in the flattened tensor, in order."""
         if self.is_whole:
             yield 0, self.numel
             return
@@ -96,7 +98,7 @@ def check_cover(name: str, regions: Sequence[Region]) -> None:
     """Check that each element of tensor ``name`` is in exactly one of ``regions``.
 
     Raises:
-        ValueError: it is not; names the tensor.
+        ValueError: the check failed; the message names the tensor.
     """
     whole = Region.whole(regions[0].shape)
     if any(region.shape != whole.shape for region in regions):
@@ -115,9 +117,10 @@ def check_cover(name: str, regions: Sequence[Region]) -> None:
 
 
 def _corners(regions: Sequence[Region], dimensions: Sequence[int]) -> Counter[tuple[int, ...]]:
-    """The difference array of how often each element is covered: corners with alternating signs.
+    """Return the difference array of the regions' coverage: their corners with alternating signs.
 
-    Two sets of regions have the same one exactly if they cover the same, so no pairs need be compared.
+    Two sets of regions have equal arrays if and only if they cover each element equally often, which avoids comparing
+    all pairs.
     """
     corners: Counter[tuple[int, ...]] = Counter()
     for region in regions:

@@ -1,6 +1,7 @@
-"""The file beside a run's checkpoints that says which of them a rollback took out of use. Pure.
+"""The ``ROLLBACKS`` file, which records the checkpoints of a run that rollbacks invalidated.
 
-The log knows that, but an import and the recovery from a backup have only the store, and the files stay for a while.
+The log has the same information, but imports and recovery from a backup see only the store, where invalidated
+checkpoints remain for a while.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ def encode_rollbacks(cutoffs: tuple[Cutoff, ...]) -> bytes:
 
 
 def decode_rollbacks(data: bytes) -> tuple[Cutoff, ...]:
-    """Raises ValueError if the bytes are no such file."""
+    """Parse a ``ROLLBACKS`` file. Raises ValueError if it is malformed."""
     try:
         return msgspec.json.decode(data, type=tuple[Cutoff, ...])
     except UNDECODABLE as error:

@@ -19,14 +19,14 @@ from distroml.runtime.checkpoint.format.shard_file import (
 from distroml.runtime.storage.stores.interface import CheckpointStore
 
 LIKELY_BYTES = 64 * 1024
-"""Most headers fit in this size, so a remote store needs one request instead of two."""
+"""Size of the first read of a header. Most headers fit, which saves a remote store a second request."""
 
 
 def header_of(store: CheckpointStore, path: str) -> ShardHeader:
-    """The header of the shard under ``path``.
+    """Read and validate the header of the shard at ``path``.
 
     Raises:
-        ValueError: it is not a shard; the message gives the reason.
+        ValueError: the file is not a shard; the message gives the reason.
         StoreError: the store cannot be read.
     """
     data = store.read(path, 0, LIKELY_BYTES)
@@ -37,7 +37,7 @@ def header_of(store: CheckpointStore, path: str) -> ShardHeader:
 
 
 def is_shard(store: CheckpointStore, path: str, header: bytes) -> bool:
-    """Whether ``path`` is the shard that begins with ``header``; all its bytes are read.
+    """Return whether ``path`` is an intact shard with exactly this ``header``. Reads the whole file.
 
     Raises:
         StoreError: the store cannot be read.
@@ -53,11 +53,11 @@ def damage(
     header_sha256: str,
     check_stop: Callable[[], None] = lambda: None,
 ) -> str:
-    """What is wrong with the shard under ``path``, "" if nothing is.
+    """Verify the shard at ``path``; return a description of the damage, or "" if it is intact.
 
     Args:
-        header_sha256: as reported (``ShardFact.sha256``) or committed (``ShardRecord.header_sha256``).
-        check_stop: called before each piece is read; what it raises ends the work.
+        header_sha256: the hash as reported (``ShardFact.sha256``) or committed (``ShardRecord.header_sha256``).
+        check_stop: called before each piece is read; it may raise to abort.
 
     Raises:
         StoreError: the store cannot be read.
@@ -68,9 +68,9 @@ def damage(
         return f"it is not a usable shard: {error}"
     if header.sha256 != header_sha256:
         return f"its header has SHA-256 {header.sha256} instead of {header_sha256}"
-    found = store.size(path)
-    if found != header.file_bytes:
-        return f"it has {found} bytes instead of {header.file_bytes}"
+    size_bytes = store.size(path)
+    if size_bytes != header.file_bytes:
+        return f"it has {size_bytes} bytes instead of {header.file_bytes}"
     for place in header.tensors:
         for piece in place.pieces():
             check_stop()

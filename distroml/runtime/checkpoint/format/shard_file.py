@@ -28,9 +28,12 @@ from distroml.model.reports import DataCursor
 from distroml.runtime.checkpoint.format.regions import Region
 
 FORMAT = 3
-"""Of shards and manifests of a state that each rank has whole."""
+"""Format version of shards and manifests for a state that is fully replicated on every rank."""
 SHARDED_FORMAT = 4
-"""Of a state that is spread over the ranks: it has regions of tensors, and several shards may have the same tensor."""
+"""Format version for a state that is sharded across ranks.
+
+It supports regions of tensors, and allows the same tensor in several shards.
+"""
 METADATA_KEY = "distroml"
 LENGTH = struct.Struct("<Q")
 ALIGNMENT = 64
@@ -54,7 +57,7 @@ Shape = Annotated[tuple[Size, ...], Meta(max_length=64)]
 """Dimensions as read from a file; bounded, since their product is taken."""
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Blake3 = Sha256
-"""Also 256 bits, in the same notation."""
+"""A BLAKE3 digest, which like SHA-256 is written as 64 hex digits."""
 Codec = Literal["none", "zstd"]
 SHARD_FILE = r"worker_\d{1,6}(\.g\d{1,12})?\.safetensors"
 ShardFile = Annotated[str, Meta(pattern=rf"^{SHARD_FILE}\Z")]
@@ -64,19 +67,19 @@ TensorName = Annotated[str, Meta(min_length=1, max_length=1024)]
 
 
 def size_of(dtype: str, shape: tuple[int, ...]) -> int:
-    """Size of a tensor in bytes, or -1 for an unsupported dtype."""
+    """Return the size of a tensor in bytes, or -1 for an unsupported dtype."""
     item_bytes = ITEM_BYTES.get(dtype)
     return -1 if item_bytes is None else item_bytes * prod(shape)
 
 
 def cuts(length: int) -> Iterator[tuple[int, int]]:
-    """Begin and end of each piece of ``length`` bytes."""
+    """Yield the start and end offset of each piece of a tensor of ``length`` bytes."""
     for begin in range(0, length, PIECE_BYTES):
         yield begin, min(begin + PIECE_BYTES, length)
 
 
 def piece_count(length: int) -> int:
-    """Number of pieces in ``length`` bytes."""
+    """Return the number of pieces in a tensor of ``length`` bytes."""
     return -(-length // PIECE_BYTES)
 
 
@@ -90,12 +93,11 @@ class TensorBytes(Struct, frozen=True):
 
     @property
     def size_bytes(self) -> int:
-        """Size of ``data``."""
         return self.data.nbytes
 
 
 class BytesEntry(Struct, frozen=True):
-    """How a compressed tensor is listed in a shard: as a byte tensor."""
+    """The header entry of a compressed tensor, which is listed as a one-dimensional byte tensor."""
 
     name: str
     size_bytes: int
@@ -103,52 +105,51 @@ class BytesEntry(Struct, frozen=True):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """It has one dimension."""
         return (self.size_bytes,)
 
 
 class Piece(Struct, frozen=True):
-    """A part of a tensor that is read, verified and unpacked by itself."""
+    """A part of a tensor that is read, verified and decompressed independently."""
 
     offset: int
-    """From the start of its file."""
+    """Byte offset from the start of the file."""
     length: int
-    """Bytes in the file."""
+    """Stored size in bytes."""
     begin: int
-    """Where it belongs in the tensor."""
+    """Byte offset within the uncompressed tensor."""
     content_bytes: int
-    """Bytes of the tensor; more than ``length`` where it is compressed."""
+    """Uncompressed size in bytes."""
     blake3: str
     """BLAKE3 of the bytes in the file."""
 
 
 class TensorPlace(Struct, frozen=True, kw_only=True):
-    """Where one tensor lies in its shard file, and what its bytes are."""
+    """The location, type and hashes of one tensor in a shard file."""
 
     name: TensorName
     dtype: str
-    """As in safetensors: F32, BF16, I64, ..."""
+    """The safetensors name of the element type, such as F32, BF16 or I64."""
     shape: Shape
     offset: Size
-    """From the start of the file, in bytes."""
+    """Byte offset from the start of the file."""
     length: Size
-    """Bytes in the file."""
+    """Stored size in bytes."""
     blake3: tuple[Blake3, ...]
     """BLAKE3 of each piece, as it is in the file."""
     codec: Codec = "none"
     frames: tuple[Size, ...] = ()
-    """Only if compressed: bytes of each piece in the file."""
+    """Stored size of each piece in bytes; empty unless the tensor is compressed."""
     content_blake3: tuple[Blake3, ...] = ()
-    """Only if compressed, in deltas and in ``SHARDED_FORMAT``: BLAKE3 of each piece of the tensor itself."""
+    """BLAKE3 of each piece before compression. Set only for compressed tensors in deltas and ``SHARDED_FORMAT``."""
 
     @property
     def content(self) -> tuple[str, str, tuple[int, ...], tuple[str, ...]]:
-        """A key that is equal for two places that hold the same tensor."""
+        """A key that compares equal for identical tensors, wherever they are stored."""
         digests = self.blake3 if self.codec == "none" else self.content_blake3
         return self.name, self.dtype, self.shape, digests
 
     def pieces(self) -> Iterator[Piece]:
-        """Its pieces in order; for a place that ``check_place`` has passed."""
+        """Yield the tensor's pieces in order. The record must have passed ``check_place``."""
         at = self.offset
         size = size_of(self.dtype, self.shape)
         for number, (begin, end) in enumerate(cuts(size)):
@@ -165,10 +166,10 @@ class TensorRecord(TensorPlace, frozen=True, kw_only=True):
 
 
 def check_place(place: TensorPlace) -> None:
-    """Check that a place is consistent in itself, regardless of the file that it is in.
+    """Check that a tensor record's type, sizes and number of hashes agree with each other.
 
     Raises:
-        ValueError: it is not; names the tensor.
+        ValueError: the check failed; the message names the tensor.
     """
     size = size_of(place.dtype, place.shape)
     if size < 0:
@@ -194,7 +195,7 @@ def _check_frames(place: TensorPlace, size: int) -> None:
 
 
 class Packed(Struct, frozen=True):
-    """The real description of a compressed tensor, which other tools see as bytes."""
+    """The original type and shape of a compressed tensor, which the safetensors header lists as bytes."""
 
     codec: Codec
     dtype: str
@@ -218,23 +219,23 @@ class ShardNote(Struct, frozen=True, kw_only=True):
     digests: dict[str, tuple[Blake3, ...]]
     """BLAKE3 of each tensor's pieces."""
     packed: dict[str, Packed] = {}
-    """Its compressed tensors."""
+    """Descriptions of the shard's compressed tensors, by name."""
     references: tuple[TensorRecord, ...] = ()
     """This rank's unchanged tensors, each with the earlier file that holds it."""
     values: dict[str, Any] | None = None
     """JSON-able state; in rank 0's shard only."""
     regions: dict[str, Region] | UnsetType = UNSET
-    """Only in ``SHARDED_FORMAT``: those of its tensors and references that are parts of larger ones."""
+    """The region of each tensor or reference that is part of a larger tensor. Only in ``SHARDED_FORMAT``."""
 
 
 class ShardHeader(Struct, frozen=True):
-    """A shard's header, read and checked."""
+    """A parsed and validated shard header."""
 
     note: ShardNote
     tensors: tuple[TensorPlace, ...]
-    """In the order of the file."""
+    """The shard's tensors in file order."""
     header_bytes: int
-    """Where the data begin."""
+    """Size of the header, which is also the offset of the tensor data."""
     file_bytes: int
     """Size that the whole file must have."""
     sha256: str
@@ -248,9 +249,9 @@ class _Entry(Struct, frozen=True):
 
 
 def encode_header(tensors: Sequence[TensorBytes | BytesEntry], note: ShardNote) -> bytes:
-    """Everything that comes before the data of ``tensors``, which follow in this order.
+    """Serialize the header of a shard whose data is ``tensors`` in the given order.
 
-    Its length depends on the digests' number only, not on their values.
+    The header's length depends on the number of digests, but not on their values.
     """
     header: dict[str, Any] = {
         "__metadata__": {METADATA_KEY: msgspec.json.encode(note, order="sorted").decode()}
@@ -270,7 +271,7 @@ def encode_header(tensors: Sequence[TensorBytes | BytesEntry], note: ShardNote) 
 
 
 def header_length(prefix: bytes) -> int:
-    """Bytes of the whole header, read from the first ``LENGTH.size`` bytes of the file.
+    """Return the header's total size, given at least the first ``LENGTH.size`` bytes of the file.
 
     Raises:
         ValueError: too short, or a length no shard has.
@@ -284,7 +285,7 @@ def header_length(prefix: bytes) -> int:
 
 
 def parse_safetensors_header(data: bytes) -> ShardHeader:
-    """Read the first ``header_length`` bytes of a shard.
+    """Parse and validate a shard header from the first ``header_length`` bytes of the file.
 
     Raises:
         ValueError: it is not a header that ``encode_header`` could have written; the message gives the reason.

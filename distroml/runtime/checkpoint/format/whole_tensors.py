@@ -1,7 +1,7 @@
-"""The tensors of a state, and the stored tensors that each consists of. Pure.
+"""Mapping between the full tensors of a state and the stored regions that they consist of.
 
-A region is stored as a tensor of its own, such as ``model.w[0:4,0:8]``. So hashes, compression, references and copies of files
-need not know of regions.
+Each region is stored as a separate tensor, such as ``model.w[0:4,0:8]``, so hashing, compression, references and
+replication need not know about regions.
 """
 
 from __future__ import annotations
@@ -16,46 +16,46 @@ from distroml.runtime.checkpoint.format.shard_file import TensorRecord
 
 
 class WholeTensor(Struct, frozen=True):
-    """One tensor of the state."""
+    """A full tensor of the state, which may be stored as several regions."""
 
     name: str
     dtype: str
     shape: tuple[int, ...]
     parts: tuple[tuple[TensorRecord, Region], ...]
-    """Its stored tensors, and the region that each has."""
+    """The stored tensors that make up this tensor, each with the region that it covers."""
 
 
 def stored_name(name: str, region: Region) -> str:
-    """What a region of tensor ``name`` is called in a checkpoint."""
+    """Return the name under which a region of tensor ``name`` is stored in a checkpoint."""
     if region.is_whole:
         return name
     return f"{name}[{','.join(f'{side.start}:{side.stop}' for side in region.index)}]"
 
 
 def whole_name(stored: str, region: Region) -> str:
-    """Undo ``stored_name``."""
+    """Return the name of the full tensor that a stored region belongs to."""
     return stored if region.is_whole else stored.rpartition("[")[0]
 
 
 def join_regions(
     records: Iterable[TensorRecord], regions: Mapping[str, Region]
 ) -> list[WholeTensor]:
-    """Group stored tensors by the tensor that they are of; ``regions`` has those that are not whole."""
+    """Group stored tensors by the full tensor they belong to; ``regions`` lists the partial ones."""
     parts: dict[str, list[tuple[TensorRecord, Region]]] = defaultdict(list)
     for record in records:
         region = regions.get(record.name) or Region.whole(record.shape)
         parts[whole_name(record.name, region)].append((record, region))
     return [
-        WholeTensor(name, found[0][0].dtype, found[0][1].shape, tuple(found))
-        for name, found in parts.items()
+        WholeTensor(name, group[0][0].dtype, group[0][1].shape, tuple(group))
+        for name, group in parts.items()
     ]
 
 
 def check_regions(records: Sequence[TensorRecord], regions: Mapping[str, Region]) -> None:
-    """Check that stored tensors add up to whole ones.
+    """Check that the stored regions cover each full tensor exactly once.
 
     Raises:
-        ValueError: they do not; names a tensor.
+        ValueError: the check failed; the message names the tensor.
     """
     if not regions:
         return

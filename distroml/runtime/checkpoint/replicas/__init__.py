@@ -1,7 +1,10 @@
-"""Replication of the ``local`` store: each checkpoint file is kept on the disks of several nodes.
+"""Replication of the ``local`` store, which keeps each checkpoint file on the disks of several nodes.
 
-``storage.peers.placement`` decides (purely) where copies belong, ``wire`` defines the messages, ``exchange``
-carries them. ``fetching`` downloads one verified file to this node; ``replication`` has others fetch what
-was written here, before the commit; ``gathering`` gathers a checkpoint for a restore; ``repair``
-replaces lost copies, on the leader. ``cluster_store`` shows all of it as one checkpoint store.
+- ``storage.peers.placement`` decides which nodes hold a file.
+- ``wire`` defines the messages, and ``exchange`` sends and receives them.
+- ``fetching`` downloads and verifies one file.
+- ``replication`` has peers fetch a locally written file before the commit.
+- ``gathering`` downloads a whole checkpoint for a restore.
+- ``repair`` runs on the leader and replaces lost copies.
+- ``cluster_store`` presents the files of all nodes as one checkpoint store.
 """

@@ -1,4 +1,4 @@
-"""A file that comes in parts, in order, and is verified while it comes. No I/O.
+"""Incremental verification of a checkpoint file while it is downloaded. Does no I/O.
 
 A shard's header has the hash of each piece, and the committed manifest has the header's hash. So a
 wrong byte is detected at the end of its piece, and the transfer resumes at the start of that piece,
@@ -25,16 +25,16 @@ class ContentMismatch(Exception):
 
 
 class Arriving:
-    """The part of ``file`` that has arrived.
+    """Tracks the progress of one file's download and verifies its bytes as they arrive.
 
     Args:
-        size_bytes: of the whole file.
+        size_bytes: the size of the whole file.
     """
 
     def __init__(self, file: File, size_bytes: int) -> None:
         self.file, self.size_bytes = file, size_bytes
         self.at = 0
-        """The next byte that is needed."""
+        """Offset of the next byte to receive."""
         self._safe = 0
         """Everything before this byte is verified."""
         self._header: bytearray | None = bytearray() if file.is_shard else None
@@ -47,11 +47,11 @@ class Arriving:
 
     @property
     def complete(self) -> bool:
-        """Whether everything has arrived and is as it should be."""
+        """Whether the whole file has been received and verified."""
         return self._safe == self.size_bytes and not self._pieces and self._header is None
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Take the bytes that follow.
+        """Consume the next bytes of the file, verifying each piece that they complete.
 
         Raises:
             ContentMismatch: the bytes are wrong; call ``rewind`` before feeding more.
@@ -129,5 +129,5 @@ class Arriving:
         return taken
 
     def _new_digest(self) -> blake3 | hashlib._Hash:
-        """A new digest for the next piece of a shard, or for a whole manifest."""
+        """Create the hasher for the next piece of a shard, or for a whole manifest."""
         return blake3() if self.file.is_shard else hashlib.sha256()

@@ -1,10 +1,10 @@
-"""The store ``local`` as the whole cluster has it: this node's directory, and behind it those of all others.
+"""A cluster-wide view of the ``local`` store, made of the checkpoint directories of all nodes.
 
-What is written goes here, and to as many others as the job wants, before it counts as written. What is read comes from here or,
-if it is not here, from whoever has it, as it is: readers verify what they read. Each node deletes and cleans up
-its own files.
+A write completes once the file is on this node and on as many peers as the job requires. A read uses the local file, or
+else any peer that has it; verification is left to the reader. Each node deletes and cleans up its own files.
 
-The methods block, as all stores' do; the event loop does the asking. They must not be called in its thread.
+As with every store, the methods block. Requests to peers run in the event loop, so the methods must not be called from
+its thread.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from distroml.runtime.storage.stores.interface import (
 )
 
 MAX_KNOWN = 1024
-"""Most files whose holder is remembered."""
+"""Maximum number of files whose location is cached."""
 MAX_FAILURES = 8
-"""Most failures of holders while one file is read."""
+"""Number of failed peer requests after which a read is abandoned."""
 MAX_LISTED = 1_000_000
-"""Most paths that one peer may list."""
+"""Maximum number of paths accepted in one peer's listing."""
 
 _T = TypeVar("_T")
 
@@ -47,13 +47,13 @@ class ClusterStore:
         self._own, self._exchange, self._keeper = own, exchange, keeper
         self._loop: asyncio.AbstractEventLoop | None = None
         self._known: dict[str, tuple[str, int]] = {}
-        """Who was found to have a file, and its size there."""
+        """Cache of a peer that has each file, and the file's size on that peer."""
 
     def start(self) -> None:
         """Start accepting calls from other threads."""
         self._loop = asyncio.get_running_loop()
 
-    # --- here first --------------------------------------------------------------------------------------------
+    # --- local first, then peers ---
 
     def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
         stored = self._own.store.put_if_absent(path, parts)
@@ -83,11 +83,11 @@ class ClusterStore:
             return self._in_loop(self._holder(path))[1]
 
     def list(self, directory: str) -> list[str]:
-        """Files that any reachable node has."""
+        """List the files under ``directory`` on all reachable nodes."""
         own = self._own.store.list(directory)
         return sorted({*own, *self._in_loop(self._listings(directory))})
 
-    # --- here only ---------------------------------------------------------------------------------------------
+    # --- local only ---
 
     def delete(self, path: str) -> None:
         self._own.store.delete(path)
@@ -101,7 +101,7 @@ class ClusterStore:
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
         return self._own.store.remove_orphans(directory, now, min_age_s)
 
-    # --- elsewhere ---------------------------------------------------------------------------------------------
+    # --- requests to peers ---
 
     def _in_loop(self, work: Coroutine[Any, Any, _T]) -> _T:
         if self._loop is None:
@@ -110,10 +110,10 @@ class ClusterStore:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _holder(self, path: str) -> tuple[str, int]:
-        """A peer that has the file, and its size.
+        """Return a peer that has the file, and the file's size.
 
         Raises:
-            MissingFile: none that can be reached.
+            MissingFile: no reachable peer has the file.
         """
         problems: list[str] = []
         peers = placement.order(path, self._exchange.connected())
@@ -154,7 +154,7 @@ class ClusterStore:
                 continue
             if not part.data:
                 self._known.pop(path, None)
-                break  # it is shorter by now; the reader sees that something is missing
+                break  # the file has shrunk; the caller detects the short read
             parts.append(part.data)
             offset += len(part.data)
         return b"".join(parts)

@@ -39,16 +39,15 @@ class RequestHandler(Protocol):
 
 
 class Exchange(RpcChannel[Request | VerifyCopy, RequestHandler]):
-    """One node's end of the exchange about files of checkpoints."""
+    """The RPC endpoint through which a node queries and transfers checkpoint files."""
 
     _channel, _fetching = Channel.COPIES, Keep
 
     async def holds(self, peer: str, files: tuple[File, ...]) -> tuple[int, ...]:
-        """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for those it
-        does not have.
+        """Return the sizes of up to ``wire.MAX_FILES`` files on a peer, with ``wire.ABSENT`` for missing ones.
 
         Raises:
-            RpcError: as for every request.
+            RpcError: the request failed.
         """
         response = await self._ask(peer, lambda number: Have(number, files), Holds)
         if len(response.sizes) != len(files):
@@ -56,17 +55,17 @@ class Exchange(RpcChannel[Request | VerifyCopy, RequestHandler]):
         return response.sizes
 
     async def read(self, peer: str, path: str, offset: int, length: int) -> Part:
-        """A part of a file of a peer."""
+        """Read a byte range of a file from a peer."""
         part = await self._ask(peer, lambda number: Read(number, path, offset, length), Part)
         self.counts["received_bytes"] += len(part.data)
         return part
 
     async def keep(self, peer: str, file: File, sources: tuple[str, ...]) -> None:
-        """Have a peer fetch a copy; returns when that is durable."""
+        """Request that a peer fetch a copy of ``file``, and wait until the copy is durable."""
         await self._ask(peer, lambda number: Keep(number, file, sources), Kept)
 
     async def listing(self, peer: str, directory: str, after: str) -> tuple[str, ...]:
-        """Files of a peer that sort after ``after``, in their order, ``wire.MAX_PATHS`` at most."""
+        """Return up to ``wire.MAX_PATHS`` of a peer's paths that sort after ``after``, in order."""
         response = await self._ask(peer, lambda number: List(number, directory, after), Listing)
         return response.paths
 

@@ -34,23 +34,24 @@ from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.interface import Staged
 
 FETCHES = 4
-"""Files that are fetched at a time. With ``WINDOW``, this bounds what queues before a report on a
-peer's lane."""
+"""Maximum number of concurrent downloads.
+
+Together with ``WINDOW``, this limits how much data can be queued ahead of a report on a link to a peer.
+"""
 ROUNDS = 2
 """Rounds through all holders without any progress before a file is given up."""
 ENOUGH_S = 2.0
-"""After this long, stop waiting for more peers once some have the file: the others' disks
-may hang."""
+"""How long to wait for more peers once some have the file; the others' disks may be hung."""
 RETRY_S = 1.0
 MAX_FETCHING = 4096
-"""Most files that are being fetched or wait for it."""
+"""Maximum number of running and queued downloads."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class _Peer:
-    """Another node as a ``Source``."""
+    """A peer node, wrapped as a download ``Source``."""
 
     node: str
     exchange: Exchange
@@ -75,7 +76,7 @@ class NoGoodCopy(StoreError):
 
 
 class Fetcher:
-    """Fetches files; asked twice for one, it fetches it once."""
+    """Downloads checkpoint files from peers. Concurrent requests for a file share one download."""
 
     def __init__(self, own: LocalReplicas, exchange: Exchange) -> None:
         self._own, self._exchange = own, exchange
@@ -95,16 +96,15 @@ class Fetcher:
         *,
         enough_s: float | None = None,
     ) -> dict[File, dict[str, int]]:
-        """For each file, its size on each peer that replies; ``ABSENT`` if the peer does not have this
-        exact file.
+        """Return each file's size on each peer that responds, or ``ABSENT`` if the peer has no matching copy.
 
         Args:
-            sources: whom to ask; empty: all.
-            enough_s: after this long, stop waiting for silent peers if others have all files; None:
-                wait for all.
+            sources: the peers to query; if empty, all connected peers.
+            enough_s: after this many seconds, stop waiting once every file has been found on some peer. If None, wait
+                for all peers.
         """
         wanted = tuple(files)
-        found: dict[File, dict[str, int]] = {file: {} for file in wanted}
+        by_file: dict[File, dict[str, int]] = {file: {} for file in wanted}
 
         async def ask(peer: str) -> None:
             for begin in range(0, len(wanted), MAX_FILES):
@@ -115,7 +115,7 @@ class Fetcher:
                     _log.debug("copies: %s", error)
                     return
                 for file, size in zip(part, sizes, strict=True):
-                    found[file][peer] = size
+                    by_file[file][peer] = size
 
         waiting = {
             asyncio.create_task(ask(peer))
@@ -125,11 +125,11 @@ class Fetcher:
         try:
             if waiting:
                 _, waiting = await asyncio.wait(waiting, timeout=enough_s)
-            while waiting and not all(map(_is_somewhere, found.values())):
+            while waiting and not all(map(_is_somewhere, by_file.values())):
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_all(waiting)
-        return found
+        return by_file
 
     async def fetch(
         self, file: File, sources: Collection[str] = (), *, replace: bool = False
@@ -137,13 +137,13 @@ class Fetcher:
         """Ensure that ``file`` is on this node.
 
         Args:
-            sources: who has it; empty: all peers are asked.
+            sources: the peers that have the file. If empty, all peers are queried.
             replace: see ``LocalReplicas.publish``; also skips checking the local copy, which is known
                 to be broken.
 
         Raises:
             NoGoodCopy: no node delivered an intact copy; names each and why.
-            StoreError: it cannot be written here.
+            StoreError: the file cannot be written locally.
         """
         key = (file, replace)
         task = self._under_way.get(key)
@@ -172,27 +172,28 @@ class Fetcher:
             if not sources or file.size_bytes is None:
                 reported = dict((await self.sizes([file], sources, enough_s=ENOUGH_S))[file])
             without = {peer for peer, size in reported.items() if size == ABSENT}
-            there = [peer for peer in reported if peer in set(self._exchange.connected()) - without]
-            random.SystemRandom().shuffle(there)
-            if not there:
+            holders = [
+                peer for peer in reported if peer in set(self._exchange.connected()) - without
+            ]
+            random.SystemRandom().shuffle(holders)
+            if not holders:
                 raise NoGoodCopy(
                     f"No node that can be reached has {file.path}.", file.path, without
                 )
-            size_bytes = reported[there[0]]
+            size_bytes = reported[holders[0]]
             assert size_bytes is not None
             if not file.is_shard and size_bytes > MAX_MANIFEST_BYTES:
                 raise NoGoodCopy(
                     f"{file.path} has a reported size of {size_bytes} bytes, which exceeds the limit.",
                     file.path,
                 )
-            await self._from_any(Arriving(file, size_bytes), there, without, replace)
+            await self._from_any(Arriving(file, size_bytes), holders, without, replace)
             self.counts["fetched"] += 1
 
     async def _from_any(
-        self, arriving: Arriving, there: list[str], without: set[str], replace: bool
+        self, arriving: Arriving, holders: list[str], without: set[str], replace: bool
     ) -> None:
-        """Fetch the file from the nodes in ``there``; one with a broken copy moves to
-        ``without``."""
+        """Download a file from any of ``holders``; peers with a bad or missing copy move to ``without``."""
         file = arriving.file
         problems: list[str] = []
 
@@ -205,7 +206,7 @@ class Fetcher:
                 else:
                     self._on_broken(peer.node, file, error)
                     problems.append(f"'{peer.node}' has a broken copy: {error}")
-                there.remove(peer.node)
+                holders.remove(peer.node)
                 without.add(peer.node)
                 arriving.rewind()
             return arriving.complete
@@ -214,7 +215,9 @@ class Fetcher:
         staged = await self._own.run(arrival.__enter__)
         try:
             await failover(
-                self._rounds(there, arriving), take, lambda _, error: problems.append(error.detail)
+                self._rounds(holders, arriving),
+                take,
+                lambda _, error: problems.append(error.detail),
             )
             if not arriving.complete:
                 raise NoGoodCopy(
@@ -226,19 +229,19 @@ class Fetcher:
         finally:
             await asyncio.shield(self._own.run(partial(arrival.__exit__, None, None, None)))
 
-    async def _rounds(self, there: list[str], arriving: Arriving) -> AsyncGenerator[_Peer]:
-        """The nodes that are still in ``there``, again and again, until ``ROUNDS`` made no progress."""
+    async def _rounds(self, holders: list[str], arriving: Arriving) -> AsyncGenerator[_Peer]:
+        """Cycle through the remaining ``holders`` until ``ROUNDS`` consecutive rounds make no progress."""
         fruitless = 0
-        while there and fruitless < ROUNDS:
+        while holders and fruitless < ROUNDS:
             if fruitless:
-                await asyncio.sleep(RETRY_S)  # a link that broke comes back
+                await asyncio.sleep(RETRY_S)  # give a broken link time to reconnect
             before = arriving.at
-            for node in [*there]:
+            for node in [*holders]:
                 yield _Peer(node, self._exchange, CHUNK_BYTES)
             fruitless = 0 if arriving.at > before else fruitless + 1
 
     async def _download(self, peer: _Peer, arriving: Arriving, staged: Staged) -> None:
-        """Write and verify what is still missing."""
+        """Download, write and verify the remaining bytes of a file from one peer."""
         chunks = read_chunks(
             peer, arriving.file.path, arriving.at, arriving.size_bytes, batch=WINDOW
         )

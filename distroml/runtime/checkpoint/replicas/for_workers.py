@@ -1,12 +1,11 @@
-"""What the workers of this node need of copies: shards that are safe, and checkpoints that are here.
+"""Replicates the shards that local workers write, and fetches the checkpoints that they restore.
 
-A shard that a worker has written counts as durable only once other nodes have it too, along with
-the history of the steps up to it; until then the agent does not report it. Training does not wait
-for that. Before a restore the worker asks for the files.
+The agent reports a shard as durable only after peers have both the shard and the job's history up to its step. Training
+does not wait for that. Before a restore, the worker requests the checkpoint's files.
 
-An agent that comes back hears of all shards of its workers at once, at a time when its replica may
-know neither job nor other nodes yet. It keeps them until it does: a node that assumes it is alone
-would make no copies.
+A restarted agent receives all shards of its workers at once, possibly before its replicated state includes the job or
+the other nodes. It queues the shards until it has caught up, because a node that believes it is alone would make no
+copies.
 """
 
 from __future__ import annotations
@@ -40,13 +39,14 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.storage.stores.opening import LOCAL
 
 MAX_UNDER_WAY = 4
-"""Most shards of one rank whose copies are made at a time."""
+"""Maximum number of one rank's shards that are replicated concurrently."""
 MAX_WAITING = 4
-"""Most shards of one rank that may wait; older ones are abandoned so that a backlog cannot fill
-disks."""
+"""Maximum number of queued shards per rank. Older ones are abandoned so a backlog cannot fill disks."""
 MAX_KEPT = 64
-"""The limit instead if nothing is copied or the log is not known yet: slightly more than one rank
-reports to a restarted agent."""
+"""Queue limit used instead of ``MAX_WAITING`` if shards are not replicated or the node is catching up.
+
+It is slightly more than the number of shards that one rank reports to a restarted agent.
+"""
 FINAL_RETRY_S = 5.0
 SHARE_TIMEOUT_S = 2.0
 """How long a shard waits for the history to be replicated; the shard matters more."""
@@ -61,7 +61,7 @@ class Line(Protocol):
 
 
 class Saver(Protocol):
-    """What this part needs to know of a worker of this node."""
+    """The interface of a local worker that shard replication depends on."""
 
     @property
     def fact(self) -> WorkerFact: ...
@@ -75,7 +75,7 @@ class Saver(Protocol):
 
 
 class Handover(Protocol):
-    """Copies between the stores and workers that cannot reach them."""
+    """Copies checkpoint files between the stores and isolated workers, which cannot access them."""
 
     async def take(self, job: Job, shard: File, /) -> None: ...
 
@@ -93,7 +93,7 @@ class _Shard(NamedTuple):
 
 
 class _Line:
-    """The shards of one rank, the oldest first."""
+    """One rank's queue of shards to replicate, oldest first."""
 
     def __init__(self) -> None:
         self.waiting: deque[_Shard] = deque()
@@ -101,15 +101,15 @@ class _Line:
 
 
 class ForWorkers:
-    """Serves the local workers; runs entirely in the event loop.
+    """Replicates shards and fetches checkpoints for the local workers. Runs entirely in the event loop.
 
     Args:
-        keeper: None, like ``gatherer``, if there are no other nodes.
-        state: the replicated state, as far as this node knows it.
-        current: whether that is all that was acknowledged before this node began; once true, it
+        keeper: replicates files to peers. None, like ``gatherer``, if there are no other nodes.
+        state: returns this node's view of the replicated state.
+        current: returns whether ``state`` includes everything acknowledged before this node started. Once true, it
             stays true.
-        shared: returns once other nodes have what this one has recorded of a job by now.
-        handover: None where workers use the stores themselves.
+        shared: waits until peers have the history that this node has recorded for a job so far.
+        handover: None if workers access the stores directly.
     """
 
     def __init__(
@@ -125,17 +125,17 @@ class ForWorkers:
         self._caught_up = asyncio.Event()
         self._state, self._current, self._shared = state, current, shared
         self._lines: dict[tuple[str, int], _Line] = {}
-        """By run and rank."""
+        """Replication queues by run id and rank."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopped = False
 
     async def stop(self) -> None:
-        """Leave it to the next agent, which hears of all shards again."""
+        """Cancel pending work. Workers report all their shards again to the next agent."""
         self._stopped = True
         await cancel_all(self._tasks)
 
     def takes(self, local: Saver, message: FromWorker, changed: Callable[[], None]) -> bool:
-        """Take a message of a worker if it is for this part.
+        """Handle a worker's message if it concerns checkpoint replicas; return whether it was handled.
 
         Args:
             changed: called when the worker's fact has changed.
@@ -154,10 +154,10 @@ class ForWorkers:
         step = message.shard.step
 
         def settled(problem: str) -> None:
-            word: ShardDurable | ShardAbandoned = message
+            outcome: ShardDurable | ShardAbandoned = message
             if problem:
-                word = ShardAbandoned(generation=message.generation, step=step, reason=problem)
-            local.end_copying(step, word)
+                outcome = ShardAbandoned(generation=message.generation, step=step, reason=problem)
+            local.end_copying(step, outcome)
             if problem and self._is_awaited(local.fact, message):
                 self._start(retry())
                 local.begin_copying(step)
@@ -183,7 +183,7 @@ class ForWorkers:
         )
 
     def must_secure(self, job_id: str) -> bool:
-        """Whether something must be copied before a shard of a job counts, or may have to be."""
+        """Return whether a job's shards may need copying before they can be reported as durable."""
         if self._keeper is None:
             return False
         if not self._current():
@@ -195,7 +195,7 @@ class ForWorkers:
     def secure(
         self, job_id: str, run_id: str, shard: ShardFact, then: Callable[[str], None]
     ) -> None:
-        """Have other nodes keep a shard, then call ``then``, with why it was given up or ""."""
+        """Queue a shard for replication; ``then`` is later called with "" or the reason for failure."""
         directory = checkpoint_directory(job_id, run_id, shard.step)
         file = File(f"{directory}/{shard.file}", shard.sha256, shard.size_bytes)
         owner = (run_id, shard.rank)
@@ -204,14 +204,14 @@ class ForWorkers:
         self._start_ready(owner, line)
 
     def on_applied(self) -> None:
-        """The log has changed: continue with what waited for that."""
+        """Resume work that was waiting for the node to catch up. Called after log entries are applied."""
         if self._current():
             self._caught_up.set()
             for owner, line in list(self._lines.items()):
                 self._start_ready(owner, line)
 
     def _start_ready(self, owner: tuple[str, int], line: _Line) -> None:
-        """Start the waiting work that can start now."""
+        """Start replicating queued shards up to the concurrency limit, and abandon any excess backlog."""
         if self._stopped:
             return
         if self._current():
@@ -227,7 +227,7 @@ class ForWorkers:
             self._lines.pop(owner, None)
 
     def _most(self, job_id: str) -> int:
-        """How many shards of a rank may wait."""
+        """Return the maximum number of queued shards per rank for a job."""
         return MAX_WAITING if self._current() and self._is_copied(job_id) else MAX_KEPT
 
     def _is_copied(self, job_id: str) -> bool:
@@ -235,12 +235,14 @@ class ForWorkers:
         return job is not None and job.spec.checkpointing.store == LOCAL
 
     def _settle_needless(self, line: _Line) -> None:
-        """Settle shards of committed or passed steps, whose files may be gone. Most re-reported
-        shards are of this kind."""
-        settled = [one for one in line.waiting if self._is_needless(one)]
-        line.waiting = deque(one for one in line.waiting if one not in settled)
-        for one in settled:
-            one.then("")
+        """Complete queued shards that need no replication, such as those up to the newest committed step.
+
+        Their files may already be deleted. This applies to most shards reported again after an agent restart.
+        """
+        settled = [shard for shard in line.waiting if self._is_needless(shard)]
+        line.waiting = deque(shard for shard in line.waiting if shard not in settled)
+        for shard in settled:
+            shard.then("")
 
     def _is_needless(self, shard: _Shard) -> bool:
         if not self.must_secure(shard.job_id):
@@ -263,7 +265,7 @@ class ForWorkers:
             await self._copy(shard)
         except StoreError as error:
             problem = f"rank {owner[1]}: {error}"
-        except Exception as error:  # a defect; the shard must not count, nor wait for ever
+        except Exception as error:  # a bug; fail the shard rather than leave it pending
             problem = f"rank {owner[1]}: {type(error).__name__}: {error}"
             raise
         finally:
@@ -273,7 +275,7 @@ class ForWorkers:
                 shard.then(problem)
 
     async def _copy(self, shard: _Shard) -> None:
-        assert self._keeper is not None  # or nothing is to be secured
+        assert self._keeper is not None  # must_secure is False without a keeper
         if self._handover is not None:
             await self._handover.take(await self._job(shard.job_id), shard.file)
             if not self._keeper.has_others:
@@ -339,12 +341,15 @@ class ForWorkers:
             _log.error("checkpoint replication for a worker failed", exc_info=error)
 
 
-def _own_checkpoint(job: Job, asked: Checkpoint) -> Checkpoint:
-    """The log's record of a checkpoint that the job may read; the worker's could name any store and path."""
-    for one in (*job.checkpoints, job.initial):
-        if one is not None and one.manifest_sha256 == asked.manifest_sha256:
-            return one
-    raise StoreError(f"Job '{job.job_id}' has no such checkpoint of step {asked.step}.")
+def _own_checkpoint(job: Job, requested: Checkpoint) -> Checkpoint:
+    """Return the job's committed record of the requested checkpoint.
+
+    The record sent by the worker is not trusted, because it could name any store and path.
+    """
+    for checkpoint in (*job.checkpoints, job.initial):
+        if checkpoint is not None and checkpoint.manifest_sha256 == requested.manifest_sha256:
+            return checkpoint
+    raise StoreError(f"Job '{job.job_id}' has no such checkpoint of step {requested.step}.")
 
 
 def _answer(local: Saver, here: CheckpointHere) -> None:
@@ -353,4 +358,4 @@ def _answer(local: Saver, here: CheckpointHere) -> None:
 
 
 ALONE = ForWorkers(None, None)
-"""For the workers of a node without others: their shards are safe, and what they ask for is here."""
+"""The instance for a node without peers, where nothing needs to be replicated or fetched."""

@@ -1,9 +1,9 @@
-"""Gathers the files of a committed checkpoint on this node: for its workers before a restore, for the API after damage.
+"""Downloads the files of a committed checkpoint to this node, before a restore or to repair damage.
 
-The manifest comes first, by the hash in the log; all else by the hashes in the manifest. A copy
-here that is found to be broken is replaced by another node's. Marking a checkpoint corrupt is
-permanent, so it happens only if every node that may have a good copy was asked and has none;
-otherwise it is reported as unavailable, and asked for again by whoever needs it.
+The manifest is fetched first and verified against the hash in the log; the other files are verified against the
+manifest. A damaged local copy is replaced with a peer's. Marking a checkpoint corrupt is permanent, so it happens only
+after every node that might have an intact copy has responded without one. Otherwise the checkpoint is reported as
+unavailable, and the caller retries.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from distroml.runtime.storage.stores.interface import exists
 UNAVAILABLE_TIMEOUT_S = 10.0
 """How long one attempt waits for unavailable nodes: they may just be restarting."""
 NO_COPY_TIMEOUT_S = 5.0
-"""The same if all nodes report no copy: one may be in the middle of being replaced."""
+"""How long one attempt keeps retrying after all nodes report no copy; a copy may be mid-replacement."""
 RETRY_S = 0.5
 MAX_NAMED = 8
-"""Most nodes that an error lists."""
+"""Maximum number of nodes listed in an error message."""
 
 _log = logging.getLogger(__name__)
 
 
 def manifest_file(checkpoint: Checkpoint) -> File:
-    """The manifest of a committed checkpoint."""
+    """Return the path and hash of a committed checkpoint's manifest."""
     return File(f"{checkpoint.directory}/{checkpoint.manifest}", checkpoint.manifest_sha256)
 
 
 def shard_files(checkpoint: Checkpoint, manifest: Manifest) -> list[File]:
-    """All other files that it needs, those of earlier checkpoints included."""
+    """Return all shard files that a checkpoint needs, including those of earlier checkpoints."""
     return [
-        File(path_of(checkpoint.directory, one.file), one.header_sha256, one.size_bytes)
-        for one in manifest.files
+        File(path_of(checkpoint.directory, record.file), record.header_sha256, record.size_bytes)
+        for record in manifest.files
     ]
 
 
@@ -78,7 +78,7 @@ class CheckpointGatherer:
         """Fetch all files of a checkpoint to this node.
 
         Args:
-            mend: what is here already is read and compared, and replaced if it is broken.
+            mend: also verify existing local copies in full, and replace damaged ones.
 
         Raises:
             CorruptCheckpoint: no node has an intact copy of one of them; names it.
@@ -89,15 +89,14 @@ class CheckpointGatherer:
         await self._have_all(checkpoint, shard_files(checkpoint, manifest), mend)
 
     async def mend(self, checkpoint: Checkpoint, paths: Iterable[str]) -> bool:
-        """Replace broken copies here among ``paths``, as far as they are files of the checkpoint. Returns whether all
-        are good now.
+        """Replace damaged local copies of the checkpoint's files in ``paths``; return whether all are now intact.
 
         Raises:
             StoreError: the disk failed.
         """
         try:
             manifest = await self.manifest(checkpoint, patience_s=0.0)
-            wanted = [one for one in shard_files(checkpoint, manifest) if one.path in set(paths)]
+            wanted = [file for file in shard_files(checkpoint, manifest) if file.path in set(paths)]
             for file in wanted:
                 await self._have(checkpoint, file, mend=True, patience_s=0.0)
         except (CorruptCheckpoint, CheckpointAway) as error:
@@ -106,21 +105,21 @@ class CheckpointGatherer:
         return True
 
     async def _have_all(self, checkpoint: Checkpoint, files: list[File], mend: bool) -> None:
-        having = [
+        fetches = [
             asyncio.ensure_future(
-                self._have(checkpoint, one, mend=mend, patience_s=UNAVAILABLE_TIMEOUT_S)
+                self._have(checkpoint, file, mend=mend, patience_s=UNAVAILABLE_TIMEOUT_S)
             )
-            for one in files
+            for file in files
         ]
         try:
-            await asyncio.gather(*having)
+            await asyncio.gather(*fetches)
         finally:
-            await cancel_all(having)
+            await cancel_all(fetches)
 
     async def _have(
         self, checkpoint: Checkpoint, file: File, *, mend: bool, patience_s: float
     ) -> None:
-        """Fetch one file to this node."""
+        """Ensure that this node has a copy of ``file``; with ``mend``, verify an existing copy in full."""
         here, broken = await self._own.run(partial(self._check_local, file, thoroughly=mend))
         if here:
             return
@@ -132,7 +131,7 @@ class CheckpointGatherer:
             _log.warning("copies: %s is replaced by another node's", file.path)
 
     def _check_local(self, file: File, *, thoroughly: bool) -> tuple[bool, str]:
-        """Whether a good copy is here, and what is wrong with one that is not good."""
+        """Return whether a valid local copy exists, and a description of the damage if it is invalid."""
         try:
             if not exists(self._own.store, file.path):
                 return False, ""

@@ -1,4 +1,4 @@
-"""Finds the checkpoints of a job that an earlier version removed, whose record does not list them."""
+"""Locates the checkpoints of a job that an earlier version removed without recording a list of them."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from distroml.spec.store_urls import LOCAL
 
 
 class Located(Struct, frozen=True):
-    """What the reachable nodes have of a leftover."""
+    """The checkpoints of a removed job that were found on reachable nodes."""
 
     checkpoints: tuple[Checkpoint, ...]
     may_be_on: tuple[str, ...]
-    """If some of it was not found: the nodes that could not be asked.
+    """The unreachable nodes that may have the rest, if some checkpoints were not found.
 
-    Without such nodes nothing counts as lost, since earlier versions let the owner delete these files by hand.
+    If there are no such nodes, nothing counts as lost: earlier versions let the owner delete these files by hand.
     """
 
 
@@ -37,15 +37,15 @@ async def locate(
     Raises:
         StoreError: a node did not answer.
     """
-    seen = await asyncio.to_thread(
+    listing = await asyncio.to_thread(
         survey, store, LOCAL, thorough=False, stopped=lambda: False, below=job_id
     )
-    found = tuple(
-        one.checkpoint
-        for one in seen.found
-        if job_id in left.directories or one.checkpoint.directory in left.directories
+    checkpoints = tuple(
+        entry.checkpoint
+        for entry in listing.found
+        if job_id in left.directories or entry.checkpoint.directory in left.directories
     )
-    if sum(one.size_bytes for one in found) >= left.size_bytes:
-        return Located(found, ())
+    if sum(checkpoint.size_bytes for checkpoint in checkpoints) >= left.size_bytes:
+        return Located(checkpoints, ())
     expected = (name for name, node in nodes.items() if node.status is not NodeStatus.LEFT)
-    return Located(found, tuple(name for name in expected if name not in reachable))
+    return Located(checkpoints, tuple(name for name in expected if name not in reachable))

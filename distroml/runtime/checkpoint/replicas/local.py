@@ -1,6 +1,6 @@
-"""This node's own directory of the store ``local``, as seen by what moves copies: blocking work in a few threads.
+"""Access to this node's directory of the ``local`` store for replication, through a small thread pool.
 
-The threads have a lower priority than everything else on the node: training must not pay for copies.
+The threads run at low priority so that replication does not slow down training.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ _T = TypeVar("_T")
 
 
 class LocalReplicas:
-    """The files on this node.
+    """The checkpoint files on this node.
 
     Args:
-        directory: of the store ``local`` on this node, which no other node uses.
-        landed: called with the path of each file that came from elsewhere.
+        directory: this node's directory of the ``local`` store, which no other node uses.
+        landed: called with the path of each file received from a peer.
     """
 
     def __init__(self, directory: Path, landed: Callable[[str], None] = lambda path: None) -> None:
@@ -49,18 +49,20 @@ class LocalReplicas:
         self._threads = ThreadPoolExecutor(THREADS, "copies", initializer=give_way)
 
     def close(self) -> None:
-        """Work under way ends with the process."""
+        """Shut down the thread pool without waiting for running work."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[[], _T]) -> _T:
         """Run ``work`` in a thread."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
-    # --- for threads -------------------------------------------------------------------------------------------
+    # --- blocking methods, to be passed to run ---
 
     def size(self, file: File) -> int:
-        """Size of the file with this hash; ``ABSENT`` if it is missing or different. Its data is
-        not read."""
+        """Return the size of the local copy of ``file``, or ``ABSENT`` if it is missing or has another hash.
+
+        For a shard, only the header is read.
+        """
         try:
             size = self.store.size(file.path)
             if file.size_bytes not in (None, size):
@@ -75,18 +77,18 @@ class LocalReplicas:
             return ABSENT
 
     def sizes(self, files: Iterable[File]) -> tuple[int, ...]:
-        """``size`` of each; a disk that fails has nothing."""
-        found = []
+        """Return the local size of each file, with ``ABSENT`` for missing, different or unreadable files."""
+        sizes = []
         for file in files:
             try:
-                found.append(self.size(file))
+                sizes.append(self.size(file))
             except StoreError as error:
                 _log.warning("copies: %s", error)
-                found.append(ABSENT)
-        return tuple(found)
+                sizes.append(ABSENT)
+        return tuple(sizes)
 
     def damage(self, file: File) -> str:
-        """What is wrong with the copy here, "" if nothing is; all its bytes are read.
+        """Verify the whole local copy of ``file``; return a description of the damage, or "" if it is intact.
 
         Raises:
             StoreError: the disk cannot be read.
@@ -99,7 +101,7 @@ class LocalReplicas:
         return "" if self.size(file) != ABSENT else "it is missing, or has another SHA-256"
 
     def part(self, path: str, offset: int, length: int) -> tuple[bytes, int]:
-        """Bytes of a file and its size, ``ABSENT`` where there is none."""
+        """Return a byte range of a file and the file's total size, which is ``ABSENT`` if it is missing."""
         if not path.endswith((f"/checkpoints/{LATEST_FILE}", f"/checkpoints/{ROLLBACKS_FILE}")):
             check_file(File(path, "0" * 64, 0))
         try:
@@ -108,7 +110,7 @@ class LocalReplicas:
             return b"", ABSENT
 
     def listing(self, directory: str, after: str) -> tuple[str, ...]:
-        """Files below ``directory`` that sort after ``after``, the first ``MAX_PATHS`` of them."""
+        """Return the first ``MAX_PATHS`` paths under ``directory`` that sort after ``after``."""
         with contextlib.suppress(MissingFile):
             paths = self.store.list(directory)
             return tuple([path for path in paths if path > after][:MAX_PATHS])
@@ -134,7 +136,7 @@ class LocalReplicas:
         staged.sync()
         if not staged.publish():
             if not self.damage(file):
-                return  # somebody was faster
+                return  # another writer already stored an intact copy
             if not replace and self._is_sound(file.path):
                 raise StoreError(
                     f"{file.path} exists on this node with different contents.", path=file.path
@@ -145,7 +147,7 @@ class LocalReplicas:
         self._landed(file.path)
 
     def _is_sound(self, path: str) -> bool:
-        """Whether the file under this name is internally consistent."""
+        """Return whether the file at ``path`` is an internally consistent manifest or shard."""
         try:
             if path.endswith(".json"):
                 decode_manifest(self.store.read(path))
@@ -155,8 +157,7 @@ class LocalReplicas:
             return False
 
     def drop_if_broken(self, file: File) -> str:
-        """Delete the copy here if it is broken. Returns the problem, or "" if it is intact or
-        missing."""
+        """Delete the local copy if it is damaged; return the problem, or "" if nothing was deleted."""
         if not exists(self.store, file.path):
             return ""
         problem = self.damage(file)

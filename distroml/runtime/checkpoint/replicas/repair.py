@@ -1,4 +1,4 @@
-"""The leader's repair of committed checkpoints: lost replicas are made again."""
+"""Re-replication of committed checkpoints that have lost copies. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from distroml.runtime.storage.peers.repair import (
 from distroml.runtime.storage.peers.rpc import RpcError
 
 COPIES_AT_ONCE = 2
-"""Copies that are made at a time. Restores and new checkpoints come first."""
+"""Maximum number of concurrent repair copies, kept low to favor restores and new checkpoints."""
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class _Kept(Struct, frozen=True, gc=False):
 
 
 class _Unlisted(Struct, frozen=True, gc=False):
-    """A leftover whose checkpoints have to be looked for."""
+    """A removed job whose record does not list its checkpoints, so they must be searched for."""
 
     job_id: str
     left: Leftover
@@ -95,32 +95,34 @@ class CheckpointRepair(Rounds[_Item]):
             unlisted = inventory.leftovers_without_list(state)
             self._leftovers = state.leftovers
             self._of_leftovers = _listed(jobs_with_files(state.leftovers))
-            self._of_leftovers |= {key: _Unlisted(key, one) for key, one in unlisted.items()}
+            self._of_leftovers |= {
+                key: _Unlisted(key, leftover) for key, leftover in unlisted.items()
+            }
         return _listed(state.jobs.values()) | self._of_leftovers
 
     async def _repair(self, item: _Item, nodes: Mapping[str, Node]) -> Check:
         if isinstance(item, _Kept):
             return await self._repair_checkpoint(item, nodes)
         try:
-            found = await locate(self._store, item.job_id, item.left, self._state().nodes, nodes)
+            located = await locate(self._store, item.job_id, item.left, self._state().nodes, nodes)
         except DistroMLError as error:
             _log.warning("copies of removed job %s cannot be checked: %s", item.job_id, error)
-            # Any node may have the only copy, so none may go before the next check.
+            # Any node may have the only copy, so treat all of them as holders until the next check.
             return self._check(nodes, 1, 0, nodes)
         checks = [
-            await self._repair_checkpoint(_Kept(item.job_id, one), nodes)
-            for one in found.checkpoints
+            await self._repair_checkpoint(_Kept(item.job_id, checkpoint), nodes)
+            for checkpoint in located.checkpoints
         ]
         return self._check(
             nodes,
-            sum(one.lacking for one in checks),
-            sum(one.lost for one in checks) + bool(found.may_be_on),
-            (node for one in checks for node in one.holders),
+            sum(check.lacking for check in checks),
+            sum(check.lost for check in checks) + bool(located.may_be_on),
+            (node for check in checks for node in check.holders),
         )
 
     async def _repair_checkpoint(self, item: _Kept, nodes: Mapping[str, Node]) -> Check:
         checkpoint, replicas = item.checkpoint, item.replicas
-        lacking = lost = 0
+        missing_copies = lost = 0
         try:
             held_by = await self._holders(checkpoint)
         except DistroMLError as error:
@@ -129,44 +131,46 @@ class CheckpointRepair(Rounds[_Item]):
         staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}
         copies = placement.wanted(replicas, len(staying))
         locations = placement.locations_of(nodes)
-        making = []
-        having = {node for holders in held_by.values() for node in holders}
+        pending = []
+        all_holders = {node for holders in held_by.values() for node in holders}
         for file, holders in held_by.items():
             if not holders:
                 _log.error("copies: no node that can be reached has %s", file.path)
                 lost += 1
                 continue
-            lacking += placement.lacking(holders, staying, copies, self._voters, locations)
+            missing_copies += placement.lacking(holders, staying, copies, self._voters, locations)
             repairs = placement.repairs(
                 file.path, holders, staying, copies, self._voters, locations
             )
-            making += [self._make(item, file, one) for one in repairs]
-            having.update(one.target for one in repairs)
-        lacking -= sum(await asyncio.gather(*making))
-        return self._check(nodes, lacking, lost, having)
+            pending += [self._make(item, file, repair) for repair in repairs]
+            all_holders.update(repair.target for repair in repairs)
+        missing_copies -= sum(await asyncio.gather(*pending))
+        return self._check(nodes, missing_copies, lost, all_holders)
 
     def _check(
-        self, nodes: Mapping[str, Node], lacking: int, lost: int, having: Iterable[str]
+        self, nodes: Mapping[str, Node], missing_copies: int, lost: int, holders: Iterable[str]
     ) -> Check:
         pause_s = (
-            RETRY_S if lacking or lost else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
+            RETRY_S
+            if missing_copies or lost
+            else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
         )
-        return Check(nodes, lacking, lost, self._monotonic() + pause_s, frozenset(having))
+        return Check(nodes, missing_copies, lost, self._monotonic() + pause_s, frozenset(holders))
 
     async def _holders(self, checkpoint: Checkpoint) -> dict[File, set[str]]:
         manifest = await self._gatherer.manifest(checkpoint, patience_s=0.0)
         files = [manifest_file(checkpoint), *shard_files(checkpoint, manifest)]
-        found = await self._fetcher.sizes(files)
-        here = await self._own.run(partial(self._own.sizes, files))
-        for file, size in zip(files, here, strict=True):
-            found[file][self._node] = size
+        by_file = await self._fetcher.sizes(files)
+        local_sizes = await self._own.run(partial(self._own.sizes, files))
+        for file, size in zip(files, local_sizes, strict=True):
+            by_file[file][self._node] = size
         return {
             file: {node for node, size in sizes.items() if size != ABSENT}
-            for file, sizes in found.items()
+            for file, sizes in by_file.items()
         }
 
     async def _make(self, item: _Kept, file: File, repair: Repair) -> bool:
-        """Request one copy, and return whether it was made."""
+        """Request one copy; return True if it was created or is no longer needed."""
         async with self._places:
             if not _is_needed(self._state(), item):
                 return True
@@ -187,15 +191,15 @@ class CheckpointRepair(Rounds[_Item]):
 def _listed(jobs: Iterable[Job]) -> dict[str, _Item]:
     """List the checkpoints that the nodes keep for these jobs, by directory."""
     return {
-        one.directory: _Kept(job.job_id, one, job.spec.checkpointing.replicas)
+        checkpoint.directory: _Kept(job.job_id, checkpoint, job.spec.checkpointing.replicas)
         for job in jobs
         if job.checkpoints or job.initial
-        for one in inventory.checkpoints_on_disks(job)
+        for checkpoint in inventory.checkpoints_on_disks(job)
     }
 
 
 def _is_needed(state: ClusterState, item: _Kept) -> bool:
-    """Tell whether a checkpoint is still kept. It may have been retired or freed while earlier copies were made."""
+    """Return whether a checkpoint is still retained; it may have been deleted during earlier copies."""
     directory = item.checkpoint.directory
     writer = directory.partition("/")[0]
     if (left := state.leftovers.get(writer)) and left.job is None and left.size_bytes:

@@ -20,10 +20,10 @@ _log = logging.getLogger(__name__)
 
 
 class Keeper:
-    """Asks other nodes to keep copies.
+    """Replicates locally written checkpoint files by having peers fetch them.
 
     Args:
-        replicas: ``checkpointing.replicas`` of the job with this id; None: not set.
+        replicas: returns ``checkpointing.replicas`` for a job id, or None if it is not set.
     """
 
     def __init__(
@@ -36,20 +36,19 @@ class Keeper:
         self._node, self._exchange = node, exchange
         self._neighbours, self._replicas = neighbours, replicas
         self.counts = {"kept": 0, "refused": 0, "lacking": 0}
-        """Copies that others took, that they did not, and that could not be made in time."""
+        """Numbers of copies that peers stored, that they refused, and that could not be made in time."""
 
     @property
     def has_others(self) -> bool:
-        """Whether there is any other node that could have something."""
+        """Whether any live peer could store a copy."""
         return bool(self._neighbours().others)
 
     def copies_for(self, job_id: str) -> int:
-        """How many other nodes are to have what this one writes for a job."""
+        """Return how many peers should store each file that this node writes for a job."""
         return self._neighbours().copies(self._replicas(job_id))
 
     async def keep(self, file: File, job_id: str) -> list[str]:
-        """Wait until enough nodes have a durable copy of a local file, or no more can be made.
-        Returns those nodes.
+        """Replicate a local file to enough peers, or as many as possible, and return those that have it.
 
         Never raises for other nodes' failures: one copy is better than no checkpoint, and the
         shortfall is reported.

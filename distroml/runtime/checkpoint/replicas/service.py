@@ -1,4 +1,4 @@
-"""All of this package on one node: builds its parts, serves its peers, starts and stops."""
+"""The checkpoint replication service of one node, which wires up this package and serves peers."""
 
 from __future__ import annotations
 
@@ -35,16 +35,17 @@ _log = logging.getLogger(__name__)
 
 
 class Copies:
-    """The copies that this node has, makes and fetches.
+    """A node's checkpoint replication service: stores, serves, fetches and repairs copies of files.
 
     Args:
-        voters: of the cluster; every node has links with them, learners have none with each other.
-        directory: this node's own part of the store ``local``.
-        current: whether ``state`` has all that was acknowledged before this node began; once true, it stays true.
-        shared: returns once other nodes have what this one has recorded of a job by now.
-        landed: called with the path of each file that came from another node.
-        leaving: whether this node is about to stop.
-        handover: None where workers use the stores themselves.
+        voters: the cluster's voters. Every node has links to them; learners have none to each other.
+        directory: this node's directory of the ``local`` store.
+        current: returns whether ``state`` includes everything acknowledged before this node started. Once true, it
+            stays true.
+        shared: waits until peers have the history that this node has recorded for a job so far.
+        landed: called with the path of each file received from a peer.
+        leaving: returns whether this node is about to stop.
+        handover: None if workers access the stores directly.
     """
 
     def __init__(
@@ -86,13 +87,13 @@ class Copies:
         )
 
     def start(self) -> None:
-        """Serve peers and repair copies from now on."""
+        """Start serving peers and repairing copies."""
         self.exchange.start(self)
         self.store.start()
         self.upkeep.start()
 
     async def stop(self) -> None:
-        """End all that is under way; it is begun again by whoever needs it."""
+        """Cancel all transfers and repairs. Their requesters are expected to retry."""
         await self.upkeep.stop()
         await self.for_workers.stop()
         await self._fetcher.stop()
@@ -100,7 +101,7 @@ class Copies:
         self.own.close()
 
     def neighbours(self) -> Neighbours:
-        """The other nodes according to the log."""
+        """Return the peers that can receive or may hold copies, according to the replicated state."""
         others = dict(self._state().nodes)
         own = others.pop(self._node, None)
         draining = own is not None and own.status is NodeStatus.DRAINING
@@ -118,17 +119,17 @@ class Copies:
         )
 
     def _may_be_back(self, node: Node) -> bool:
-        """Whether a learner is there, or may be again."""
+        """Return whether a learner is still a member, or left recently enough that it may return."""
         since_s = max(node.changed_at, self._begun_s)
         return node.status is not NodeStatus.LEFT or time.time() - since_s < LEFT_S
 
     def _may_link(self, name: str) -> bool:
-        """Learners have links with voters only."""
+        """Return whether this node can have a link to ``name``; two learners cannot."""
         return self._node in self._voters or name in self._voters
 
     @property
     def counts(self) -> dict[str, int]:
-        """What happened to files, for ``/metrics``."""
+        """Counters of replication events, for ``/metrics``."""
         kept, fetched = self._keeper.counts, self._fetcher.counts
         return {
             **{f"copies_{name}": count for name, count in kept.items()},
@@ -142,7 +143,7 @@ class Copies:
 
     @property
     def bytes_moved(self) -> dict[str, int]:
-        """Bytes of files, by direction."""
+        """The number of file bytes sent to and received from peers."""
         counts = self.exchange.counts
         return {"sent": counts["sent_bytes"], "received": counts["received_bytes"]}
 
@@ -150,7 +151,7 @@ class Copies:
         job = self._state().jobs.get(job_id)
         return job.spec.checkpointing.replicas if job else None
 
-    # --- what peers ask ----------------------------------------------------------------------------------------
+    # --- request handlers ---
 
     async def holds(self, files: tuple[File, ...]) -> tuple[int, ...]:
         return await self.own.run(partial(self.own.sizes, files))

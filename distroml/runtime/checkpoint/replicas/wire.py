@@ -1,7 +1,7 @@
-"""Messages between nodes about copies of checkpoint files; every message may be lost, duplicated or late.
+"""Messages between nodes about checkpoint replicas. Any message may be lost, duplicated or delayed.
 
-Whoever wants bytes asks for them, in pieces of bounded size: nobody is sent more than it can buffer. ``Keep`` asks a
-node to fetch a file by itself, so there is one way only in which a file travels.
+Transfers are pull-based and use bounded chunks, so no node receives more than it can buffer. Even replication pulls:
+``Keep`` makes the receiver fetch the file.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from distroml.runtime.storage.peers.messages import (
 )
 
 MAX_FILES = 256
-"""Most files in one ``Have``."""
+"""Maximum number of files in one ``Have``."""
 MAX_PATHS = 4096
-"""Most paths in one ``Listing``."""
+"""Maximum number of paths in one ``Listing``."""
 MAX_SOURCES = 64
 MAX_PATH_CHARS = 512
 ABSENT = -1
@@ -45,11 +45,11 @@ class File(Struct, frozen=True, array_like=True):
     """A file of a checkpoint, as the log or a manifest describes it."""
 
     path: Path
-    """Relative to the store's root."""
+    """The path relative to the store's root."""
     sha256: Sha256
-    """For a shard: of its header, which has the hashes of all that follows. For a manifest: of the whole file."""
+    """SHA-256 of a whole manifest, or of a shard's header, which contains the hashes of the data."""
     size_bytes: Size | None = None
-    """None: not known (a manifest's)."""
+    """The file's size; may be None for a manifest."""
 
     @property
     def is_shard(self) -> bool:
@@ -57,14 +57,14 @@ class File(Struct, frozen=True, array_like=True):
 
 
 class Have(Struct, frozen=True, array_like=True, tag=1):
-    """Which of these do you have?"""
+    """A query for which of ``files`` a peer has."""
 
     number: Number
     files: Annotated[tuple[File, ...], Meta(max_length=MAX_FILES)]
 
 
 class Holds(Struct, frozen=True, array_like=True, tag=2):
-    """Size of each file that was asked for, ``ABSENT`` where it is not there with this hash."""
+    """The response to ``Have``: each file's size, or ``ABSENT`` if the peer has no copy with that hash."""
 
     number: Number
     sizes: Annotated[
@@ -73,7 +73,7 @@ class Holds(Struct, frozen=True, array_like=True, tag=2):
 
 
 class Read(Struct, frozen=True, array_like=True, tag=3):
-    """Send a part of a file."""
+    """A request for a byte range of a file."""
 
     number: Number
     path: Path
@@ -82,16 +82,16 @@ class Read(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Part(Struct, frozen=True, array_like=True, tag=4):
-    """A part of a file, shorter than asked for at its end."""
+    """The response to ``Read``. At the end of the file, ``data`` is shorter than requested."""
 
     number: Number
     data: Annotated[bytes, Meta(max_length=CHUNK_BYTES)]
     size_bytes: Annotated[int, Meta(ge=ABSENT, le=2**62)]
-    """Of the whole file; ``ABSENT``: there is none."""
+    """The size of the whole file, or ``ABSENT`` if it does not exist."""
 
 
 class Keep(Struct, frozen=True, array_like=True, tag=5):
-    """Have a copy of this file: fetch it from one of ``sources``, unless you have it."""
+    """A request to fetch ``file`` from one of ``sources``, unless the receiver already has it."""
 
     number: Number
     file: File
@@ -99,14 +99,13 @@ class Keep(Struct, frozen=True, array_like=True, tag=5):
 
 
 class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
-    """The bytes that you sent of this file were wrong: verify it, and drop it if it is broken. Gets
-    no reply."""
+    """A request to verify a copy that served wrong bytes, and delete it if damaged. It has no response."""
 
     file: File
 
 
 class List(Struct, frozen=True, array_like=True, tag=10):
-    """Which files do you have below a directory ("": all), that sort after ``after``?"""
+    """A query for the paths under ``directory`` ("" for all) that sort after ``after``."""
 
     number: Number
     directory: Annotated[str, Meta(max_length=MAX_PATH_CHARS)]
@@ -116,7 +115,7 @@ class List(Struct, frozen=True, array_like=True, tag=10):
 class Listing(Struct, frozen=True, array_like=True, tag=11):
     number: Number
     paths: Annotated[tuple[Path, ...], Meta(max_length=MAX_PATHS)]
-    """If there are ``MAX_PATHS`` of them, more may follow."""
+    """One page of paths. More may follow if it has ``MAX_PATHS`` entries."""
 
 
 Request = Have | Read | Keep | List
@@ -127,7 +126,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes) -> Message:
-    """The message in a frame.
+    """Parse and validate the message in a frame.
 
     Raises:
         ValueError: it is not a valid message, or names a file that no checkpoint has.
@@ -146,7 +145,7 @@ def decode(body: bytes) -> Message:
 
 
 def check_file(file: File) -> File:
-    """``file``, if it is one that nodes keep copies of.
+    """Check that ``file`` is a shard or manifest that nodes replicate, and return it.
 
     Raises:
         StoreError: its path is not that of a shard or manifest, or its size is impossible.
@@ -161,5 +160,5 @@ def check_file(file: File) -> File:
 
 
 def job_of(path: str) -> str:
-    """The id of the job whose file it is."""
+    """Return the id of the job that a store path belongs to."""
     return path.partition("/")[0]

@@ -1,10 +1,12 @@
-"""Code and the files of scripts, by their contents, on the disks of several nodes or in a shared store.
+"""Content-addressed storage for code and scripts' files, replicated across nodes or in a shared store.
 
-``directory`` is one node's blobs, and all that a worker uses. The rest is the agent's: ``service`` fetches trees and
-makes them durable, ``uploads`` takes code from clients, ``downloads`` gives files to them. ``sources`` decides whom to ask,
-``transfer.download`` stores and verifies what ``peers.download`` reads, ``wire`` and ``exchange`` carry it, ``shared_store``
-keeps blobs outside of the cluster. ``roots`` and ``garbage`` decide (purely) what is needed; ``transfer.repair`` and
-``collector`` act on that.
+``local.directory`` holds one node's blobs and is the only module that workers use. The rest runs in the agent:
 
-Which files go into a tree, and how one is unpacked, is not known here: see ``client`` and ``workspace.workdir``.
+- ``service`` fetches trees and makes them durable.
+- ``uploads`` receives code from clients, and ``downloads`` streams files to them.
+- ``transfer`` finds, downloads, verifies and re-replicates blobs, using the messages in ``wire``.
+- ``shared_store`` stores blobs outside the cluster.
+- ``roots`` and ``local.garbage`` decide which blobs are needed, and ``collector`` deletes the others.
+
+Building and unpacking trees is left to ``client`` and ``workspace.workdir``.
 """

@@ -1,8 +1,8 @@
-"""Deletes the blobs that ``garbage`` gives up: on this node's disk, and what this node wrote to shared stores.
+"""Garbage collection of the blobs on this node's disk and of those that it wrote to shared stores.
 
-The order within a scan makes it safe: list, make sure that the state is no older than the listing,
-find what is needed, and delete only what nobody has claimed since the listing. Once a job has
-ended, the leader cleans up after all of its nodes.
+The order of a scan makes it safe: list the blobs, confirm that the replicated state is at least as new as the listing,
+mark the needed blobs, and delete only blobs that were not claimed since the listing. After a job finishes, the leader
+cleans up for all of its nodes.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
 ROUND_INTERVAL_S = 10.0
 """Pause between two rounds."""
 PAUSE_PARTS = 20.0
-"""A pause is also this many times as long as the round before it: a node may have millions of blobs."""
+"""Minimum ratio of a pause to the duration of the previous round; a node may have millions of blobs."""
 MAX_PAUSE_S = 300.0
 EXPORTS_PER_ROUND = 512
 STORE_DELETIONS_PER_ROUND = 1024
-"""The run's next upload waits for them."""
+"""Maximum deletions per run and round in a shared store, since they block the run's next upload."""
 
 _log = logging.getLogger(__name__)
 
 
 class Collector:
-    """Collects for as long as the node runs; the arguments are those of ``Blobs``."""
+    """The background garbage collector for blobs. See ``Blobs`` for the arguments."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Collector:
         self.deleted = 0
 
     def start(self) -> None:
-        """Begin the rounds; a store that hangs does not let the disk fill up."""
+        """Start separate collection loops for disk and stores, so a hung store cannot make the disk fill up."""
         self.tasks = [
             asyncio.create_task(self._repeat(self.clean_disk), name="blobs on disk"),
             asyncio.create_task(self._repeat(self.clean_stores), name="blobs in stores"),
@@ -82,7 +82,7 @@ class Collector:
             took_s = self._monotonic() - began_s
 
     async def clean_disk(self) -> None:
-        """One round on this node's disk."""
+        """Run one collection round on this node's disk."""
         disk = self._disk
         if listing := await disk.run(disk.blobs.listing):
             await self._confirm()
@@ -114,7 +114,7 @@ class Collector:
                 kept.note_exported(job, self._state())
 
     async def clean_stores(self) -> None:
-        """One round in shared stores. A restored cluster leaves them alone until it is confirmed."""
+        """Run one collection round in shared stores, unless the cluster was restored and is not yet confirmed."""
         jobs = {job.job_id: job for job in self._state().file_owners()}
         self._stores.retain(jobs)
         if not self._state().may_act_outside:
@@ -128,7 +128,7 @@ class Collector:
                         await self._clean_run(job.job_id, run)
                 except Unavailable:
                     raise
-                except FilesLost as error:  # nobody knows what is needed, so nothing goes
+                except FilesLost as error:  # the needed blobs are unknown, so delete nothing
                     _log.error("job %s: %s", job.job_id, error)
                     run.finished = job.terminal
                 except DistroMLError as error:

@@ -1,4 +1,4 @@
-"""Gives a file of a job to a client, from this node or through it."""
+"""Streams a job's file to a client, from this node's disk or relayed from another source."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from distroml.runtime.storage.blobs.transfer.download import (
 from distroml.runtime.storage.blobs.transfer.sources import Search
 
 VERIFIED_FIRST_BYTES = 32 * 1024**2
-"""A file up to this size is verified, and replaced if it is damaged, before its first byte goes out. For a larger one no
-client would wait so long."""
+"""Maximum size of a file that is verified, and replaced if damaged, before streaming starts.
+
+Clients would not wait for a larger file to be verified.
+"""
 
 
 async def contents(blobs: Blobs, job: Job | None, entry: Entry) -> AsyncGenerator[bytes]:
-    """The bytes of a file in a job's folder. Where they turn out wrong, an error comes in place of the last ones.
+    """Yield the contents of a file in a job's folder.
 
-    The damaged copy is dropped then, so the next attempt gets another one.
+    If the hash does not match, an error is raised instead of yielding the last chunk. The damaged copy is then deleted,
+    so a retry uses another.
     """
     disk, search = blobs.disk, blobs.fetcher.search(entry.blob, job)
     sizes = {entry.blob: entry.size_bytes}

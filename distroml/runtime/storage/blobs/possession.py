@@ -1,8 +1,8 @@
-"""Who has shown that they have which contents.
+"""Tracks which callers have proved that they possess a blob's contents.
 
-Equal contents are stored once for all projects. A hash is no secret and can be computed from a guess, so naming one
-must neither deliver a blob nor reveal that it is there. A caller sends each blob that they could not download as
-code, even if the node has it.
+Identical contents are stored once for all projects. A hash is not secret and can be computed from a guess, so naming a
+hash must neither grant access to the blob nor reveal that it exists. Callers therefore upload every blob that they
+could not download as code, even if the node already has it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from distroml.common.lru import put_newest
 from distroml.model import trees
 
 MAX_PROOFS = 3 * trees.MAX_ENTRIES
-"""Beyond these the oldest is evicted, and its blob is asked for again."""
+"""Maximum number of cached proofs. The oldest is evicted first, and its blob must be uploaded again."""
 
 
 class Sender(Struct, frozen=True):
@@ -24,9 +24,9 @@ class Sender(Struct, frozen=True):
 
     subject: str
     code: tuple[str, ...]
-    """The trees of the jobs in those projects, the newest first."""
+    """The code trees of the jobs in the caller's projects, newest first."""
     projects: frozenset[str] = frozenset()
-    """Proofs hold only while these stay the same, since some come from a role that an identity provider may withdraw."""
+    """The caller's projects. A change invalidates its proofs, since some rest on a revocable role."""
 
 
 class Proofs:
@@ -42,7 +42,10 @@ class Proofs:
             put_newest(self._known, (sender.subject, sender.projects, blob), None, MAX_PROOFS)
 
     def missing(self, sender: Sender | None, tree: str, blobs: Iterable[str] = ()) -> set[str]:
-        """What the sender has yet to show, of a tree and these blobs of it. No sender: anybody's may be used."""
+        """Return the names among ``tree`` and ``blobs`` that the sender has not proved to possess.
+
+        A ``sender`` of None may use any blob.
+        """
         if sender is None or tree in sender.code:
             return set()
         who = (sender.subject, sender.projects)

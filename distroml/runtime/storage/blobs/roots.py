@@ -1,4 +1,4 @@
-"""Which trees are needed: those that jobs and datasets name, and those on their way to that. Pure."""
+"""Garbage collection roots: the trees that jobs and datasets reference or are about to. Does no I/O."""
 
 from __future__ import annotations
 
@@ -16,24 +16,27 @@ from distroml.runtime.storage.peers.placement import DEFAULT_COPIES
 from distroml.spec.store_urls import LOCAL
 
 LEASE_S = 3600.0
-"""How long a tree that was sent or copied waits for the job that names it."""
+"""How long an uploaded or copied tree is retained before a job must reference it."""
 INDEX_COPIES = 3
-"""An index is small, and to make it again means reading the whole dataset."""
+"""Number of replicas of a dataset index. Indexes are small, and rebuilding one reads the whole dataset."""
 MAX_LEASES = 4096
-"""Beyond these the oldest one ends; its blobs still have their grace."""
+"""Maximum number of leases. The oldest is evicted first; its blobs still get their grace period."""
 
 
 class Root(Struct, frozen=True):
-    """A tree that is kept on the nodes' own disks."""
+    """A tree to replicate on the nodes' disks, with its placement key and number of replicas."""
 
     tree: str
     key: str
-    """Gives the order of nodes. All trees of a folder have the same, so the nodes with the last one get the next."""
+    """The placement key. All trees of a folder share one, so successive versions go to the same nodes."""
     replicas: int
 
 
 def code_root(tree: str, replicas: int | None = None) -> Root:
-    """Code is never on fewer nodes than by default: an acknowledged job does not depend on a single one."""
+    """Return the root for a code tree.
+
+    Code gets at least the default number of replicas, so that an acknowledged job never depends on one node.
+    """
     return Root(tree, tree, max(DEFAULT_COPIES, replicas or 0))
 
 
@@ -50,14 +53,18 @@ def loose_root(tree: str) -> Root:
 
 
 def indexes_of(state: ClusterState) -> list[str]:
-    """The indexes of all datasets. That of a removed one stays while a job has it: it locates where its checkpoints stand."""
-    registered = (one for shelf in state.datasets.values() for one in shelf.all_versions())
+    """Return the index trees of all datasets that are registered or used by a job or running task.
+
+    A removed dataset's index is retained while a job uses it, because it maps the job's checkpoints to positions in the
+    data.
+    """
+    registered = (version for shelf in state.datasets.values() for version in shelf.all_versions())
     jobs = state.file_owners()
-    pinned = (one.dataset for job in jobs for one in job.datasets)
-    earlier = (one for job in jobs for versions in job.lineage for one in versions)
+    pinned = (pin.dataset for job in jobs for pin in job.datasets)
+    earlier = (version for job in jobs for versions in job.lineage for version in versions)
     running = (task.order for task in state.dataset_tasks.values() if task.is_running)
     previous = (order.previous for order in running if order.previous)
-    indexes = (one.index for one in chain(registered, pinned, earlier, previous))
+    indexes = (version.index for version in chain(registered, pinned, earlier, previous))
     # A dataset that was opened by path has only the list of its files.
     listings = (pin.tree for job in jobs for pin in job.path_pins.values())
     return list(dict.fromkeys(chain(indexes, listings)))
@@ -73,14 +80,16 @@ def folder_of(job: Job) -> tuple[str, ...]:
 
 
 def is_shared(job: Job) -> bool:
-    """Whether its folder is in a store that all nodes share."""
+    """Return whether a job's folder is in a shared store rather than on the nodes' disks."""
     return job.spec.checkpointing.store != LOCAL
 
 
 def replicated(jobs: Iterable[Job], *, removed: bool = False) -> dict[str, Root]:
-    """What the nodes keep copies of, those of active jobs first; if jobs share a tree, the highest
-    number of copies applies."""
-    found: dict[str, Root] = {}
+    """Return the trees to replicate for ``jobs``, those of active jobs first.
+
+    If several jobs share a tree, the highest number of replicas applies.
+    """
+    by_tree: dict[str, Root] = {}
     for job in sorted(jobs, key=lambda job: job.terminal):
         roots = [
             code_root(name, job.spec.checkpointing.replicas)
@@ -90,51 +99,57 @@ def replicated(jobs: Iterable[Job], *, removed: bool = False) -> dict[str, Root]
         if not is_shared(job):
             roots += [folder_root(name, job) for name in folder_of(job)]
         for root in roots:
-            if root.tree not in found or found[root.tree].replicas < root.replicas:
-                found[root.tree] = root
-    return found
+            if root.tree not in by_tree or by_tree[root.tree].replicas < root.replicas:
+                by_tree[root.tree] = root
+    return by_tree
 
 
 class Roots:
-    """What one node must not collect."""
+    """Tracks the trees that one node must not garbage-collect."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._leases: dict[str, float] = {}
-        """When each ends, the oldest first."""
+        """The expiry time of each leased tree, oldest first."""
         self._committed: set[str] = set()
         self._owners: dict[str, tuple[Job, tuple[str, ...]]] = {}
         """Jobs whose folders are on the nodes' disks, as last seen, with their trees."""
         self._leftovers: Mapping[str, Leftover] = {}
         self._exported: set[str] = set()
-        """The removed jobs of which this node has made plain files, as far as it had their blobs."""
+        """Ids of removed jobs whose locally available files this node has exported."""
         self._arrived: set[str] = set()
         """The trees that were copied here since ``to_export`` was last called."""
 
     def lease(self, tree: str, now_s: float) -> None:
-        """Keep a tree until a job names it."""
+        """Protect a tree from collection for ``LEASE_S``, giving a job time to reference it."""
         put_newest(self._leases, tree, now_s + LEASE_S, MAX_LEASES)
 
     def leased(self, now_s: float) -> set[str]:
         return {tree for tree, until_s in self._leases.items() if until_s > now_s}
 
     def note(self, job: Job) -> None:
-        """To be called after each change of a job: a tree may be committed and superseded between two collections."""
+        """Record the committed trees of a job's folder.
+
+        Call this after every change to a job, since a tree may be committed and superseded between two collections.
+        """
         names = folder_of(job)
         self._note_committed(names)
         if names and not is_shared(job):
             self._owners[job.job_id] = (job, names)
 
     def note_freed(self, leftovers: Mapping[str, Leftover]) -> None:
-        """Give up the folders that were freed. Call it after each entry: a record may be gone by the next collection."""
+        """Release the folders of removed jobs whose storage was freed.
+
+        Call this after every log entry, since a record may be gone by the next collection.
+        """
         if leftovers is self._leftovers:
             return
         self._leftovers = leftovers
-        for job_id, one in leftovers.items():
-            if one.freed:
+        for job_id, leftover in leftovers.items():
+            if leftover.freed:
                 self._release(job_id)
-            if one.deletion and self._node in one.deletion.pending:
-                self._note_committed(one.deletion.trees)
+            if leftover.deletion and self._node in leftover.deletion.pending:
+                self._note_committed(leftover.deletion.trees)
 
     def note_arrived(self, tree: str) -> None:
         """Record that a whole copy of a tree has come from other nodes."""
@@ -160,7 +175,7 @@ class Roots:
         ]
 
     def keeps(self, job: Job) -> bool:
-        """Tell whether a job from ``to_export`` still has its folder, which may have been freed since."""
+        """Return whether a job from ``to_export`` still has its folder, which may have been freed since."""
         return job.job_id in self._owners
 
     def note_exported(self, job: Job, state: ClusterState) -> None:
@@ -171,7 +186,7 @@ class Roots:
             self._release(job.job_id)
 
     def scan(self, state: ClusterState, now_s: float) -> tuple[set[str], set[str]]:
-        """Trees that are needed now, and those of folders that have ceased to be since the last scan."""
+        """Return the trees that are needed now, and the trees superseded since the last scan."""
         named = set(inventory.loose_trees(state))
         self._note_committed(named)
         for job in state.jobs.values():

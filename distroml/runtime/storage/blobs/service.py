@@ -1,4 +1,4 @@
-"""All of this package on one node: fetches trees, makes them durable, serves its peers, starts and stops."""
+"""The blob service of one node, which fetches trees, makes them durable and serves peers."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ _log = logging.getLogger(__name__)
 
 
 class Blobs:
-    """The trees that this node has, fetches and has others keep.
+    """A node's blob service: stores, fetches, replicates and garbage-collects trees of blobs.
 
     Args:
-        voters: of the cluster; every node has links with them, learners have none with each other.
-        directory: of the blobs, in this node's part of the store ``local``.
-        confirm: returns once ``state`` has all that was acknowledged before the call; raises if
-            that cannot be confirmed.
+        voters: the cluster's voters. Every node has links to them; learners have none to each other.
+        directory: the blob directory inside this node's ``local`` store.
+        confirm: waits until ``state`` includes everything acknowledged before the call, and raises if that cannot be
+            confirmed.
     """
 
     def __init__(
@@ -84,42 +84,46 @@ class Blobs:
         )
 
     def start(self) -> None:
-        """Serve peers and repair copies from now on."""
+        """Start serving peers, repairing copies and collecting garbage."""
         self.exchange.start(self)
         self.upkeep.start()
         self.collector.start()
 
     async def stop(self) -> None:
-        """End all that is under way; it is begun again by whoever needs it."""
+        """Cancel all transfers and background work. Requesters are expected to retry."""
         await asyncio.gather(self.upkeep.stop(), self.collector.stop())
         await self.exchange.stop()
         self._stores.close()
         self.disk.close()
 
     def on_applied(self, job_id: str | None) -> None:
-        """An entry of the log was about this job."""
+        """Update the garbage collection roots after a log entry about ``job_id`` was applied."""
         self._roots.note_freed(self._state().leftovers)
         if job := self._state().jobs.get(job_id or ""):
             self._roots.note(job)
 
     def lease(self, tree: str) -> None:
-        """Keep what is here of a tree until a job names it."""
+        """Protect a tree's local blobs from collection while a job is yet to reference it."""
         self._roots.lease(tree, self._monotonic())
 
     async def read_tree(self, tree: str, job: Job) -> Tree:
-        """Fetch a job's tree without its blobs; raises as ``bring``."""
+        """Fetch a job's tree without its blobs. Raises the same errors as ``bring``."""
         return await self.fetcher.tree(tree, self.fetcher.search(tree, job))
 
     async def bring(
         self, tree: str, job: Job | None, only: str | None = None, *, without: Collection[str] = ()
     ) -> Tree:
-        """Fetch a job's tree with all of its blobs, ``only`` that of one path, or ``without`` those of some paths.
+        """Fetch a tree and its blobs to this node, and return the tree.
 
-        What is here already is verified by whoever reads it.
+        Blobs that are already present are not verified here; their readers do that.
+
+        Args:
+            only: fetch just the blob of this path.
+            without: paths whose blobs are skipped.
 
         Raises:
-            FilesLost: no good copy of something is left.
-            FilesAway: one may be on a node or store that is unavailable now.
+            FilesLost: no intact copy of some blob remains.
+            FilesAway: a copy may exist on a node or store that is currently unavailable.
             StoreError: this node's disk failed.
         """
         try:
@@ -130,10 +134,10 @@ class Blobs:
         return await self.fetcher.whole(tree, self.fetcher.search(tree, job, voter), only, without)
 
     async def spread(self, tree: str, job: Job) -> str:
-        """Make a tree of a job's folder durable, so that it can be committed; raises as ``bring``, and for the store.
+        """Make a tree of a job's folder durable, so that it can be committed.
 
-        As with checkpoints, fewer copies than wanted are better than none: the shortfall is
-        reported, and repaired later. If no other node took one, this returns why; otherwise an empty string.
+        Too few copies are accepted, logged and repaired later. Returns the reason if copies were wanted and no peer
+        stored one, and "" otherwise. Raises the same errors as ``bring``, and ``StoreError`` if a shared store fails.
         """
         self.lease(tree)
         contents = await self.bring(tree, job)
@@ -145,12 +149,12 @@ class Blobs:
         return ""
 
     async def replicate(self, root: Root, job: Job | None) -> Placed:
-        """Make a locally complete tree durable, here and on as many other nodes as possible."""
+        """Fsync a locally complete tree and copy it to as many of the required peers as possible."""
 
         async def ask(node: str) -> None:
             try:
                 await self.exchange.keep(node, root.tree, self.node)
-            except RpcError:  # it may have found a blob damaged, which is then not here either
+            except RpcError:  # the peer may have found a damaged blob, which was then deleted here
                 await self.bring(root.tree, job)
                 raise
 
@@ -165,7 +169,7 @@ class Blobs:
         )
 
     def _takers(self) -> Neighbours:
-        """Who may take copies. A voter that drains, or is yet to register, is better than nobody."""
+        """Return the peers that can store copies, falling back to draining or unregistered voters."""
         near = self._neighbours()
         return replace(
             near,
@@ -173,7 +177,10 @@ class Blobs:
         )
 
     async def _through_voter(self, tree: str) -> str | None:
-        """A voter that has fetched a tree for this learner, which has no link with the learners that may have it."""
+        """Have a voter fetch a tree on behalf of this learner; return that voter, or None.
+
+        Learners have no links to each other, so a tree held only by learners must pass through a voter.
+        """
         if self.node not in self.voters:
             for voter in placement.order(tree, self.exchange.connected()):
                 with contextlib.suppress(RpcError):
@@ -184,13 +191,13 @@ class Blobs:
     async def _put_in_store(self, name: str, tree: Tree, job: Job) -> None:
         run, disk = self._stores.of(job), self.disk
         size_bytes = await disk.run(disk.blobs.size, name)
-        left = tree.blobs | {name: size_bytes or 0}
+        remaining = tree.blobs | {name: size_bytes or 0}
         async with run.lock:
-            run.garbage.mark_needed(run.path(self.node, blob) for blob in left)
+            run.garbage.mark_needed(run.path(self.node, blob) for blob in remaining)
             # Committed blobs are already in the store. Recheck after each upload, since the commit
             # may have been superseded.
-            while new := left.keys() - await disk.blobs_of(self._committed(job)):
-                sizes = {blob: left.pop(blob) for blob in new}
+            while new := remaining.keys() - await disk.blobs_of(self._committed(job)):
+                sizes = {blob: remaining.pop(blob) for blob in new}
                 try:
                     await run.put(self.node, disk.blobs, sizes)
                 except MissingBlob:
@@ -202,7 +209,7 @@ class Blobs:
             return ()  # the lost cluster may have deleted them from the store
         return roots.folder_of(self._state().jobs.get(job.job_id, job))
 
-    # --- what peers ask ---
+    # --- request handlers ---
 
     async def holds(self, name: str, *, whole: bool) -> int | None:
         disk = self.disk
@@ -215,10 +222,10 @@ class Blobs:
         return await disk.run(disk.blobs.size, name)
 
     async def parts(self, pieces: Sequence[Piece]) -> list[bytes | None]:
-        self.disk.garbage.prolong((one.name for one in pieces), self._monotonic())
+        self.disk.garbage.prolong((piece.name for piece in pieces), self._monotonic())
         read = self.disk.blobs.read_part
         return await self.disk.run(
-            lambda: [read(one.name, one.offset, one.length) for one in pieces]
+            lambda: [read(piece.name, piece.offset, piece.length) for piece in pieces]
         )
 
     async def keep(self, tree: str, source: str | None) -> None:

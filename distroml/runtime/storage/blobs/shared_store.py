@@ -1,9 +1,10 @@
-"""The blobs of a run in a store that all nodes share: ``<job>/<run>/files/<node>/<blob>``.
+"""The blobs of a run in a shared store, at ``<job>/<run>/files/<node>/<blob>``.
 
-Each node writes, and while the job runs deletes, in a directory of its own only. So nobody can delete a blob that another
-node has just found there and does not send again, though stores have no locks. Readers take a blob from any directory.
+Each node writes only to its own directory, and while the job runs also deletes only there. Stores have no locks, so
+this is what stops one node from deleting a blob that another has just decided not to upload again. Readers use any
+node's directory.
 
-``<job>/<run>/PROJECT`` records whose they are, for people who find them once the log is lost.
+``<job>/<run>/PROJECT`` names the owning project, for people who find the files after the log is lost.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
 
 THREADS = 16
-"""Per store."""
+"""Number of threads per store."""
 CALLS_AT_ONCE = 8
 """Concurrent calls per upload or read."""
 READ_BYTES = 8 * 1024**2
@@ -42,7 +43,7 @@ _T = TypeVar("_T")
 
 
 class RunStores:
-    """The runs in shared stores that this node has to do with."""
+    """The ``RunStore`` of each job whose shared store this node uses."""
 
     def __init__(self, stores: Stores, may_act_outside: Callable[[], bool]) -> None:
         self._may_act_outside = may_act_outside
@@ -67,39 +68,39 @@ class RunStores:
 
 
 class RunStore:
-    """One run's part of its ``checkpointing.store``. Methods raise ``StoreError``."""
+    """The blobs of one run in its shared ``checkpointing.store``. Methods raise ``StoreError``."""
 
     def __init__(
         self, job: Job, stores: Stores, threads: StoreThreads, may_act_outside: Callable[[], bool]
     ) -> None:
         self.may_act_outside = may_act_outside
-        """Whether even a damaged file may be deleted; see ``ClusterState.may_act_outside``."""
+        """Returns whether any file, even a damaged one, may be deleted; see ``ClusterState.may_act_outside``."""
         self._url, self._stores, self._threads = job.spec.checkpointing.store, stores, threads
         self._directory = f"{job.job_id}/{job.run_id}/files"
         self._owner: tuple[str, bytes] | None = (
             f"{job.job_id}/{job.run_id}/PROJECT",
             f"{job.project}\n".encode(),
         )
-        """A file and its content, until it is written."""
+        """The path and contents of the ``PROJECT`` file; None once it is written."""
         self.title = f"the store {self._url}"
         self.lock = asyncio.Lock()
-        """Held by whoever adds to this node's directory or deletes."""
+        """The lock that serializes this node's uploads and deletions."""
         self.garbage = Garbage()
         self.finished = False
-        """The job has ended, and nothing is left to collect."""
+        """Whether the job has finished and nothing is left to collect."""
         self._written: set[str] | None = set() if job.restored else None
-        """Of a restored job: the paths that this process has written. Others may be the lost cluster's."""
+        """The paths that this process wrote, if the job was restored; other files may be the lost cluster's."""
         self._deleting: set[str] = set()
-        """Paths; also those of calls that hang, and that nobody waits for any more."""
+        """Paths being deleted, including those of hung calls that have already timed out."""
 
     async def listing(self) -> dict[str, set[str]]:
-        """Names of blobs, by the node that wrote them."""
-        found: dict[str, set[str]] = {}
+        """Return the names of the stored blobs, grouped by the node that wrote them."""
+        by_node: dict[str, set[str]] = {}
         for path in await self.call(lambda store: store.list(self._directory)):
             node, _, name = path.removeprefix(f"{self._directory}/").partition("/")
             if trees.is_name(name):
-                found.setdefault(node, set()).add(name)
-        return found
+                by_node.setdefault(node, set()).add(name)
+        return by_node
 
     async def sources(self) -> list[Written]:
         return [Written(self, node, names) for node, names in (await self.listing()).items()]
@@ -136,7 +137,7 @@ class RunStore:
             self._deleting.discard(path)
 
     async def remove_unfinished(self) -> None:
-        """Remove what writers that died have left, once nobody writes for the run any more."""
+        """Delete the partial files of crashed writers. Call only after all writes for the run have stopped."""
         await self.call(lambda store: store.remove_orphans(self._directory, time.time(), 0.0))
 
     def path(self, node: str, name: str) -> str:
@@ -156,7 +157,7 @@ class RunStore:
 
 @dataclass(frozen=True)
 class Written:
-    """One node's directory as a ``BlobSource``."""
+    """One node's directory in a shared store, wrapped as a ``BlobSource``."""
 
     run: RunStore
     node: str
@@ -226,7 +227,7 @@ def _put(
 
 
 def _mapped(blobs: BlobDirectory, name: str) -> memoryview:
-    """A verified blob as one buffer, which takes only reclaimable memory."""
+    """Verify a blob and return it memory-mapped, so that it uses only reclaimable memory."""
     if not sum(map(len, blobs.chunks(name))):
         return memoryview(b"")
     with blobs.path(name).open("rb") as file:
@@ -246,7 +247,7 @@ def _drop_if_damaged(name: str, store: CheckpointStore, path: str) -> None:
 
 
 async def _some_at_once(calls: Iterable[Callable[[], Awaitable[_T]]]) -> list[_T]:
-    """What the calls return, in their order; none is begun after one has failed."""
+    """Run ``CALLS_AT_ONCE`` calls at a time and return their results in order; stop at the first failure."""
     waiting = enumerate(calls)
     results: dict[int, _T] = {}
 

@@ -1,5 +1,4 @@
-"""Takes code from a client: first its tree, then the blobs that the cluster is missing; and makes it
-durable before a submit."""
+"""Code uploads: a client sends a tree and then the missing blobs, which are replicated before a submit."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ from distroml.runtime.storage.blobs.transfer.sources import holders
 
 MAX_HEADER_BYTES = 96
 RECENT_TREES = 8
-"""The files of this many of a sender's newest trees need not be sent again."""
+"""Number of a sender's most recent code trees whose files need not be uploaded again."""
 _HEADER = re.compile(rb"([0-9a-f]{64}) ([0-9]{1,19})\n")
 _HOW = (
     "'distroml submit' does that; in the API, POST /api/code and PUT /api/code/{name} at one node"
@@ -43,7 +42,7 @@ _T = TypeVar("_T")
 
 
 class Upload(Struct, frozen=True, kw_only=True):
-    """Code, and how far it has been sent."""
+    """The progress of a code upload."""
 
     name: str
     files: int
@@ -55,7 +54,7 @@ class Upload(Struct, frozen=True, kw_only=True):
 def _disk_errors_as_unavailable(
     step: Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]]:
-    """A disk that fails is this node's matter: ``Unavailable`` sends a client to another one, if there is any."""
+    """Convert local disk errors to ``Unavailable`` if there are peers, so the client tries another node."""
 
     @functools.wraps(step)
     async def guarded(uploads: Uploads, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -70,9 +69,10 @@ def _disk_errors_as_unavailable(
 
 
 class Uploads:
-    """What a broken upload has sent is not asked for again.
+    """Receives resumable code uploads from clients.
 
-    For a ``sender``, all is as if the cluster had no blobs but those that they are known to have (``possession``).
+    If a ``sender`` is given, methods behave as if the cluster had only the blobs that the sender has proved to possess
+    (see ``possession``).
     """
 
     def __init__(self, blobs: Blobs) -> None:
@@ -85,7 +85,9 @@ class Uploads:
 
     @_disk_errors_as_unavailable
     async def offer(self, encoded: bytes, sender: Sender | None = None) -> Upload:
-        """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
+        """Store a code tree and report which blobs the client must send.
+
+        If a peer has the complete tree, the blobs are fetched from that peer instead.
 
         Raises:
             InvalidTree: it is invalid, or not acceptable as code.
@@ -108,10 +110,10 @@ class Uploads:
     async def receive(
         self, name: str, chunks: AsyncIterator[bytes], sender: Sender | None = None
     ) -> Upload:
-        """Take blobs of a tree that was offered here, each after its ``trees.blob_header``.
+        """Receive blobs of a tree that was offered to this node, each preceded by its ``trees.blob_header``.
 
         Raises:
-            CodeMissing: it was not offered.
+            CodeMissing: the tree was not offered to this node.
             InvalidRequest: the stream has something else, or bytes that do not match the tree.
         """
         tree = None if self._proofs.missing(sender, name) else await self._disk.tree(name)
@@ -144,13 +146,14 @@ class Uploads:
     async def secure(
         self, name: str, replicas: int | None = None, sender: Sender | None = None
     ) -> int:
-        """Wait until code is complete here, and would survive the loss of this node. Returns the bytes that it takes.
+        """Wait until a code tree is complete on this node and replicated; return its size in bytes.
 
-        The only voter waits for no learner, since the job would be lost with it anyway; upkeep makes the copies.
+        A sole voter does not wait for learners, since losing it would lose the job anyway. Background repair creates
+        those copies later.
 
         Raises:
-            CodeMissing: no reachable node has all of it.
-            Unavailable: no other node takes a copy.
+            CodeMissing: no reachable node has the complete tree.
+            Unavailable: no other node stored a copy.
         """
         if not trees.is_name(name):
             raise CodeMissing(
@@ -213,24 +216,24 @@ class Uploads:
 
 
 class UploadStream:
-    """Headers and contents, however they are cut into chunks. Raises ``InvalidRequest``."""
+    """A parser of blob headers and contents in a chunked stream. Raises ``InvalidRequest`` on bad input."""
 
     def __init__(self, chunks: AsyncIterator[bytes]) -> None:
         self._chunks = chunks
         self._buffer = bytearray()
 
     async def header(self) -> tuple[str, int] | None:
-        """Name and size of the next blob; None at the end."""
+        """Read the name and size of the next blob, or return None at the end of the stream."""
         await self._fill(MAX_HEADER_BYTES)
         if not self._buffer:
             return None
         start = bytes(self._buffer[:MAX_HEADER_BYTES])
-        if (found := _HEADER.match(start)) is None:
+        if (match := _HEADER.match(start)) is None:
             raise InvalidRequest(
                 f"Each blob must begin with a line of its name, a space and its size, not with {start[:40]!r}."
             )
-        del self._buffer[: found.end()]
-        return found[1].decode(), int(found[2])
+        del self._buffer[: match.end()]
+        return match[1].decode(), int(match[2])
 
     async def read(self, size_bytes: int) -> bytes:
         await self._fill(size_bytes)

@@ -1,7 +1,7 @@
-"""Messages between nodes about blobs; every message may be lost, duplicated or late.
+"""Messages between nodes about blobs. Any message may be lost, duplicated or delayed.
 
-As with checkpoints, whoever wants bytes asks for them, and ``Working``, ``Kept`` and ``Failed`` are the same. The channel is
-another one, whose frames a node of an older version drops unread.
+Transfers are pull-based like those of checkpoints, and share ``Working``, ``Kept`` and ``Failed`` with them. They use a
+separate channel, whose frames nodes of older versions ignore.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from distroml.runtime.storage.peers.messages import (
 )
 
 MAX_PIECES = 256
-"""Most pieces in one ``Read``; together they have ``CHUNK_BYTES`` at most."""
+"""Maximum number of pieces in one ``Read``. Their total size is limited to ``CHUNK_BYTES``."""
 
 Name = Annotated[str, Meta(pattern=NAME_PATTERN)]
 
@@ -38,22 +38,22 @@ class Piece(Struct, frozen=True, array_like=True):
 
 
 class Have(Struct, frozen=True, array_like=True, tag=1):
-    """Do you have this blob?"""
+    """A query for whether a peer has a blob."""
 
     number: Number
     name: Name
     whole: bool
-    """It is a tree, and counts only with all of its blobs."""
+    """Whether the blob is a tree that counts as present only if all of its blobs are."""
 
 
 class Holds(Struct, frozen=True, array_like=True, tag=2):
     number: Number
     size_bytes: Size | None
-    """None: no."""
+    """The blob's size, or None if the peer does not have it."""
 
 
 class Read(Struct, frozen=True, array_like=True, tag=3):
-    """Send these."""
+    """A request for byte ranges of blobs."""
 
     number: Number
     pieces: Annotated[tuple[Piece, ...], Meta(max_length=MAX_PIECES)]
@@ -64,24 +64,23 @@ class Read(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Parts(Struct, frozen=True, array_like=True, tag=4):
-    """The bytes of each piece, None where its blob is not there."""
+    """The response to ``Read``: the bytes of each piece, or None if its blob is missing."""
 
     number: Number
     data: Annotated[list[bytes | None], Meta(max_length=MAX_PIECES)]
 
 
 class Keep(Struct, frozen=True, array_like=True, tag=5):
-    """Have this tree with all of its blobs: fetch what is missing."""
+    """A request to store a tree with all of its blobs, fetching whatever is missing."""
 
     number: Number
     tree: Name
     source: Node | None
-    """Whom to ask first."""
+    """The node to fetch from first."""
 
 
 class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
-    """The bytes that you sent of this blob were wrong: verify it, and drop it if it is damaged.
-    Gets no reply."""
+    """A request to verify a blob that served wrong bytes, and delete it if damaged. It has no response."""
 
     name: Name
 
@@ -93,7 +92,7 @@ _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
 def decode(body: bytes) -> Message:
-    """The message in a frame; raises ``ValueError`` if it is invalid."""
+    """Parse the message in a frame. Raises ``ValueError`` if it is invalid."""
     try:
         return _decoder.decode(body)
     except UNDECODABLE as error:

@@ -1,1 +1,1 @@
-"""What checkpoints and blobs share when they are replicated between nodes."""
+"""Replication between nodes, shared by checkpoints and blobs: RPC, placement, download and repair."""

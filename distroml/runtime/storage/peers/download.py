@@ -17,24 +17,24 @@ from distroml.common.tasks import cancel_all
 from distroml.runtime.storage.peers.rpc import RpcError
 
 WINDOW = 4
-"""Reads that one download has open at a time."""
+"""Number of reads that one download has in flight."""
 MAX_PROBLEMS = 4
-"""Most failures of sources that an error lists."""
+"""Maximum number of source failures listed in an error message."""
 
 _T = TypeVar("_T")
 _S = TypeVar("_S")
 
 
 class Source(Protocol):
-    """A peer, or a directory in a shared store. Raises ``RpcError`` while it is unavailable."""
+    """A peer or shared-store directory to download from. Raises ``RpcError`` while it is unavailable."""
 
     @property
     def read_bytes(self) -> int:
-        """Most that one read asks for."""
+        """The maximum size of one read."""
         ...
 
     async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
-        """Bytes of a file, fewer where it ends; None if the source does not have it."""
+        """Return a byte range of a file, truncated at its end, or None if the source does not have the file."""
         ...
 
 
@@ -68,7 +68,7 @@ async def failover(
 def read_chunks(
     source: Source, name: str, offset: int, size_bytes: int, *, batch: int = 1
 ) -> AsyncGenerator[list[bytes]]:
-    """A file from ``offset`` on, not verified, in lists as ``read_ahead`` yields them.
+    """Yield unverified chunks of a file from ``offset``, in lists of up to ``batch`` chunks.
 
     Raises:
         BadCopy: the source's copy is missing or too short.
@@ -89,12 +89,14 @@ def read_chunks(
 async def read_ahead(
     reads: Iterable[Coroutine[Any, Any, _T]], *, batch: int = 1
 ) -> AsyncGenerator[list[_T]]:
-    """The results of ``reads``, in order; the next ``WINDOW`` run while the caller writes. Close it after use.
+    """Yield the results of ``reads`` in order, with up to ``WINDOW`` reads running ahead.
+
+    The caller must close the generator.
 
     Args:
-        reads: must be lazy, since those after a failure are never awaited.
-        batch: most results in one list. It never waits to fill one: a caller that has fallen behind
-            catches up with fewer calls to its disk thread, and holds that many results in memory.
+        reads: must be lazy, since reads after a failure are never awaited.
+        batch: maximum number of results per yielded list. Only finished reads are batched, so a caller that falls
+            behind catches up with fewer calls to its disk thread, at the cost of holding them in memory.
     """
     starting = map(asyncio.create_task, reads)
     running = deque(islice(starting, WINDOW))

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 CHUNK_BYTES = 512 * 1024
-"""Most bytes that one ``Read`` may ask for, so that a report waits behind a few of these at most."""
+"""Maximum size of one ``Read``, which limits how long file data can delay a report on the same link."""
 MAX_PROBLEM_CHARS = 400
 Number = Annotated[int, Meta(ge=0, le=2**62)]
 Size = Annotated[int, Meta(ge=0, le=2**62)]
@@ -17,22 +17,21 @@ Problem = Annotated[str, Meta(max_length=4 * MAX_PROBLEM_CHARS)]
 
 
 class Working(Struct, frozen=True, array_like=True, tag=6):
-    """What was asked for is under way."""
+    """A heartbeat that says a request is still being processed."""
 
     number: Number
     come_bytes: Size = 0
-    """For a ``Keep`` only: file bytes that the sender has received since it started. If this stops
-    growing, it is stalled."""
+    """File bytes that the sender has received since it started; set only for ``Keep``, to detect stalls."""
 
 
 class Kept(Struct, frozen=True, array_like=True, tag=7):
-    """The copy is there, verified and durable."""
+    """The response to ``Keep``: the copy is verified and durable."""
 
     number: Number
 
 
 class Failed(Struct, frozen=True, array_like=True, tag=8):
-    """What was asked for could not be done."""
+    """The response to a request that failed."""
 
     number: Number
     problem: Problem
@@ -42,5 +41,5 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode(message: Struct) -> bytes:
-    """The body of a frame."""
+    """Serialize a message as the body of a frame."""
     return _encoder.encode(message)

@@ -1,9 +1,10 @@
-"""On which nodes the copies of a file belong, and which are to be made where some were lost. Pure.
+"""Replica placement: which nodes should hold a file, and which copies to create after a loss.
 
-Rendezvous hashing (Thaler and Ravishankar, 1998): each node has a weight for each file, and the heaviest have it. A node
-that comes or goes moves only the copies that are its own. Whoever wrote a file keeps it, whatever its weight.
+Placement uses rendezvous hashing (Thaler and Ravishankar, 1998): each node has a weight for each file, and the nodes
+with the highest weights hold it. Adding or removing a node moves only that node's copies. The writer of a file keeps it
+regardless of weight.
 
-Before weights comes the distance from the other copies: another zone, else another rack or switch.
+Spreading copies over failure domains takes precedence over weight: zones first, then racks and switches.
 """
 
 from __future__ import annotations
@@ -21,27 +22,30 @@ DEFAULT_COPIES = 2
 
 
 class Repair(Struct, frozen=True):
-    """A copy to be made."""
+    """A copy of a file to create on node ``target``."""
 
     target: str
     sources: tuple[str, ...]
-    """Nodes that have the file, those that stay first."""
+    """The nodes that have the file, with those that are not leaving first."""
 
 
 def order(path: str, nodes: Iterable[str]) -> list[str]:
-    """``nodes`` in the order in which they should have ``path``."""
+    """Return ``nodes`` in order of preference for holding ``path``."""
     return sorted(nodes, key=lambda node: (_weight(path, node), node), reverse=True)
 
 
 def locations_of(nodes: Mapping[str, Node]) -> dict[str, Location]:
-    """Of those that have one."""
+    """Return the location of each node that has one."""
     return {name: node.location for name, node in nodes.items() if node.location != NOWHERE}
 
 
 def farthest(
     nodes: Sequence[str], count: int, held_by: Iterable[str], locations: Mapping[str, Location]
 ) -> list[str]:
-    """``count`` of ``nodes``, each in as few domains with a copy as possible; among equals the first."""
+    """Choose ``count`` nodes that share as few failure domains as possible with other copies.
+
+    Ties go to the earlier entry of ``nodes``.
+    """
     if not locations:
         return list(nodes[:count])
     left, taken = list(nodes), _located(held_by, locations)
@@ -60,7 +64,7 @@ def farthest(
 
 
 def wanted(replicas: int | None, nodes: int) -> int:
-    """How many copies there should be, of ``nodes`` that can hold one."""
+    """Return the target number of copies: ``replicas`` or the default, capped at ``nodes`` and at least 1."""
     return max(1, min(DEFAULT_COPIES if replicas is None else replicas, nodes))
 
 
@@ -71,7 +75,7 @@ def lacking(
     central: Collection[str],
     locations: Mapping[str, Location] | None = None,
 ) -> int:
-    """How many copies of a file are to be made, as far as nodes can have them; as ``repairs``."""
+    """Return how many more copies a file needs. See ``repairs`` for the arguments."""
     have = [node for node in held_by if node in staying]
     out_of_reach = _one_of(staying, central) and not _one_of(have, central)
     domains = _lacking_domains(have, staying, copies, locations) if locations else 0
@@ -86,40 +90,41 @@ def repairs(
     central: Collection[str],
     locations: Mapping[str, Location] | None = None,
 ) -> list[Repair]:
-    """The copies of ``path`` to be made now.
+    """Plan the copies of ``path`` that can be created now.
 
     Args:
-        held_by: reachable nodes that have it.
-        staying: nodes that may hold copies from now on; what only others have is to be copied from
-            them.
-        copies: how many there should be, on staying nodes.
-        central: nodes that all others can reach. The others cannot reach each other, so one of
-            these must have each file.
-        locations: of the nodes. Where copies share a domain although there is another, one more is made.
+        held_by: the reachable nodes that have the file.
+        staying: the nodes that may hold copies from now on. Other holders serve only as sources.
+        copies: the target number of copies on staying nodes.
+        central: the nodes that all others can reach. The others cannot reach each other, so a central node must have
+            each file.
+        locations: the nodes' locations. If copies share a failure domain while another is unused, an extra copy is
+            planned.
     """
     if not held_by:
         return []
     sources = tuple(sorted(held_by, key=lambda node: (node not in staying, node)))
     for_all = _one_of(held_by, central)
-    able = [node for node in staying if node not in held_by and (for_all or node in central)]
-    able, have = order(path, able), [node for node in held_by if node in staying]
-    lack, locations = lacking(held_by, staying, copies, central, locations), locations or {}
+    candidates = [node for node in staying if node not in held_by and (for_all or node in central)]
+    candidates, have = order(path, candidates), [node for node in held_by if node in staying]
+    needed, locations = lacking(held_by, staying, copies, central, locations), locations or {}
     targets: list[str] = []
     if not _one_of(have, central):
-        # One is enough for all to reach it, and the others may be needed for distance.
-        voters = [node for node in able if node in central]
-        targets = farthest(voters, min(lack, 1) if locations else lack, have, locations)
-    rest = [node for node in able if node not in targets]
-    targets += farthest(rest, lack - len(targets), [*have, *targets], locations)
+        # One central copy makes the file reachable; the others may be needed in other failure domains.
+        voters = [node for node in candidates if node in central]
+        targets = farthest(voters, min(needed, 1) if locations else needed, have, locations)
+    rest = [node for node in candidates if node not in targets]
+    targets += farthest(rest, needed - len(targets), [*have, *targets], locations)
     return [Repair(node, sources) for node in targets]
 
 
 def _lacking_domains(
     have: Iterable[str], staying: Iterable[str], copies: int, locations: Mapping[str, Location]
 ) -> int:
-    used, there = _located(have, locations), _located(staying, locations)
+    used, available = _located(have, locations), _located(staying, locations)
     return max(
-        min(copies, len(domains_of(there, tier))) - len(domains_of(used, tier)) for tier in TIERS
+        min(copies, len(domains_of(available, tier))) - len(domains_of(used, tier))
+        for tier in TIERS
     )
 
 

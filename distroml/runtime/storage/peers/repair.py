@@ -30,29 +30,29 @@ ITEMS_PER_ROUND = 32
 RETRY_S = 5.0
 """How long until a checkpoint with missing copies is checked again."""
 RECHECK_S = 120.0
-"""The same for one with all its copies, while no node comes or goes: disks lose files too."""
+"""Interval between checks of a fully replicated item while membership is stable; disks can lose files."""
 _log = logging.getLogger(__name__)
 _Item = TypeVar("_Item")
 
 
 class Check(Struct, frozen=True):
-    """What was seen when an item was last checked."""
+    """The result of the last check of one item's replicas."""
 
     nodes: Mapping[str, Node]
-    """Nodes that could be asked then, as the log knew them."""
+    """The records of the nodes that were reachable during the check."""
     lacking: int
     lost: int
-    """Files that no node had."""
+    """The number of files that no node had."""
     again_s: float
     holders: frozenset[str] = frozenset()
-    """Nodes that have a part of it, or were asked to."""
+    """The nodes that hold part of the item or were told to fetch it."""
     missed: frozenset[str] = frozenset()
-    """While files are lost: earlier holders that did not show theirs, perhaps only because they were slow."""
+    """Earlier holders that did not report their copy, perhaps by being slow. Set only while files are lost."""
     unasked: frozenset[str] = frozenset()
-    """While files are lost: the nodes that were listed when that was noticed, and have not been asked since."""
+    """Nodes that were members when a loss was noticed and were not queried since. Set only while files are lost."""
 
     def following(self, before: Check | None, listed: Iterable[str]) -> Check:
-        """Add which of the ``listed`` nodes may have its lost files, given the check before it."""
+        """Return this check with the nodes that may still have its lost files, based on the previous check."""
         if not self.lost:
             return self
         suspects = before.unasked if before and before.lost >= self.lost else frozenset(listed)
@@ -60,22 +60,22 @@ class Check(Struct, frozen=True):
         return replace(self, missed=missed, unasked=suspects.difference(self.nodes))
 
     def relies_on(self, nodes: Set[str]) -> set[str]:
-        """Those of these draining or dead nodes without which it may have too few copies."""
+        """Return the draining or dead ``nodes`` whose removal could leave the item with too few copies."""
         holders = self.holders.intersection(nodes)
         counted = {
-            one
-            for one in holders
-            if self.lacking or one not in self.nodes or self.nodes[one].status is NodeStatus.ALIVE
+            node
+            for node in holders
+            if self.lacking or node not in self.nodes or self.nodes[node].status is NodeStatus.ALIVE
         }
         return counted | (self.unasked | self.missed).intersection(nodes)
 
 
 class Rounds(ABC, Generic[_Item]):
-    """Schedules the checks of copies. Runs as long as the node does, but acts only while it leads.
+    """Base class of the loops that check and repair replicas. Runs on every node but acts only on the leader.
 
     Args:
-        reachable: this node, and those that it can ask now.
-        monotonic: seconds of a clock that only goes forward.
+        reachable: returns this node and its connected peers.
+        monotonic: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -90,16 +90,16 @@ class Rounds(ABC, Generic[_Item]):
         self._checks: dict[str, Check] = {}
         self._turn = 0
         self._turns: dict[str, int] = {}
-        """By item: the round since which it has waited for its next check."""
+        """The round since which each item has been waiting for its next check."""
         self._absences = _Absences()
         self.task: asyncio.Task[None] | None = None
         self.counts = {"restored": 0, "failed": 0}
 
     @property
     def lacking(self) -> int:
-        """Copies that are missing, as this leader saw last; 0 elsewhere.
+        """The number of missing copies at the last checks; 0 if this node is not the leader.
 
-        What it has not checked since a drain began counts as one: operators stop the node once this is 0.
+        Each item not checked since a drain started counts as one, because operators stop the node once this reaches 0.
         """
         state = self._state()
         draining = {
@@ -109,7 +109,8 @@ class Rounds(ABC, Generic[_Item]):
         unseen = sum(
             (check := self._checks.get(item)) is None
             or any(
-                check.nodes[one].status is NodeStatus.ALIVE for one in draining & check.nodes.keys()
+                check.nodes[node].status is NodeStatus.ALIVE
+                for node in draining & check.nodes.keys()
             )
             for item in listed
         )
@@ -117,24 +118,24 @@ class Rounds(ABC, Generic[_Item]):
 
     @property
     def lost(self) -> int:
-        """Files that no node had, as this leader saw last; 0 elsewhere."""
+        """The number of files that no node had at the last checks; 0 if this node is not the leader."""
         return sum(check.lost for check in self._checks.values())
 
     def checks(self) -> dict[str, Check | None]:
-        """Each item that is to have copies, with its last check by this leader."""
+        """Return this leader's last check of each replicated item, or None for unchecked items."""
         return {name: self._checks.get(name) for name in self._items(self._state())}
 
     def is_held_without(self, item: str, node: str) -> bool:
-        """Whether this leader has seen an item complete, and it does not rely on this node."""
+        """Return whether ``item`` was complete at its last check and does not depend on ``node``."""
         check = self._checks.get(item)
         return check is not None and not check.lost and not check.relies_on({node})
 
     def start(self) -> None:
-        """Begin the rounds."""
+        """Start the repair loop."""
         self.task = asyncio.create_task(self._run(), name="upkeep")
 
     async def stop(self) -> None:
-        """End them."""
+        """Stop the repair loop."""
         if self.task is not None:
             await cancel_all([self.task])
 
@@ -147,7 +148,7 @@ class Rounds(ABC, Generic[_Item]):
                 _log.exception("copies could not be checked and repaired")
 
     async def round(self) -> None:
-        """Check the items that are due, as many as fit."""
+        """Check and repair up to ``ITEMS_PER_ROUND`` of the items that are due."""
         if not self._leads():
             self._checks.clear()
             self._absences.clear()
@@ -187,26 +188,26 @@ class Rounds(ABC, Generic[_Item]):
 
     @abstractmethod
     def _items(self, state: ClusterState) -> Mapping[str, _Item]:
-        """The items to replicate, by unique name."""
+        """Return the items to replicate, keyed by unique name."""
 
     @abstractmethod
     async def _repair(self, item: _Item, nodes: Mapping[str, Node]) -> Check:
-        """Find what too few nodes have, and have it copied."""
+        """Check one item's replicas on ``nodes``, create the missing copies, and return the result."""
 
 
 class Evacuation:
-    """Tells which drained or dead nodes may still have copies that count.
+    """Determines which draining or dead nodes may still hold needed copies.
 
-    An item that came after a drain has none there, so a stream of new items holds up no node.
+    Items created after a drain started have no copies on that node, so a stream of new items cannot delay its removal.
     """
 
     def __init__(self, rounds: Rounds[Any]) -> None:
         self._rounds = rounds
         self._unchecked: dict[str, frozenset[str]] = {}
-        """By node: the items that had no check when it was first seen draining."""
+        """The items that were unchecked when each node was first seen draining."""
 
     def still_needed(self, draining: Set[str]) -> set[str]:
-        """Those of all ``draining`` nodes that must not go yet."""
+        """Return the nodes that must not be removed yet. ``draining`` must contain all draining nodes."""
         checks = self._rounds.checks() if draining else {}
         unchecked = frozenset(name for name, check in checks.items() if check is None)
         self._unchecked = {node: self._unchecked.get(node, unchecked) for node in draining}
@@ -215,12 +216,11 @@ class Evacuation:
 
 
 class _Absences:
-    """Which nodes are unavailable, and whether they are worth waiting for."""
+    """Tracks how long nodes have been unreachable, so that repair can wait out short absences."""
 
     def __init__(self) -> None:
         self._since_s: dict[str, float] = {}
-        """When each absence was first seen; kept until the node has been back for as long as it may
-        be unavailable."""
+        """The start of each node's absence; cleared once the node has been back for ``ABSENCE_GRACE_S``."""
         self._back_s: dict[str, float] = {}
 
     def clear(self) -> None:
@@ -228,7 +228,7 @@ class _Absences:
         self._back_s.clear()
 
     def wait(self, nodes: Mapping[str, Node], reachable: set[str], now_s: float) -> bool:
-        """Whether a node is unavailable and may soon be back."""
+        """Update the absences, and return whether an unreachable node is still within its grace period."""
         for name in [name for name in self._since_s if name not in nodes]:
             del self._since_s[name]
             self._back_s.pop(name, None)

@@ -1,4 +1,4 @@
-"""Asks other nodes to keep replicas of something, until there are enough or time runs out."""
+"""Initial replication: requests copies from peers until there are enough or a timeout expires."""
 
 from __future__ import annotations
 
@@ -23,22 +23,21 @@ _log = logging.getLogger(__name__)
 
 
 class Neighbours(Struct, frozen=True):
-    """The other nodes, as the log knows them now."""
+    """One node's view of its peers for replication, derived from the replicated state."""
 
     others: frozenset[str]
-    """Those that may hold copies and that this node can have links with."""
+    """The peers that can store copies and can have a link to this node."""
     complete: bool = True
-    """Whether those are all: a node that comes back knows few before it has applied its log again."""
+    """Whether all peers are known, which is not so while a restarted node replays its log."""
     must_share: bool = False
-    """Whether another node must have what this one writes: this one is leaving, or some nodes have
-    no link with it."""
+    """Whether at least one peer must get a copy, because this node is leaving or is not reachable by all."""
     may_have: frozenset[str] = frozenset()
-    """Those that may have something, whether or not they can be asked now."""
+    """The peers that might hold a copy, whether or not they are reachable."""
     locations: dict[str, Location] = {}
-    """Of all nodes that have one, this node included."""
+    """The location of every node that has one, including this node."""
 
     def copies(self, replicas: int | None) -> int:
-        """How many of them are to have what this node writes for a job with these ``checkpointing.replicas``."""
+        """Return how many peers should store this node's files, given a job's ``checkpointing.replicas``."""
         wanted = placement.wanted(replicas, 1 + len(self.others))
         return max(wanted - 1, min(1, len(self.others)) if self.must_share else 0)
 
@@ -67,32 +66,34 @@ async def place(
     connected: Callable[[], Iterable[str]],
     ask: Callable[[str], Awaitable[None]],
 ) -> Placed:
-    """Ask ``neighbours``, the farthest first and else in the order of ``key``, until there are enough ``copies`` or no more can be had.
+    """Request copies from peers until ``copies`` of them have one or no more can be obtained.
+
+    Peers in other failure domains are preferred; ties follow the placement order of ``key``.
 
     Args:
         ask: returns once that node has a durable copy; raises ``RpcError``.
     """
     held: list[str] = []
-    asking = _Asking(asyncio.get_running_loop().time)
+    attempts = _Asking(asyncio.get_running_loop().time)
     while (missing := copies() - len(held)) > 0:
         near = neighbours()
-        there = near.others - set(held)
-        ready = asking.ready(there & set(connected()))
+        candidates = near.others - set(held)
+        ready = attempts.ready(candidates & set(connected()))
         if not ready:
-            if not asking.worth_waiting(there):
+            if not attempts.worth_waiting(candidates):
                 break
             await asyncio.sleep(POLL_S)
             continue
         ordered = placement.order(key, ready)
-        asked = placement.farthest(ordered, missing, [writer, *held], near.locations)
-        outcomes = await asyncio.gather(*(_problem_of(ask, node) for node in asked))
-        for node, problem in zip(asked, outcomes, strict=True):
+        targets = placement.farthest(ordered, missing, [writer, *held], near.locations)
+        outcomes = await asyncio.gather(*(_problem_of(ask, node) for node in targets))
+        for node, problem in zip(targets, outcomes, strict=True):
             if problem:
-                asking.refused(node, problem)
+                attempts.refused(node, problem)
             else:
                 held.append(node)
-    why = "; ".join(asking.problems.values()) or "no other node can be reached"
-    return Placed(held, max(0, missing), asking.refusals, why)
+    why = "; ".join(attempts.problems.values()) or "no other node can be reached"
+    return Placed(held, max(0, missing), attempts.refusals, why)
 
 
 async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
@@ -105,20 +106,20 @@ async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
 
 
 class _Asking:
-    """Whom to ask for a copy of one file, and for how long."""
+    """Per-peer retry state for the replication of one file."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._begun_s = monotonic()
         self._first_s: dict[str, float] = {}
-        """When a node refused first."""
+        """The time of each node's first refusal."""
         self._last_s: dict[str, float] = {}
         self.problems: dict[str, str] = {}
-        """Why nodes refused, when they last did."""
+        """The reason for each node's latest refusal."""
         self.refusals = 0
 
     def ready(self, nodes: Iterable[str]) -> list[str]:
-        """Those to ask now."""
+        """Return the nodes that are neither backing off nor past their retry timeout."""
         now_s = self._monotonic()
         return [
             node
@@ -128,9 +129,9 @@ class _Asking:
         ]
 
     def worth_waiting(self, nodes: Iterable[str]) -> bool:
-        """Whether one of ``nodes`` may yet take it."""
+        """Return whether any of ``nodes`` is still within its retry timeout."""
         now_s = self._monotonic()
-        return any(now_s - self._first_s.get(one, self._begun_s) < TIMEOUT_S for one in nodes)
+        return any(now_s - self._first_s.get(node, self._begun_s) < TIMEOUT_S for node in nodes)
 
     def refused(self, node: str, problem: str) -> None:
         """Record that a node refused the copy."""

@@ -29,7 +29,7 @@ WORKING_S = 2.0
 STALLED_S = 20.0
 """Time within which a response must arrive, or bytes must reach a node that fetches a copy."""
 MAX_SERVING = 256
-"""Most requests, of all peers together, that are being served at a time."""
+"""Maximum number of requests served concurrently, across all peers."""
 NO_REPLY = 0
 """The id of a message that expects no reply; no request uses it."""
 _log = logging.getLogger(__name__)
@@ -89,17 +89,17 @@ class RpcChannel(ABC, Generic[_Q, _S]):
         await cancel_all(self._serving)
 
     def connected(self) -> list[str]:
-        """Peers that can be asked now."""
+        """Return the currently connected peers."""
         return self._links.connected_peers()
 
     @abstractmethod
     def _take(self, peer: str, body: bytes) -> None:
-        """Pass a frame on to ``_take_question`` or ``_take_answer``; raises ``ValueError`` where it is neither."""
+        """Parse a frame and dispatch it as a request or response. Raises ``ValueError`` if it is malformed."""
 
     @abstractmethod
     async def _answer(self, request: _Q, handler: _S, /) -> Struct | None: ...
 
-    # --- asking ------------------------------------------------------------------------------------------------
+    # --- outgoing requests ---
 
     async def _ask(self, peer: str, request: Callable[[int], Struct], kind: type[_A]) -> _A:
         loop = asyncio.get_running_loop()
@@ -137,7 +137,7 @@ class RpcChannel(ABC, Generic[_Q, _S]):
     def _send(self, peer: str, message: Struct) -> bool:
         return self._links.send(peer, self._channel, messages.encode(message))
 
-    # --- what comes --------------------------------------------------------------------------------------------
+    # --- incoming messages ---
 
     def _on_link(self, peer: str, up: bool) -> None:
         for pending in self._pending.values() if not up else ():

@@ -27,10 +27,10 @@ HASH_CHUNK_BYTES = 4 * 1024 * 1024
 
 
 class FileStore:
-    """A directory; on several hosts a file system that all of them mount.
+    """A checkpoint store in a directory, either on a local disk or on a shared file system.
 
     Args:
-        must_exist: never make the directory: where it is missing, something is not mounted.
+        must_exist: fail instead of creating a missing root directory, which indicates a missing mount.
     """
 
     def __init__(self, root: str | Path, *, must_exist: bool = False) -> None:
@@ -139,8 +139,9 @@ class FileStore:
                 taken.unlink(missing_ok=True)
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
-        """Remove the files that dead writers left below ``directory``, and folders left empty.
-        Returns the file count.
+        """Delete crashed writers' temporary files under ``directory``, and return their number.
+
+        Directories that become empty are removed too.
 
         Args:
             now: Unix seconds.
@@ -173,7 +174,7 @@ class FileStore:
 
 
 class _StagedFile:
-    """A temporary file until it is published."""
+    """A temporary file that is written at arbitrary offsets and then published under its final name."""
 
     def __init__(self, temporary: Path, path: str, target: Path) -> None:
         self._temporary, self._path, self._target = temporary, path, target
@@ -199,7 +200,7 @@ class _StagedFile:
             return publish(self._temporary, self._target)
 
     def close(self) -> None:
-        """Remove what was not published."""
+        """Close the file and remove its temporary name."""
         os.close(self._file)
         with _store_errors("clean", self._path):
             self._temporary.unlink(missing_ok=True)
@@ -218,7 +219,7 @@ def _store_errors(action: str, path: str) -> Iterator[None]:
 
 
 def _temporary_in(folder: Path) -> Path:
-    """A unique temporary name that ``remove_orphans`` recognizes."""
+    """Return a unique temporary path in ``folder`` that ``remove_orphans`` recognizes."""
     return folder / f"{TEMPORARY_PREFIX}{os.getpid()}-{secrets.token_hex(8)}"
 
 
@@ -244,7 +245,7 @@ def _stored_file(path: Path) -> Stored:
 
 
 def _make_directory(path: Path) -> None:
-    """Make ``path`` and its parents, each durable in its own parent."""
+    """Create ``path`` and its missing parents, fsyncing the parent of each."""
     missing = []
     while not path.is_dir():
         missing.append(path)

@@ -29,7 +29,7 @@ _DENYING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")
 
 
 class FsspecBucket:
-    """Opening it sends no request.
+    """An ``ObjectStore`` backed by an fsspec file system. Construction sends no request.
 
     Args:
         connect: creates the file system, once in each process that uses it.
@@ -49,40 +49,40 @@ class FsspecBucket:
         self._has_other_writers = has_other_writers
         self._checks_empty_listings = checks_empty_listings
         self._locks: dict[int, threading.Lock] = {}
-        """By process id: a fork may have copied its parent's while it was held."""
+        """One lock per process id, because a fork may inherit its parent's lock in the held state."""
         self._opened: tuple[int, Any] | None = None
         """The owning process's id, and the file system."""
 
     def list(self, prefix: str) -> Iterator[Listed]:
         with self.using() as files:
             try:
-                found = files.find(self.path_of(prefix).rstrip("/"), detail=True)
+                entries = files.find(self.path_of(prefix).rstrip("/"), detail=True)
             except FileNotFoundError:  # how gcsfs reports a missing bucket
-                found = None
-        if found is None or (not found and self._checks_empty_listings):
+                entries = None
+        if entries is None or (not entries and self._checks_empty_listings):
             self.check_exists()
-        if not isinstance(found, dict):  # adlfs gives only the name if the path is that of a file
+        if not isinstance(entries, dict):  # adlfs gives only the name if the path is that of a file
             return
         root = self.path_of("").lstrip("/")  # implementations differ in whether a slash comes first
-        for path, about in found.items():
+        for path, info in entries.items():
             key = path.lstrip("/").removeprefix(root)
-            if about["type"] == "file" and key.startswith(prefix):
-                yield _listed(key, about)
+            if info["type"] == "file" and key.startswith(prefix):
+                yield _listed(key, info)
 
     def stat(self, key: str) -> Listed | None:
         with self.using() as files:
             try:
-                about = files.info(self.path_of(key))
+                info = files.info(self.path_of(key))
             except FileNotFoundError:
                 return None
-        return _listed(key, about) if about["type"] == "file" else None
+        return _listed(key, info) if info["type"] == "file" else None
 
     def read(self, key: str, offset: int, length: int | None, attempts: int = 1) -> Range | None:
-        """As ``ObjectStore.read``.
+        """Read a byte range of an object, or return None if the object does not exist.
 
         Args:
-            length: None: the rest.
-            attempts: to read a range that arrives truncated.
+            length: the number of bytes; None reads to the end.
+            attempts: how many times to try if the response is truncated.
         """
         file = self.stat(key)  # fsspec does not pass on the size in a range's response
         if file is None:
@@ -111,12 +111,12 @@ class FsspecBucket:
             raise Refused(Failure(Kind.NO_BUCKET, detail))
 
     def path_of(self, key: str) -> str:
-        """The file system's path of an object."""
+        """Return the fsspec path of the object ``key``."""
         return f"{self._name}/{key}"
 
     @contextmanager
     def using(self) -> Iterator[Any]:
-        """This process's file system; what its library raises becomes ``Refused``."""
+        """Yield this process's fsspec file system, converting library errors to ``Refused``."""
         try:
             files = self._files()
             if self._has_other_writers:
@@ -137,7 +137,7 @@ class FsspecBucket:
 
 
 def connected(url: StoreUrl) -> Any:
-    """The file system of a URL; raises ``StoreError`` if its package is missing."""
+    """Create the fsspec file system for a URL. Raises ``StoreError`` if its package is not installed."""
     protocol, extra, options = _IMPLEMENTATIONS[url.scheme]
     options = options | _options_of(url)
     if (azure := logging.getLogger("azure")).level == logging.NOTSET:
@@ -156,7 +156,7 @@ def connected(url: StoreUrl) -> Any:
 
 
 def _options_of(url: StoreUrl) -> dict[str, Any]:
-    """The options of a URL as arguments for gcsfs and adlfs."""
+    """Translate a URL's options into arguments for gcsfs or adlfs."""
     options: dict[str, Any] = {}
     if account := url.options.get("account"):
         options["account_name"] = account
@@ -171,10 +171,10 @@ def _options_of(url: StoreUrl) -> dict[str, Any]:
     return options
 
 
-def _listed(key: str, about: dict[str, Any]) -> Listed:
+def _listed(key: str, info: dict[str, Any]) -> Listed:
     # Google's ETag also changes with an object's metadata; its generation only with the contents.
-    stamp = about.get("generation") or about.get("etag") or ""
-    return Listed(key, int(about["size"]), str(stamp).strip('"'))
+    stamp = info.get("generation") or info.get("etag") or ""
+    return Listed(key, int(info["size"]), str(stamp).strip('"'))
 
 
 def _kind_of(error: Exception) -> Kind:
@@ -190,7 +190,7 @@ def _kind_of(error: Exception) -> Kind:
 
 
 def status_of(error: Exception) -> object:
-    """The HTTP status in an error of gcsfs or adlfs, if it has one."""
+    """Return the HTTP status of a gcsfs or adlfs error, or None."""
     return getattr(error, "status_code", None) or getattr(error, "code", None)
 
 

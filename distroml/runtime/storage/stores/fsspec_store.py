@@ -38,10 +38,10 @@ READ_ATTEMPTS = 3
 
 
 class FsspecStore:
-    """A prefix in a bucket or container. Opening it sends no request.
+    """A checkpoint store under a prefix of a GCS bucket or Azure container. Construction sends no request.
 
     Args:
-        connect: makes the file system, in each process that uses it; None: the one of the URL's scheme.
+        connect: creates the file system, once per process. By default, the URL's scheme selects it.
     """
 
     def __init__(self, url: StoreUrl, connect: Callable[[], Any] | None = None) -> None:
@@ -71,9 +71,11 @@ class FsspecStore:
 
     def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
         with self._errors("read", path):
-            if (found := self._bucket.read(self._key(path), offset, length, READ_ATTEMPTS)) is None:
+            if (
+                result := self._bucket.read(self._key(path), offset, length, READ_ATTEMPTS)
+            ) is None:
                 raise _missing()
-            return found.data
+            return result.data
 
     def read_into(self, path: str, target: memoryview, offset: int = 0) -> int:
         view, count = target.cast("B"), 0
@@ -85,9 +87,9 @@ class FsspecStore:
 
     def size(self, path: str) -> int:
         with self._errors("read", path):
-            if (found := self._bucket.stat(self._key(path))) is None:
+            if (info := self._bucket.stat(self._key(path))) is None:
                 raise _missing()
-            return found.size_bytes
+            return info.size_bytes
 
     def list(self, directory: str) -> list[str]:
         prefix = f"{self._key(directory)}/" if directory else self._root
@@ -95,9 +97,9 @@ class FsspecStore:
             return paths_of(self._bucket.list(prefix), self._root)
 
     def delete(self, path: str) -> None:
-        for one in self.list(path) or [path]:
+        for file in self.list(path) or [path]:
             with contextlib.suppress(MissingFile), self._using("delete", path) as files:
-                files.rm_file(self._bucket.path_of(self._key(one)))
+                files.rm_file(self._bucket.path_of(self._key(file)))
 
     def put_latest(self, path: str, data: bytes) -> None:
         with self._errors("write", path):
@@ -109,7 +111,7 @@ class FsspecStore:
         self._verify_exclusive()
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
-        """Nothing: the services drop unfinished uploads themselves, after seven days."""
+        """Do nothing and return 0, because both services expire unfinished uploads after seven days."""
         check_path(directory)
         return 0
 
@@ -159,7 +161,7 @@ def _missing() -> Refused:
 
 @contextmanager
 def _writing(file: Any) -> Iterator[Any]:
-    """A file that becomes visible at the end, and never after an exception."""
+    """Commit ``file`` when the block exits normally, and discard it on an exception."""
     try:
         yield file
     except BaseException:

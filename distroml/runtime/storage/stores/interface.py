@@ -33,12 +33,12 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Stored(Struct, frozen=True):
-    """The file that is now stored under a name."""
+    """The size and hash of the file at a path after ``put_if_absent``."""
 
     size_bytes: int
     sha256: str
     created: bool
-    """False where the name was taken already; size and hash are then those of what is there."""
+    """Whether the call created the file. If False, the size and hash describe the existing file."""
 
 
 class CheckpointStore(Protocol):
@@ -49,7 +49,7 @@ class CheckpointStore(Protocol):
         ...
 
     def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
-        """``length`` bytes from ``offset`` (fewer at the end); None: the rest."""
+        """Read up to ``length`` bytes from ``offset``, or to the end of the file if ``length`` is None."""
         ...
 
     def read_into(self, path: str, target: memoryview, offset: int = 0) -> int:
@@ -57,11 +57,11 @@ class CheckpointStore(Protocol):
         ...
 
     def size(self, path: str) -> int:
-        """Bytes of the file."""
+        """Return the size of a file in bytes."""
         ...
 
     def list(self, directory: str) -> list[str]:
-        """Paths of all files below ``directory`` ("": the root), sorted; [] where it does not exist."""
+        """Return the sorted paths of all files under ``directory`` ("" for the root); [] if it is missing."""
         ...
 
     def delete(self, path: str) -> None:
@@ -89,25 +89,28 @@ class Staged(Protocol):
     """A file that is being written; each method raises ``StoreError`` where the store fails."""
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Put ``data`` at ``offset``; any order, any thread, each byte once. It must not change before ``sync``."""
+        """Write ``data`` at ``offset``.
+
+        Calls may come in any order and from any thread, but each byte is written only once. ``data`` must not change
+        before ``sync``.
+        """
         ...
 
     def sync(self) -> None:
-        """Return when all that was written is durable."""
+        """Block until all written data is durable."""
         ...
 
     def publish(self) -> bool:
-        """Give it its name, durably, after ``sync``; False where the name is taken."""
+        """Durably give the file its final name; return False if the name is taken. Call ``sync`` first."""
         ...
 
 
 @runtime_checkable
 class StagingStore(Protocol):
-    """A store that can also take a file piece by piece: its beginning may be known only after the rest."""
+    """A store that supports out-of-order writes, so that a file's header can be written last."""
 
     def guards_names(self, size_bytes: int) -> bool:
-        """Whether one of two writers is sure to fail if both publish a file of this size under the
-        same name.
+        """Return whether the store stops two writers from publishing a file of this size under one name.
 
         If not, such a file needs a name that no other writer has.
 
@@ -117,11 +120,7 @@ class StagingStore(Protocol):
         ...
 
     def stage(self, path: str, size_bytes: int) -> AbstractContextManager[Staged]:
-        """A new file for ``path``, which vanishes at the end unless it was published.
-
-        Args:
-            size_bytes: of the whole file.
-        """
+        """Create a staged file of ``size_bytes`` for ``path``, which is deleted on exit unless published."""
         ...
 
 
@@ -130,7 +129,7 @@ class MissingFile(StoreError):
 
 
 def exists(store: CheckpointStore, path: str) -> bool:
-    """Whether the store has a file of this name.
+    """Return whether the store has a file at ``path``.
 
     Raises:
         StoreError: the store failed.
@@ -143,7 +142,7 @@ def exists(store: CheckpointStore, path: str) -> bool:
 
 
 def read_stored(store: CheckpointStore, path: str) -> Stored:
-    """Size and hash of an existing file, found by reading all of it."""
+    """Read an existing file in full and return its size and hash."""
     digest, size = hashlib.sha256(), store.size(path)
     for begin in range(0, size, READ_BYTES):
         digest.update(store.read(path, begin, READ_BYTES))
@@ -151,13 +150,13 @@ def read_stored(store: CheckpointStore, path: str) -> Stored:
 
 
 def paths_of(objects: Iterable[Listed], root: str) -> list[str]:
-    """A bucket's listing as ``CheckpointStore.list`` returns it: without the probe and folder markers."""
-    paths = (one.name.removeprefix(root) for one in objects if not one.name.endswith("/"))
+    """Convert a bucket listing to sorted store paths, omitting the probe and folder markers."""
+    paths = (entry.name.removeprefix(root) for entry in objects if not entry.name.endswith("/"))
     return sorted(path for path in paths if path != PROBE)
 
 
 def store_error(refused: Refused, action: str, path: str, store: str, at: str = "") -> StoreError:
-    """The error that a checkpoint store raises for a failed request to its bucket.
+    """Convert a failed bucket request into the error that a checkpoint store raises.
 
     Args:
         at: the endpoint, if the store's name does not imply it.

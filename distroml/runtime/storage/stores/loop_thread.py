@@ -1,7 +1,6 @@
-"""One event loop in a thread of its own, for the libraries of object stores; the rest of a process calls it and waits.
+"""A background event loop through which blocking code calls async object store libraries.
 
-It starts with the first call, belongs to the process that made it (a fork begins with none), and ends with the process.
-What is kept in ``clients`` lives as long as the loop.
+The loop starts on first use and runs until the process exits. A forked child gets its own. Clients are cached per loop.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ _T = TypeVar("_T")
 
 
 class LoopThread:
-    """The loop, its thread, and the connections that live in it.
+    """An event loop in a dedicated thread, with a cache of the clients that run in it.
 
     Args:
-        low_priority: it has a lower priority than training.
+        low_priority: run the thread at a lower priority than training.
     """
 
     def __init__(self, *, low_priority: bool = True) -> None:
@@ -48,12 +47,12 @@ class LoopThread:
         """Lets concurrent first requests share one new client. One task per key, so a hung one
         blocks no others."""
         self.upload_slots = threading.BoundedSemaphore(MAX_IN_FLIGHT)
-        """One for each part whose bytes are held for sending."""
+        """Limits the number of upload parts held in memory."""
         self.download_slots = asyncio.Semaphore(MAX_IN_FLIGHT)
-        """One for each range that is being received."""
+        """Limits the number of concurrent range downloads."""
 
     def submit(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
-        """Begin ``work``."""
+        """Schedule ``work`` in the loop and return its future."""
         return asyncio.run_coroutine_threadsafe(work, self._running())
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
@@ -73,42 +72,42 @@ class LoopThread:
         Args:
             make: creates the client and registers its cleanup on the exit stack.
         """
-        found: _T
-        if (known := self._clients.get(key)) is not None:
-            found = known.made
-            return found
-        if (making := self._making.get(key)) is None:
-            making = asyncio.get_running_loop().create_task(self._make(key, make))
-            self._making[key] = making
-            making.add_done_callback(partial(self._on_made, key))
-        found = await asyncio.shield(making)
-        return found
+        client: _T
+        if (cached := self._clients.get(key)) is not None:
+            client = cached.made
+            return client
+        if (creation := self._making.get(key)) is None:
+            creation = asyncio.get_running_loop().create_task(self._make(key, make))
+            self._making[key] = creation
+            creation.add_done_callback(partial(self._on_made, key))
+        client = await asyncio.shield(creation)
+        return client
 
     async def _make(self, key: Any, make: Callable[[AsyncExitStack], Awaitable[_T]]) -> _T:
         async with AsyncExitStack() as stack:
-            made = await make(stack)
+            client = await make(stack)
             while len(self._clients) >= MAX_CLIENTS:
                 self.discard(next(iter(self._clients)))
-            self._clients[key] = _Client(made, stack.pop_all(), time.monotonic())
-            return made
+            self._clients[key] = _Client(client, stack.pop_all(), time.monotonic())
+            return client
 
-    def _on_made(self, key: Any, making: asyncio.Task[Any]) -> None:
+    def _on_made(self, key: Any, creation: asyncio.Task[Any]) -> None:
         del self._making[key]
-        if not making.cancelled():
-            making.exception()  # mark it as retrieved: there may be no waiter left
+        if not creation.cancelled():
+            creation.exception()  # mark it as retrieved: there may be no waiter left
 
     def discard(self, key: Any, min_age_s: float = 0.0) -> None:
         """Discard the client if it is old enough, so the next call makes a new one. Requests in
         flight may finish. Call it in the loop."""
-        known = self._clients.get(key)
-        if known is not None and time.monotonic() - known.made_s >= min_age_s:
+        cached = self._clients.get(key)
+        if cached is not None and time.monotonic() - cached.made_s >= min_age_s:
             del self._clients[key]
-            task = asyncio.get_running_loop().create_task(_close_later(known.stack))
+            task = asyncio.get_running_loop().create_task(_close_later(cached.stack))
             self._retired.add(task)
             task.add_done_callback(self._retired.discard)
 
     def close(self) -> None:
-        """Close all clients, end the thread; waits a bounded time."""
+        """Close all clients and stop the thread, waiting at most ``CLOSE_TIMEOUT_S`` for each of the two."""
         with self._lock:
             loop, thread = self._loop, self._thread
             self._loop = self._thread = None
@@ -161,12 +160,12 @@ _inherited: list[LoopThread] = []
 
 
 def loop_thread() -> LoopThread:
-    """This process's loop thread."""
+    """Return this process's low-priority loop thread."""
     return _current
 
 
 def urgent_loop_thread() -> LoopThread:
-    """Another one for datasets: training waits for them, so they queue behind no checkpoint."""
+    """Return the normal-priority loop thread for dataset reads, which must not queue behind checkpoints."""
     return _urgent
 
 

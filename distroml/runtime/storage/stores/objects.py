@@ -17,14 +17,14 @@ class Listed(NamedTuple):
     """A file in a store."""
 
     name: str
-    """Relative to the bucket or store that lists it, with ``/`` between its parts."""
+    """The ``/``-separated path, relative to the bucket or store that was listed."""
     size_bytes: int
     stamp: str = ""
-    """Changes whenever its contents do, such as an ETag; empty if the store reports none."""
+    """A token such as an ETag that changes with the file's contents; empty if the store reports none."""
 
 
 class Range(NamedTuple):
-    """Bytes of a file."""
+    """The result of reading a byte range of a file."""
 
     data: bytes
     file_bytes: int
@@ -32,7 +32,7 @@ class Range(NamedTuple):
 
 
 class Kind(Enum):
-    """What a failed request means."""
+    """The category of a failed bucket request."""
 
     MISSING = "there is no such object"
     NO_BUCKET = "there is no such bucket"
@@ -75,15 +75,15 @@ class ObjectStore(Protocol):
     """
 
     def list(self, prefix: str) -> Iterator[Listed]:
-        """The objects below ``prefix``, which is empty or ends with a slash, in any order."""
+        """Yield the objects under ``prefix``, which is empty or ends with a slash, in any order."""
         ...
 
     def stat(self, key: str) -> Listed | None:
-        """None if there is no such object."""
+        """Return an object's size and stamp, or None if it does not exist."""
         ...
 
     def read(self, key: str, offset: int, length: int) -> Range | None:
-        """``length`` bytes, or fewer at the object's end; None if there is no such object."""
+        """Read up to ``length`` bytes from ``offset``, or return None if the object does not exist."""
         ...
 
     def put(self, key: str, data: bytes) -> None:

@@ -22,8 +22,7 @@ _Open = Callable[[StoreUrl, StoreSettings], CheckpointStore]
 
 
 class Stores:
-    """The stores that one process has opened, by the name that specs and checkpoints give them;
-    thread-safe.
+    """A thread-safe cache of the checkpoint stores that one process has opened, keyed by name or URL.
 
     Args:
         local: directory of the store ``local`` on this node, or a store that replaces it.
@@ -39,7 +38,7 @@ class Stores:
         self._opened: dict[str, CheckpointStore] = {}
 
     def of(self, name: str) -> CheckpointStore:
-        """The store called ``name``: ``local`` or a URL. No request is sent yet.
+        """Return the store called ``name``, which is ``local`` or a URL. Sends no request.
 
         Raises:
             StoreError: there is no such kind of store.
@@ -54,7 +53,7 @@ class Stores:
 
 
 def open_place(place: str | Path) -> CheckpointStore:
-    """The store that a script names: a URL, or a directory, which is made where it is missing."""
+    """Open the store at a URL or directory path. A missing directory is created on the first write."""
     return _open(str(place), StoreSettings()) if "://" in str(place) else FileStore(place)
 
 

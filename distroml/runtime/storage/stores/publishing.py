@@ -17,7 +17,7 @@ _MOUNTS = Path("/proc/self/mountinfo")
 
 
 def publish(temporary: Path, target: Path) -> bool:
-    """Give a durable file its name, durably; False where that is taken.
+    """Durably publish the fsynced file ``temporary`` as ``target``; return False if ``target`` exists.
 
     Raises:
         OSError: the file system failed.
@@ -64,7 +64,7 @@ def _publish_without_links(temporary: Path, target: Path) -> bool:
 
 
 def file_system_of(path: Path, mounts: Path = _MOUNTS) -> str:
-    """The Linux file system type, such as ``cifs``; "" if unknown."""
+    """Return the type of the Linux file system at ``path``, such as ``cifs``, or "" if unknown."""
     try:
         device = path.stat().st_dev
         lines = mounts.read_text(errors="replace").splitlines()

@@ -18,8 +18,10 @@ _USER_IN_URL = re.compile(r"(?<=://)[^/@\s]+@")
 def redacted(
     text: str, secrets: Iterable[str] = (), environ: Mapping[str, str] = os.environ
 ) -> str:
-    """The first line of ``text``, truncated, without ``secrets`` or the values of variables with
-    secret-like names."""
+    """Return the first line of ``text``, truncated and with secrets masked.
+
+    This masks ``secrets``, the values of environment variables with secret-like names, and credentials in URLs.
+    """
     line = next(iter(text.strip().splitlines()), "")
     held = (value for name, value in environ.items() if _HOLDS_SECRET.search(name.upper()))
     for secret in sorted({*secrets, *held}, key=len, reverse=True):

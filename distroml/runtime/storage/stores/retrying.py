@@ -1,4 +1,4 @@
-"""Backoff for failed store requests, and when to give up. Pure."""
+"""Backoff for failed store requests, and when to give up."""
 
 from __future__ import annotations
 
@@ -10,23 +10,25 @@ MAX_RETRY_S = 30.0
 FIRST_PAUSE_S = 0.1
 MAX_PAUSE_S = 5.0
 LEAST_BYTES_PER_S = 512 * 1024
-"""A part or range that arrives slower than this (and ``ATTEMPT_S``) is tried again."""
+"""Minimum transfer rate. An attempt times out after ``ATTEMPT_S`` plus its duration at this rate."""
 ATTEMPT_S = 30.0
 COMPLETION_S = 600.0
 """How long a server may take to join the parts of a large file."""
 COMPLETION_SILENCE_S = 120.0
-"""How long the server may stay silent meanwhile. AWS sends whitespace; with others a dead
-connection cannot be detected."""
+"""How long a server may be silent while it joins parts.
+
+AWS sends whitespace meanwhile. With other servers, this timeout is the only way to detect a dead connection.
+"""
 
 
 def pause_s(
     attempt: int, elapsed_s: float, asked_s: float, chance: float, work_s: float = 0.0
 ) -> float | None:
-    """The wait after so many attempts; None: give up.
+    """Return the backoff in seconds after ``attempt`` failed attempts, or None to give up.
 
     Args:
-        elapsed_s: since the first attempt began.
-        asked_s: what the server asked for (``Retry-After``), 0 where it did not.
+        elapsed_s: the time since the first attempt started.
+        asked_s: the delay that the server requested with ``Retry-After``, or 0.
         chance: random jitter from 0 to 1, so that clients do not retry in lockstep.
         work_s: how long the server may work on the request.
     """
@@ -38,12 +40,12 @@ def pause_s(
 
 
 def attempt_timeout_s(size_bytes: int) -> float:
-    """How long one attempt to move so many bytes may take."""
+    """Return the timeout for one attempt to transfer ``size_bytes``."""
     return ATTEMPT_S + size_bytes / LEAST_BYTES_PER_S
 
 
 def asked_wait_s(retry_after: str, now: float) -> float:
-    """Seconds that a ``Retry-After`` header asks for: a number or a date; 0 if it is invalid.
+    """Parse a ``Retry-After`` header (a number or a date) into seconds; return 0 if it is invalid.
 
     Args:
         now: Unix seconds.

@@ -1,4 +1,4 @@
-"""Calls of stores from an event loop: each store has threads of its own, so that one that hangs blocks no other.
+"""Per-store thread pools for calling stores from an event loop, so that a hung store blocks no other.
 
 A hung call cannot be cancelled. Its caller times out, but its thread and its slot stay occupied
 until the store responds. A lost network drive thus costs a few threads, never all.
@@ -22,11 +22,11 @@ _T = TypeVar("_T")
 
 
 class StoreThreads:
-    """Threads for the calls of one purpose; used from one event loop.
+    """Runs blocking store calls in one thread pool per store. Must be used from a single event loop.
 
     Args:
-        purpose: the threads' name.
-        each: calls at a time per store; further ones wait for their turn.
+        purpose: the prefix of the threads' names.
+        each: the maximum number of concurrent calls per store; additional calls are queued.
     """
 
     def __init__(self, purpose: str, each: int) -> None:
@@ -35,7 +35,7 @@ class StoreThreads:
         self._calls: dict[str, int] = {}
 
     def busy(self, store: str) -> bool:
-        """Whether a call would have to wait for others."""
+        """Return whether all threads of ``store`` are occupied."""
         return self._calls.get(store, 0) >= self._each
 
     async def run(self, store: str, work: Callable[[], _T], limit_s: float) -> _T:
@@ -59,7 +59,7 @@ class StoreThreads:
         raise StoreError(f"The checkpoint store {store} has not responded for {limit_s:.0f} s.")
 
     def close(self) -> None:
-        """Begin no further call; waits for none."""
+        """Cancel queued calls and shut down without waiting for running ones."""
         for pool in self._pools.values():
             pool.shutdown(wait=False, cancel_futures=True)
 

@@ -1,4 +1,4 @@
-"""The packages and secrets that a job's code runs with on a node.
+"""Building and caching of the Python environments in which jobs run on a node.
 
-How the code gets there belongs to ``workspace.workdir``, and the variables that tell a script its rank to ``script``.
+``workspace.workdir`` delivers the job's code, and ``script`` sets the variables that give a script its rank.
 """

@@ -21,7 +21,7 @@ from distroml.spec.scripts import variables_of
 
 INSTALL_TIMEOUT_S = 1800.0
 OPTIONAL_TIMEOUT_S = 120.0
-"""The limit for what a job may well do without."""
+"""Timeout for installing something that the job may not need."""
 POLL_S = 0.1
 REPORT_EVERY_S = 60.0
 """How often the log says that an installation is still running."""
@@ -30,10 +30,10 @@ _SETTINGS_OF_INSTALLERS = ("PIP_", "UV_", "CONDA_", "MAMBA_")
 
 
 class Builder:
-    """Builds what one worker needs.
+    """Builds the cached environments and tools that one worker needs.
 
     Args:
-        check: called while it waits; what it raises ends the wait, and the installer.
+        check: called periodically while waiting; if it raises, the wait is aborted and the installer stopped.
     """
 
     def __init__(self, plan: WorkerPlan, check: Callable[[], None]) -> None:
@@ -41,27 +41,29 @@ class Builder:
         self.variables = {**os.environ, **variables_of(plan.spec.env), **secrets_of(plan)}
 
     def folder_for(self, *inputs: object, section: str = "", text: str = "") -> Path:
-        """Name a folder by a hash of all that decides its contents. Of secrets only the names count: a new token changes nothing.
+        """Return the cache folder named by a hash of ``inputs`` and the variables that affect installers.
+
+        Secrets contribute only their names, so rotating a token does not cause a rebuild.
 
         Args:
-            section: a part of the cache with a limit of its own.
-            text: what installers read, in which they expand variables.
+            section: a subdirectory of the cache with its own eviction limit.
+            text: the installers' input; variables that it references are included in the hash.
         """
         variables = variables_of(self.plan.spec.env)
-        heeded = {
+        relevant = {
             name: variables.get(name)
             for name in (*variables, *self.plan.spec.secrets)
             if name.startswith(_SETTINGS_OF_INSTALLERS) or f"${{{name}}}" in text
         }
-        whole = json.dumps([inputs, heeded], sort_keys=True, default=str)
-        name = blake3(whole.encode()).hexdigest(NAME_BYTES)
+        key = json.dumps([inputs, relevant], sort_keys=True, default=str)
+        name = blake3(key.encode()).hexdigest(NAME_BYTES)
         return Path(self.plan.environments_dir, section, name)
 
     def build(self, folder: Path, what: str, make: Callable[[Installer], None]) -> None:
-        """Have ``make`` fill the folder, unless it is complete. It then stays until this process ends.
+        """Build ``folder`` with ``make`` unless it is cached, and protect it from eviction until this process exits.
 
         Raises:
-            Unmet: says why it cannot be built.
+            Unmet: the build failed.
         """
         self._obtain(folder, what, make, INSTALL_TIMEOUT_S)
 
@@ -97,9 +99,9 @@ class Builder:
         wait, node = _InstallWait(self._check, limit_s), self.plan.node
 
         def fill(lock: int) -> None:
-            told = f"installing {what} on node {node}"
-            wait.report(told)
-            make(Installer(folder, self.variables, lock, lambda: wait.pause(told)))
+            message = f"installing {what} on node {node}"
+            wait.report(message)
+            make(Installer(folder, self.variables, lock, lambda: wait.pause(message)))
 
         waiting = f"another worker on node {node} installs {what}; its log has the output"
         cache.obtain(folder, fill, lambda: wait.pause(waiting))

@@ -1,8 +1,7 @@
-"""The environments of a node: each is made by one process, counts once it is complete, and stays while somebody uses it.
+"""A node's cache of environments, shared safely between processes.
 
-An environment cannot be made elsewhere and renamed, since its files have its path in them. So a
-mark says that it is complete, and a lock beside it is held exclusively to create or remove it, and
-shared to use it.
+An environment cannot be built elsewhere and renamed, because its files contain its path. Instead, a marker file shows
+that it is complete. A lock file beside it is held exclusively to build or delete the environment, and shared to use it.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from pathlib import Path
 from distroml.common.files import sync_directory
 
 KEPT_ENVIRONMENTS = 8
-"""The most recently used ones. Those that are in use stay in any case."""
+"""Number of most recently used environments to retain. Environments in use are never evicted."""
 KEPT_S = 30 * 24 * 3600
 SYNC_THREADS = 16
-"""File systems commit what is synced at the same time in one go."""
+"""Number of concurrent fsync calls; file systems combine them into one commit."""
 COMPLETE_MARK = ".whole"
-"""The mark; its time is that of the last use."""
+"""The marker file of a complete environment. Its modification time records the last use."""
 
 
 def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) -> None:
-    """Return when the environment is complete; it stays until this process ends.
+    """Build the environment in ``folder`` or wait for it, then hold a shared lock until this process exits.
 
     Args:
-        make: makes it; gets the lock, for the processes that write there to inherit.
-        wait: called again and again while another process has the lock.
+        make: builds the environment. It receives the lock's descriptor, which its subprocesses should inherit.
+        wait: called repeatedly while another process holds the lock.
     """
     folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     while not _use(folder):
@@ -50,19 +49,19 @@ def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) 
 
 
 def outdated(used_at: Mapping[Path, float], now: float) -> list[Path]:
-    """The environments to evict to free capacity for one more."""
-    newest = sorted(used_at, key=lambda one: -used_at[one])[: KEPT_ENVIRONMENTS - 1]
-    return [one for one, at in used_at.items() if one not in newest or now - at > KEPT_S]
+    """Return the environments to evict, because they have expired or to make room for one more."""
+    newest = sorted(used_at, key=lambda folder: -used_at[folder])[: KEPT_ENVIRONMENTS - 1]
+    return [folder for folder, at in used_at.items() if folder not in newest or now - at > KEPT_S]
 
 
 def remove_old(root: Path) -> None:
-    """Remove environments that are outdated or were never finished, unless somebody has their lock."""
+    """Delete the environments that are outdated or unfinished, except those that are locked."""
     folders = [lock.with_suffix("") for lock in root.glob("*.lock")]
     used_at = {folder: _used_at(folder) for folder in folders}
     for folder in outdated(used_at, time.time()):
         lock = _try_lock(folder, fcntl.LOCK_EX)
         if lock is not None:
-            with contextlib.suppress(OSError):  # the next one tries again
+            with contextlib.suppress(OSError):  # the next eviction retries
                 if _used_at(folder) == used_at[folder]:
                     _remove(folder)
                     folder.with_suffix(".lock").unlink()
@@ -70,7 +69,7 @@ def remove_old(root: Path) -> None:
 
 
 def _use(folder: Path) -> bool:
-    """Whether it is complete; then its lock is kept for good."""
+    """Acquire a process-lifetime shared lock on a complete environment; return whether that succeeded."""
     lock = _try_lock(folder, fcntl.LOCK_SH) if (folder / COMPLETE_MARK).exists() else None
     if lock is None:
         return False
@@ -79,7 +78,7 @@ def _use(folder: Path) -> bool:
     except FileNotFoundError:
         os.close(lock)
         return False
-    os.set_inheritable(lock, True)  # a worker may go on in the environment's interpreter
+    os.set_inheritable(lock, True)  # a worker may exec the environment's interpreter
     return True
 
 
@@ -95,7 +94,7 @@ def _complete(folder: Path, lock: int, make: Callable[[int], None]) -> None:
 
 
 def _sync_all(folder: Path) -> None:
-    """Installers sync nothing, and after a power cut the mark must not stand beside empty files."""
+    """Fsync everything in ``folder``, so a power cut cannot leave the marker beside empty files."""
 
     def sync(path: Path) -> None:
         if path.is_dir():
@@ -105,7 +104,9 @@ def _sync_all(folder: Path) -> None:
                 os.fsync(file)
 
     with ThreadPoolExecutor(SYNC_THREADS) as pool:
-        list(pool.map(sync, (one for one in (folder, *folder.rglob("*")) if not one.is_symlink())))
+        list(
+            pool.map(sync, (path for path in (folder, *folder.rglob("*")) if not path.is_symlink()))
+        )
 
 
 def _remove(folder: Path) -> None:

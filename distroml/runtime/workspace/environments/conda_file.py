@@ -1,4 +1,4 @@
-"""Reads conda's ``environment.yml``. Pure."""
+"""Parser for conda's ``environment.yml``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SELECTORS: Final = {
 
 
 class CondaFile(Struct, frozen=True, kw_only=True):
-    """What a conda environment is made of. Its name and prefix do not count: the cache decides where it lies."""
+    """The parsed contents of a conda file. Name and prefix are ignored, since the cache sets the location."""
 
     channels: tuple[str, ...] = ()
     packages: tuple[str, ...] = ()
@@ -32,15 +32,15 @@ class CondaFile(Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
 
     def names(self, package: str) -> bool:
-        """Whether it lists this conda package, in any version and from any channel."""
-        return any(re.match(rf"(.*::)?{package}(?![\w.-])", one) for one in self.packages)
+        """Return whether the file lists a conda package, in any version and from any channel."""
+        return any(re.match(rf"(.*::)?{package}(?![\w.-])", spec) for spec in self.packages)
 
 
 def parse_conda_file(text: str) -> CondaFile:
     """Check the text of a conda file, and return its contents.
 
     Raises:
-        Unmet: says what is wrong with it.
+        Unmet: the file is invalid.
     """
     try:
         document = documents.parse(text, "yaml", may_be_empty=True)
@@ -61,7 +61,7 @@ def parse_conda_file(text: str) -> CondaFile:
         if isinstance(entry, dict) and set(entry) == {"pip"}:
             pip += _lines(entry["pip"], "pip")
         elif isinstance(entry, dict) and set(entry) <= set(_SELECTORS):
-            packages += (one for selector, one in entry.items() if _SELECTORS[selector])
+            packages += (spec for selector, spec in entry.items() if _SELECTORS[selector])
         else:
             packages.append(entry)
     return CondaFile(
@@ -75,7 +75,7 @@ def parse_conda_file(text: str) -> CondaFile:
 def _lines(value: Any, section: str) -> tuple[str, ...]:
     if not isinstance(value, list | None):
         raise Unmet(f"has no list under '{section}'. Give each entry a line that begins with '- '")
-    entries = tuple(one for one in value or () if one is not None)
+    entries = tuple(entry for entry in value or () if entry is not None)
     for entry in entries:
         is_text = isinstance(entry, str) and "\0" not in entry
         if not is_text or (section != "pip" and re.search(r"^-| - ", entry)):
@@ -87,6 +87,6 @@ def _lines(value: Any, section: str) -> tuple[str, ...]:
 
 
 def _variables(value: Any) -> dict[str, str]:
-    if not isinstance(value, dict) or any(isinstance(one, dict | list) for one in value.values()):
+    if not isinstance(value, dict) or any(isinstance(item, dict | list) for item in value.values()):
         raise Unmet("has something else than lines such as 'NAME: value' under 'variables'")
-    return {str(name): "" if one is None else str(one) for name, one in value.items()}
+    return {str(name): "" if item is None else str(item) for name, item in value.items()}

@@ -1,7 +1,7 @@
-"""Why an environment cannot be made, as a sentence that says what to do. Pure.
+"""Diagnoses failed environment builds from installer output, and advises the user what to do.
 
-pip and uv report the cause in their output only. Both continue after some causes: an index that cannot be reached ends in "no
-matching distribution", as a misspelt name does. So the order in which causes are looked for matters.
+pip and uv report causes only in their output, and continue after some of them: an unreachable index ends in "no
+matching distribution", just like a misspelled name. The order in which patterns are tried therefore matters.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _NO_CHANNEL: Final = re.compile(
 _CHANNEL_DOWN: Final = re.compile(
     r"CondaHTTPError|Download error \((?!37)|(?:status|response): 5\d\d"
 )
-"""Error 37 of curl is a missing local file."""
+"""Matches an unreachable channel. curl's error 37 is excluded, because it means a missing local file."""
 _CONDA_MISSING: Final = re.compile(
     r"─ ([^─]+?)(?<!which) does not exist|not available from current channels: - (\S+)"
 )
@@ -54,16 +54,18 @@ _CONDA_CONFLICT: Final = re.compile(
 
 
 class Unmet(Exception):
-    """An environment's files ask for what cannot be had. Its message follows the file's name, and
-    says what to do."""
+    """An environment's requirements cannot be satisfied.
+
+    The message continues a sentence whose subject is the environment file, and says what to do.
+    """
 
     def named(self, value: str, node: str, field: str = "environment") -> DistroMLError:
-        """Return the error of the job whose ``field`` has this value."""
+        """Convert this to the job's error, naming the spec ``field``, its ``value`` and the node."""
         return InvalidSpec(f"{field}: {value} on node '{node}' {self}.", field=field)
 
 
 class TransientError(Unmet):
-    """Like ``Unmet``, but a retry may succeed."""
+    """A failure to build an environment that may succeed on retry."""
 
     def named(self, value: str, node: str, field: str = "environment") -> DistroMLError:
         return Unavailable(super().named(value, node, field).detail, field=field)
@@ -77,14 +79,14 @@ class OtherTorch(Unmet):
 
 
 def other_python(wanted: str) -> Unmet:
-    """The error for a requirement that does not support the environment's Python."""
+    """Return the error for a requirement that does not support the environment's Python."""
     return Unmet(
         f"needs another Python version ({wanted}). Choose one that fits, as with --python 3.12"
     )
 
 
 def missing_uv() -> Unmet:
-    """The error for a project that only uv can install."""
+    """Return the error for a project that needs uv on a node without it."""
     return Unmet(
         "needs uv, which is missing on the node. Install it there, or name the file that 'uv export -o pylock.toml' writes"
     )
@@ -127,7 +129,7 @@ def diagnose_conda(output: str, exit_code: int) -> Unmet:
     general = diagnose(output, exit_code)
     if isinstance(general, TransientError):
         return general
-    # Before it solves, mamba also warns of files that a sound channel need not have.
+    # Before solving, mamba also warns about files that a valid channel need not have.
     if _NO_CHANNEL.search(text) and "Could not solve" not in text:
         return Unmet(
             "has a channel that does not exist or refuses it; the job's log names it. Check its spelling and credentials"
@@ -149,7 +151,7 @@ def diagnose_conda(output: str, exit_code: int) -> Unmet:
 
 
 def _unresolved(text: str, torch: str) -> Unmet | None:
-    """Why no versions were found."""
+    """Return the error for a dependency resolution failure in ``text``, or None if there is none."""
     if package := _found(_PYTHON, text):
         return other_python(f"for {package}")
     missing = _found(_MISSING, text)
@@ -169,8 +171,10 @@ def _unresolved(text: str, torch: str) -> Unmet | None:
 
 
 def _is_ignored(requirement: str, text: str) -> bool:
-    """Whether pip skipped the requirement because of its Python version; pip lists skipped versions
-    with any failure."""
+    """Return whether pip skipped this requirement because of its Python version.
+
+    pip lists skipped versions after any failure, so the list alone does not show that.
+    """
     version = re.search(r"[=>~]=([\w.]+)", requirement)
     if version is None:
         return "(from versions: none)" in text

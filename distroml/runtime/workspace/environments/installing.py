@@ -35,7 +35,7 @@ _PLAIN: Final = {
 }
 _ISOLATED: Final = {"PYTHONPATH": "", "PYTHONNOUSERSITE": "1"}
 _ELSEWHERE: Final = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "UV_SYSTEM_PYTHON")
-"""These would have packages installed outside of the environment."""
+"""Variables that are removed because they would install packages outside the environment."""
 
 
 def find_uv() -> str | None:
@@ -44,11 +44,11 @@ def find_uv() -> str | None:
 
 
 class Installer:
-    """Runs the programs that fill one folder.
+    """Runs the installer programs that populate one cache folder.
 
     Args:
-        lock: a descriptor that they inherit.
-        pause: called between two polls of a program; what it raises ends that.
+        lock: the descriptor of the folder's lock, which the programs inherit.
+        pause: called between polls of a program; if it raises, the program is killed.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Installer:
         self.folder, self._lock, self._pause = folder, lock, pause
         self.variables = _for_installers(variables)
         self.sources = folder / SOURCES
-        """Where the programs run, on a copy of what they need of the job's code."""
+        """The programs' working directory, with a copy of the parts of the job's code that they need."""
         self.sources.mkdir(parents=True)
         self.uv = find_uv()
 
@@ -84,7 +84,10 @@ class Installer:
         return ["--no-index"] if offline else []
 
     def _pip_for(self, python: Path | str) -> list[Path | str]:
-        """Choose the interpreter's pip, else the node's. Only an environment of ours may be given a new one."""
+        """Return the command that runs pip for ``python``: its own pip, or else the node's.
+
+        If neither exists, pip is bootstrapped, but only into an environment inside this folder.
+        """
         own = [python, "-Iu", "-m", "pip"]
         if "pip" in probe(str(python), self.variables | _ISOLATED).packages:
             return own
@@ -129,7 +132,7 @@ class Installer:
 
 
 def _pass_on(output: IO[bytes], *, ended: bool) -> list[str]:
-    """Put the complete lines that are new into the log, and return them."""
+    """Log an installer's new complete output lines with secrets masked, and return them."""
     lines = output.readlines()
     if lines and not ended and not lines[-1].endswith(b"\n"):
         output.seek(-len(lines.pop()), os.SEEK_CUR)
@@ -140,9 +143,12 @@ def _pass_on(output: IO[bytes], *, ended: bool) -> list[str]:
 
 
 def _for_installers(variables: Mapping[str, str]) -> dict[str, str]:
-    """Where pip is told to look for packages, uv looks too: a job cannot know which of them a node has."""
-    made = {name: value for name, value in variables.items() if name not in _ELSEWHERE}
+    """Return the environment variables for installers.
+
+    pip's index settings are also applied to uv, because a job cannot know which of the two a node has.
+    """
+    environ = {name: value for name, value in variables.items() if name not in _ELSEWHERE}
     for name, separator in (("INDEX_URL", " "), ("EXTRA_INDEX_URL", " "), ("FIND_LINKS", ",")):
-        if places := made.get(f"PIP_{name}", "").split():
-            made.setdefault(f"UV_{name}", separator.join(places))
-    return made | _PLAIN
+        if places := environ.get(f"PIP_{name}", "").split():
+            environ.setdefault(f"UV_{name}", separator.join(places))
+    return environ | _PLAIN

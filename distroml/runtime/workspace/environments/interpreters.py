@@ -1,4 +1,4 @@
-"""Asks a Python interpreter for its version, its binary interface and its packages."""
+"""Queries a Python interpreter for its version, ABI and installed packages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SHEBANG_BYTES: Final = 1024
 _NAME: Final = re.compile(r"python[\d.]*t?")
 _OWN_NAMES: Final = ("python", "python3")
 _ANSWER: Final = re.compile(rb"^interpreter: (.*)$", re.MULTILINE)
-"""The answer is marked, since wrappers and ``sitecustomize`` modules may print too."""
+"""Matches the probe's output line, which has a prefix because wrappers and ``sitecustomize`` may print too."""
 _QUESTION: Final = r"""
 import json, os, platform, re, sys, sysconfig
 packages = {}
@@ -45,12 +45,12 @@ print("\ninterpreter: " + json.dumps({
 
 
 class Interpreter(Struct, frozen=True, kw_only=True):
-    """What an interpreter says about itself."""
+    """The path, version, ABI and packages that a Python interpreter reports."""
 
     path: str
     version: tuple[int, int, int]
     abi: str
-    """The suffix of its compiled modules, such as ``.cpython-312-x86_64-linux-gnu.so``."""
+    """The file suffix of extension modules, such as ``.cpython-312-x86_64-linux-gnu.so``."""
     glibc: str
     """The version of glibc; empty with another C library."""
     packages: dict[str, str]
@@ -63,17 +63,17 @@ class Interpreter(Struct, frozen=True, kw_only=True):
 
 
 def probe(python: str, variables: Mapping[str, str], prefix: Sequence[str] = ()) -> Interpreter:
-    """Run an interpreter once, and return its answer.
+    """Run an interpreter once to find out its version, ABI and packages.
 
     Args:
-        variables: all that it is started with.
-        prefix: the words that run a command in the interpreter's container.
+        variables: the complete process environment.
+        prefix: the command prefix that runs a program in the interpreter's container.
 
     Raises:
-        Unmet: it cannot be run, or is not Python.
+        Unmet: the program cannot be run, or is not Python.
     """
     try:
-        ended = subprocess.run(
+        result = subprocess.run(
             [*prefix, python, "-c", _QUESTION],
             env=variables,
             cwd="/",
@@ -88,12 +88,12 @@ def probe(python: str, variables: Mapping[str, str], prefix: Sequence[str] = ())
         ) from None
     except OSError as error:
         raise _unusable(python, str(error.strerror)) from None
-    answer = _ANSWER.search(ended.stdout)
-    if answer is None:
-        last = ended.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    match = _ANSWER.search(result.stdout)
+    if match is None:
+        last = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise _unusable(python, last[:MAX_QUOTED_CHARS] or "it does not answer as Python does")
-    found = msgspec.json.decode(answer[1], type=Interpreter)
-    return msgspec.structs.replace(found, is_in_container=bool(prefix))
+    interpreter = msgspec.json.decode(match[1], type=Interpreter)
+    return msgspec.structs.replace(interpreter, is_in_container=bool(prefix))
 
 
 def named_by(command: Sequence[str], path: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Finds out what this node has that some jobs need: secrets, optional packages, GPUs."""
+"""Detects the secrets, optional packages and GPUs of this node, which some jobs require."""
 
 from __future__ import annotations
 
@@ -25,15 +25,19 @@ from distroml.spec.gpus import VISIBLE_GPUS
 REFRESH_S: Final = 2.0
 """The shortest time between two checks."""
 MAX_SECRET_NAMES: Final = 512
-"""They are in every report. A node with more names none, and so gets jobs whatever secrets they need."""
+"""Maximum number of secret names in a report.
+
+A node with more reports none, and is then assigned jobs regardless of the secrets they need.
+"""
 _OTHER_DRIVERS: Final = ("dev/kfd", "dev/dxg", "dev/nvgpu", "dev/nvhost-gpu")
-"""ROCm, WSL and Jetson, whose files do not show how many GPUs there are."""
+"""Device files of ROCm, WSL and Jetson, which do not reveal the number of GPUs."""
 
 
 class InventoryCache:
-    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it only looks for new packages.
+    """A cache of a node's ``Inventory`` that is refreshed when the log advances or jobs are waiting.
 
-    A job that is refused for lack of them leaves no trace in the log, and is submitted again once they are installed.
+    An idle cluster still checks for newly installed packages. A job rejected for a missing package leaves no log entry,
+    and will be resubmitted after the installation.
     """
 
     def __init__(
@@ -80,21 +84,21 @@ class InventoryCache:
 
 
 def count_gpus(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) -> int | None:
-    """By the driver's files, since an agent does not load torch; None if they do not show it."""
+    """Count GPUs from device files, since agents do not load torch. Returns None if the count is unknown."""
     if environ.get(VISIBLE_GPUS) in ("", "-1"):
         return 0
     if devices := list(root.glob("dev/nvidia[0-9]*")):
         return len(devices)
     # On a host, the first program that uses a GPU has nvidia-modprobe make those files.
     if shutil.which("nvidia-modprobe", path=environ.get("PATH")) or any(
-        os.path.exists(root / one) for one in _OTHER_DRIVERS
+        os.path.exists(root / device) for device in _OTHER_DRIVERS
     ):
         return None
     return 0
 
 
 def installation_times() -> list[int]:
-    """When the folders of packages last got or lost one."""
+    """Return the modification times of the site-packages folders, which change when packages do."""
     times = []
     for folder in (*site.getsitepackages(), site.getusersitepackages()):
         with suppress(OSError):

@@ -27,40 +27,40 @@ _STAND_IN = "STAND-IN"
 
 
 def node_folders() -> list[str]:
-    """Where the node's packages are installed, in order of precedence."""
+    """Return the node's site-packages folders in order of precedence."""
     own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     return [folder for folder in (*own, *site.getsitepackages()) if os.path.isdir(folder)]
 
 
 def node_fingerprint() -> list[str]:
-    """Changes when a package of the node does; reads no file."""
+    """Return a value that changes whenever the node's packages do, computed from directory listings only."""
     records = (path for folder in node_folders() for path in Path(folder).glob("*.*-info"))
     return sorted(map(str, (_OUR_PACKAGE, *records)))
 
 
 def node_packages() -> dict[str, Distribution]:
-    """The node's packages, by normalized name."""
-    found: dict[str, Distribution] = {}
-    for one in distributions(path=node_folders()):
-        if names := one.metadata.get_all("Name"):  # an interrupted install leaves some without
-            found.setdefault(canonicalize_name(names[0]), one)
-    return found
+    """Return the node's installed packages by normalized name."""
+    packages: dict[str, Distribution] = {}
+    for package in distributions(path=node_folders()):
+        if names := package.metadata.get_all("Name"):  # an interrupted install leaves some without
+            packages.setdefault(canonicalize_name(names[0]), package)
+    return packages
 
 
 def python_of(folder: Path) -> Path:
-    """The interpreter of an environment."""
+    """Return the path of an environment's interpreter."""
     return folder / "bin" / "python"
 
 
 def create(folder: Path) -> None:
-    """An environment that has nothing of its own yet."""
+    """Create an empty virtual environment that falls back to the node's packages."""
     venv.create(folder, symlinks=True)
-    # A script talks to its worker through this very version of ours, whatever is installed.
+    # A script must talk to its worker through the node's DistroML, even if another version is installed.
     first = folder / "node"
     first.mkdir()
     (first / _OUR_PACKAGE.name).symlink_to(_OUR_PACKAGE)
     lines = [f"import sys; sys.path.insert(0, {str(first)!a})"]
-    lines += [f"import site; site.addsitedir({one!a})" for one in node_folders()]
+    lines += [f"import site; site.addsitedir({directory!a})" for directory in node_folders()]
     # Such files are read in the order of their names, and editable packages must come before the node's.
     (site_of(folder) / "zz-node.pth").write_text("\n".join(lines) + "\n")
 
@@ -81,9 +81,9 @@ def stand_ins(folder: Path, packages: dict[str, Distribution]) -> Iterator[None]
     for name, package in packages.items():
         record = site_of(folder) / f"{name.replace('-', '_')}-{package.version}.dist-info"
         fields = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {package.version}"]
-        fields += [f"Requires-Dist: {one}" for one in package.requires or ()]
+        fields += [f"Requires-Dist: {requirement}" for requirement in package.requires or ()]
         extras = package.metadata.get_all("Provides-Extra") or ()
-        fields += [f"Provides-Extra: {one}" for one in extras]
+        fields += [f"Provides-Extra: {extra}" for extra in extras]
         own = [f"{record.name}/{file},," for file in ("METADATA", "RECORD", _STAND_IN)]
         record.mkdir()
         for file, lines in (("METADATA", fields), ("RECORD", own), (_STAND_IN, [])):
@@ -94,7 +94,7 @@ def stand_ins(folder: Path, packages: dict[str, Distribution]) -> Iterator[None]
 
 
 def add_commands(folder: Path, commands: Path | None = None) -> None:
-    """Have the commands of the packages below, such as ``accelerate``, run in the environment.
+    """Add wrappers so that commands of underlying packages, such as ``accelerate``, use this environment.
 
     Args:
         commands: the folder that has them; default: the node's.
@@ -126,5 +126,5 @@ def _python_script(command: Path) -> str | None:
 
 
 def site_of(folder: Path) -> Path:
-    """Return where an environment has its packages."""
+    """Return an environment's site-packages folder."""
     return next(folder.glob("lib/*/site-packages"))

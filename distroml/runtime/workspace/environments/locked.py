@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 def requirements_of(
     file: Path, present: Mapping[str, str], python: Interpreter | None = None
 ) -> list[str]:
-    """A line for each package that is locked for this machine, unless the node has that release.
+    """Return a requirement line for each package locked for this machine that the node does not already have.
 
     Args:
         present: versions of the node's packages, by name.
-        python: the interpreter that they are for; None: the node's.
+        python: the target interpreter, or None for the node's.
 
     Raises:
         Unmet: it is not a lock file, or not one for this node.
@@ -79,7 +79,7 @@ def _select_for(
 
 
 def _is_release(package: pylock.Package, version: str | None) -> bool:
-    """Builds such as ``+cpu`` are the node's choice."""
+    """Return whether ``version`` is the locked release, ignoring local build tags such as ``+cpu``."""
     if version is None or package.version is None:
         return False
     return Specifier(f"=={package.version.public}").contains(version, prereleases=True)

@@ -1,4 +1,4 @@
-"""What an environment is made from: the file that a job names, and all in its code that the file refers to."""
+"""The inputs of an environment: the job's dependency file and the parts of its code that the file uses."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _PATH_KEYS: Final = frozenset({"path", "directory", "editable", "virtual", "regi
 
 
 class Kind(Enum):
-    """The formats that are understood."""
+    """The supported formats of dependency files."""
 
     REQUIREMENTS = auto()
     PROJECT = auto()
@@ -49,7 +49,7 @@ class Kind(Enum):
 
 
 class Recipe:
-    """Read from a job's code.
+    """A job's parsed dependency file, together with the local files that it references.
 
     Raises:
         Unmet: a file is missing, malformed, or of another kind.
@@ -66,13 +66,13 @@ class Recipe:
         self.conda = CondaFile()
         self.requires_python = SpecifierSet()
         self.pinned_python = ""
-        """What the ``.python-version`` of a project says."""
+        """The version in the project's ``.python-version`` file, or ""."""
         self.names_torch_file = False
         self.is_uv_project = self.kind is Kind.UV_LOCK
         self.sources: set[str] = set()
         """The packages in ``[tool.uv.sources]`` of a project that is not named by its lock file."""
         self.lists_dependencies = True
-        """False for the root of a workspace, and where the build backend computes them."""
+        """Whether dependencies are listed statically; not so for a workspace root or dynamic dependencies."""
         self.own_package = ""
         """The name of a project that is itself a package."""
         self._local: set[Path] = set()
@@ -92,7 +92,7 @@ class Recipe:
         return "".join(self.texts.values())
 
     def for_uv_sync(self) -> Recipe:
-        """Return the recipe with all else that uv reads of a project: settings, lock file, members and sources."""
+        """Return a copy that also includes the other inputs of uv: settings, lock file, members and sources."""
         whole = Recipe(self._code_dir, str(self.file))
         for name in ("uv.toml", "uv.lock"):
             whole._note_local(self.file.with_name(name))
@@ -106,13 +106,16 @@ class Recipe:
         return whole
 
     def digests(self) -> dict[str, str]:
-        """The digest of each file that affects what is installed."""
+        """Return the digest of each file that affects what is installed."""
         hashes = {path: blake3().update_mmap(self._code_dir / path) for path in self._local_files()}
         hashes |= {path: blake3(text.encode()) for path, text in self.texts.items()}
-        return {str(path): one.hexdigest() for path, one in hashes.items()}
+        return {str(path): digest.hexdigest() for path, digest in hashes.items()}
 
     def copy_to(self, folder: Path) -> None:
-        """Installers work on a copy: builds leave files behind, and an editable package must outlive this job's code."""
+        """Copy the recipe's files to ``folder`` for the installers.
+
+        They need a copy because builds leave files behind, and an editable package must outlive this job's code.
+        """
         for path in {*self._local_files(), *self.texts}:
             (folder / path).parent.mkdir(parents=True, exist_ok=True)
             if path in self.texts:
@@ -144,7 +147,7 @@ class Recipe:
             return documents.parse(self._read(path), "toml")
         except Unreadable as error:
             if path != self.file:
-                return {}  # it is for uv to judge, which knows a newer TOML than Python may
+                return {}  # leave it to uv, which may support a newer TOML than Python does
             raise Unmet(f"cannot be read: {str(error).rstrip('.')}") from None
 
     def _read_requirements(self, path: Path, above: tuple[Path, ...] = ()) -> None:
@@ -192,7 +195,7 @@ class Recipe:
         self.sources = set(_table(document, "tool", "uv", "sources"))
         self.lists_dependencies = listed is not None
         self.requires_python = _required_python(project)
-        self.dependencies = [str(one) for one in listed or ()]
+        self.dependencies = [str(dependency) for dependency in listed or ()]
         for line in self.dependencies:
             self._note_requirement(self.file, line)
 
@@ -213,7 +216,10 @@ class Recipe:
         self.is_uv_project |= bool(settings) or has_files or is_built_by_uv
         if settings.get("package", "build-system" in document):
             self.own_package = str(_table(document, "project").get("name", ""))
-        pins = (_first_line(self._code_dir / one / ".python-version") for one in self.file.parents)
+        pins = (
+            _first_line(self._code_dir / directory / ".python-version")
+            for directory in self.file.parents
+        )
         self.pinned_python = next(filter(None, pins), "")
 
     def _note_sources(self, project: Path, seen: set[Path]) -> None:
@@ -229,7 +235,7 @@ class Recipe:
             named += glob.glob(pattern, root_dir=self._code_dir / project.parent)
         if self.kind is Kind.PROJECT and "dynamic" in _table(document, "project"):
             named.append(".")  # uv asks the build backend, which may read any file
-        for path in (_beside(project, one) for one in named):
+        for path in (_beside(project, location) for location in named):
             self._note_local(path)
             self._note_sources(path / "pyproject.toml", seen)
 
@@ -258,7 +264,7 @@ def _required_python(table: dict[str, Any]) -> SpecifierSet:
 def _first_line(file: Path) -> str:
     """Return the first line that is neither empty nor a comment; empty if there is none, or no such text file."""
     with suppress(OSError, Unreadable):
-        lines = (_COMMENT.sub("", one).strip() for one in decode(file.read_bytes()).splitlines())
+        lines = (_COMMENT.sub("", line).strip() for line in decode(file.read_bytes()).splitlines())
         return next(filter(None, lines), "")
     return ""
 
@@ -266,8 +272,8 @@ def _first_line(file: Path) -> str:
 def _strings_in(value: Any) -> list[str]:
     """Return the entries of a list of paths, or of tables with a ``url``."""
     entries = value if isinstance(value, list) else []
-    named = (one.get("url") if isinstance(one, dict) else one for one in entries)
-    return [one for one in named if isinstance(one, str)]
+    named = (entry.get("url") if isinstance(entry, dict) else entry for entry in entries)
+    return [entry for entry in named if isinstance(entry, str)]
 
 
 def _table(document: dict[str, Any], *keys: str) -> dict[str, Any]:
@@ -279,11 +285,11 @@ def _table(document: dict[str, Any], *keys: str) -> dict[str, Any]:
 
 def _paths_in(value: Any, key: str = "") -> Iterator[str]:
     if isinstance(value, dict):
-        for inner, one in value.items():
-            yield from _paths_in(one, inner)
+        for inner, child in value.items():
+            yield from _paths_in(child, inner)
     elif isinstance(value, list):
-        for one in value:
-            yield from _paths_in(one)
+        for child in value:
+            yield from _paths_in(child)
     elif isinstance(value, str) and key in _PATH_KEYS:
         yield value
 

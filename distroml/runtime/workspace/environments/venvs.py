@@ -33,15 +33,15 @@ _OF_THE_NODES_PYTHON = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
 
 
 def stack_for(plan: WorkerPlan, code_dir: Path, check: Callable[[], None]) -> Stack:
-    """Return the Python that has the job's packages; they are installed first if no job on this node had them before.
+    """Return the stack that provides a job's Python and packages, installing them if they are not cached.
 
     Args:
-        code_dir: has the file that ``environment`` names.
-        check: called while it waits; what it raises ends the wait, and the installer.
+        code_dir: the directory with the file that ``environment`` names.
+        check: called periodically while waiting; if it raises, the wait is aborted and the installer stopped.
 
     Raises:
-        InvalidSpec: the Python or the packages cannot be had; says why.
-        Unavailable: the same, where another try may succeed.
+        InvalidSpec: the Python version or the packages cannot be installed.
+        Unavailable: the installation failed, but a retry may succeed.
     """
     spec, builder = plan.spec, Builder(plan, check)
     try:
@@ -93,7 +93,7 @@ def _layered(recipe: Recipe, builder: Builder) -> Stack:
             f"environment: .python-version says {recipe.pinned_python}, but the node's Python {present} and its packages "
             f"are used, since {recipe.file} allows them. To insist on a version, give --python"
         )
-    # With a path of its own, or the package on the node, a job has chosen where that comes from.
+    # If the job sets PYTHONPATH or the node has the package, the user has already chosen its source.
     wants_package = recipe.is_uv_project and "PYTHONPATH" not in builder.plan.spec.env
     if wants_package and recipe.own_package and on_node(recipe.own_package) is None:
         folder = own_package.obtain(recipe, folder, builder, is_layered=True)
@@ -101,34 +101,36 @@ def _layered(recipe: Recipe, builder: Builder) -> Stack:
 
 
 def _of_python(python: str, builder: Builder) -> Stack:
-    found = pythons.named(python, builder)
-    if found.path == sys.executable:
+    interpreter = pythons.named(python, builder)
+    if interpreter.path == sys.executable:
         return Stack()
-    plain = pythons.under_plain_name(found, builder)
-    folders = dict.fromkeys([str(plain.parent), os.path.dirname(found.path), *os.get_exec_path()])
+    plain = pythons.under_plain_name(interpreter, builder)
+    folders = dict.fromkeys(
+        [str(plain.parent), os.path.dirname(interpreter.path), *os.get_exec_path()]
+    )
     return _apart_from_the_node(plain, {"PATH": os.pathsep.join(folders)}, builder)
 
 
 def _apart_from_the_node(python: Path, variables: dict[str, str], builder: Builder) -> Stack:
-    """Return the stack of an interpreter that has none of the node's packages, with DistroML brought into it."""
+    """Return the stack of an interpreter that has none of the node's packages, with DistroML made importable."""
     stack = Stack(python=str(python), variables=dict.fromkeys(_OF_THE_NODES_PYTHON) | variables)
-    found = probe(stack.python, _variables_in(stack, builder))
-    python_path = provide(found, builder)
-    key = builder.folder_for(python, found.packages, variables, python_path).name
+    interpreter = probe(stack.python, _variables_in(stack, builder))
+    python_path = provide(interpreter, builder)
+    key = builder.folder_for(python, interpreter.packages, variables, python_path).name
     return replace(stack, python_path=python_path, key=key)
 
 
 def _for_command(stack: Stack, script: str, builder: Builder) -> Stack:
-    """Bring DistroML into the interpreter that a command names, if that is not the stack's own."""
+    """Make DistroML importable in the interpreter that a command names, if it differs from the stack's."""
     variables, own = _variables_in(stack, builder), os.path.dirname(stack.python)
     named = named_by(command_of(script), os.pathsep.join([own, *os.get_exec_path(variables)]))
     if named is None or (os.path.dirname(named) == own and os.path.samefile(named, stack.python)):
         return stack
     try:
-        found = probe(named, variables)
+        interpreter = probe(named, variables)
     except Unmet:
-        return stack  # if it is what the command runs, its start will say what is wrong
-    return replace(stack, python_path=provide(found, builder) or stack.python_path)
+        return stack  # if the command really runs it, the script's start reports the problem
+    return replace(stack, python_path=provide(interpreter, builder) or stack.python_path)
 
 
 def _variables_in(stack: Stack, builder: Builder) -> dict[str, str]:

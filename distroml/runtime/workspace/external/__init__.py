@@ -1,5 +1,6 @@
-"""A working directory that is the user's and not the run's, as under ``distroml-run`` (the node's ``script_dir``).
+"""Support for a working directory owned by the user (the node's ``script_dir``), as with ``distroml-run``.
 
-It may be huge, read-only, or shared with other hosts and jobs. So it is never scanned, replicated or rolled back, unlike that of
-``workdir``. All that is known about it comes from the journals of the script's processes.
+Such a directory may be huge, read-only, or shared with other hosts and jobs. Unlike a run's own directory
+(``workdir``), it is never scanned, replicated or rolled back. All information about it comes from journals that the
+script's processes write.
 """

@@ -1,4 +1,4 @@
-"""An external working directory, as each worker of a run uses it."""
+"""A worker's handle on a working directory that is owned by the user."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ SET_ASIDE = ".set-aside"
 
 
 class ExternalFolder(WorkingDirectory):
-    """Leaves the node's ``script_dir`` as it is, except for unfinished saves if the node is to set those aside."""
+    """A ``WorkingDirectory`` in the node's ``script_dir``.
+
+    The user's files are left untouched, except that unfinished saves are moved to ``.set-aside`` if the node is
+    configured to do so.
+    """
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
         self._plan, self._run = plan, RunDirectory(Path(plan.run_dir))
@@ -42,7 +46,7 @@ class ExternalFolder(WorkingDirectory):
             following.write_text(json.dumps(settings))
 
     def prepare(self, join: Join, check: Check, restart: Restart) -> None:
-        """Return when no script of an earlier generation writes on any node, and unfinished saves are dealt with.
+        """Wait until earlier generations' scripts have stopped on all nodes, then handle unfinished saves.
 
         Raises:
             InvalidSpec: the job brings files of its own, or the folder is gone.
@@ -51,10 +55,11 @@ class ExternalFolder(WorkingDirectory):
         self._check_job()
         if join.generation == 1:
             return
-        # The folder may be shared, so all nodes must be quiet before one looks, and done before any script does.
+        # The folder may be shared. All nodes must stop writing before any inspects it, and all inspections must finish
+        # before any script starts.
         self.saved = self._meet(check, quiet=int(bool(self.stored_files()))) == [1]
         if join.local_rank == 0:
-            if not restart.survivors:  # or they finish the save, as its step is repeated
+            if not restart.survivors:  # survivors finish the save when they repeat its step
                 written = journals.read(self._run.journals)
                 for path, why in unfinished_saves(self.path, written).items():
                     outcome = self._set_aside(path, join.generation)
@@ -70,8 +75,8 @@ class ExternalFolder(WorkingDirectory):
             for path, modified_ns in journals.read(self._run.journals).files.items()
             if modified_ns and names.may_be_save(path)
         ]
-        # Journals are short and begin anew, and must not make us forget the last save.
-        last_save = [one for one in self._stored if one.is_named_like_a_save][:1]
+        # Journals hold only recent writes and are reset on restart, so remember the last save here.
+        last_save = [file for file in self._stored if file.is_named_like_a_save][:1]
         self._stored = sorted({*files, *last_save}, reverse=True)
         return self._stored
 
@@ -90,7 +95,7 @@ class ExternalFolder(WorkingDirectory):
             raise InvalidSpec(f"script: {where}, which no longer exists.", field="script")
 
     def _set_aside(self, path: str, generation: int) -> str:
-        """Move an unfinished save out of the script's way, if that was asked for. Returns a sentence for the log."""
+        """Move an unfinished save to ``.set-aside`` if configured; return a log sentence with the outcome."""
         if not self._plan.script_dir_set_aside:
             return "It is left as it is; distroml-run --set-aside would move it away."
         target = Path(SET_ASIDE, self._plan.run_id, str(generation - 1), path)
@@ -98,6 +103,6 @@ class ExternalFolder(WorkingDirectory):
             (self.path / target).parent.mkdir(parents=True, exist_ok=True)
             (self.path / path).rename(self.path / target)
         except OSError as error:
-            if not os.path.lexists(self.path / target):  # or another node was first
+            if not os.path.lexists(self.path / target):  # otherwise another node has moved it
                 return f"It cannot be moved to {target}: {error.strerror}."
         return f"It was moved to {target}."

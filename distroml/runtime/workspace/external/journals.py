@@ -1,4 +1,4 @@
-"""Reads what the scripts of this node say they have written (``script.inside.workdir.external``)."""
+"""Reads the journals in which this node's scripts record their writes (``script.inside.workdir.external``)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Written(Struct, array_like=True):
     """The latest writes of one process, or of several together."""
 
     files: dict[str, int] = {}
-    """By path within the folder, the time of modification as of the following step; 0 if no step has followed."""
+    """Each written file's modification time as of the next step, by relative path; 0 if no step has followed."""
     directories: dict[str, bool] = {}
     """The numbered directories that were made since the last step, each with whether it was the first of its series."""
     event_files: list[str] = []
@@ -27,8 +27,8 @@ def read(journals: Path) -> Written:
     merged = Written()
     for path in journals.glob("*.json"):
         with contextlib.suppress(OSError, *UNDECODABLE):
-            one = msgspec.json.decode(path.read_bytes(), type=Written)
-            merged.files |= one.files
-            merged.directories |= one.directories
-            merged.event_files += one.event_files
+            journal = msgspec.json.decode(path.read_bytes(), type=Written)
+            merged.files |= journal.files
+            merged.directories |= journal.directories
+            merged.event_files += journal.event_files
     return merged

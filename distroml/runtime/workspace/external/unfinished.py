@@ -1,4 +1,4 @@
-"""Finds the saves that a failure has interrupted, among what the job itself has written. It only reads."""
+"""Read-only detection of a job's saves that a failure interrupted."""
 
 from __future__ import annotations
 
@@ -25,19 +25,21 @@ def unfinished_saves(folder: Path, written: Written) -> dict[str, str]:
         for path in written.files
         if names.suggests_state(path) and names.may_be_save(path) and _is_truncated(folder / path)
     ]
-    found = {}
+    reasons = {}
     for path, is_first in written.directories.items():
         save = names.numbered(path)
         if save is None or save.path != path or not os.path.isdir(folder / path):
             continue
-        if broken := [one for one in truncated if is_within(one, path)]:
-            found[path] = f"{broken[0]} is truncated"
+        if broken := [file for file in truncated if is_within(file, path)]:
+            reasons[path] = f"{broken[0]} is truncated"
         elif is_first:
-            found[path] = "it is the first save, and no step has followed it"
+            reasons[path] = "it is the first save, and no step has followed it"
         elif lacking := _lacking(folder, save):
-            found[path] = lacking
-    loose = [path for path in truncated if not any(is_within(path, one) for one in found)]
-    return found | dict.fromkeys(loose, "it is truncated")
+            reasons[path] = lacking
+    loose = [
+        path for path in truncated if not any(is_within(path, directory) for directory in reasons)
+    ]
+    return reasons | dict.fromkeys(loose, "it is truncated")
 
 
 def _is_truncated(path: Path) -> bool:
@@ -50,11 +52,15 @@ def _is_truncated(path: Path) -> bool:
 
 
 def _lacking(folder: Path, save: names.Numbered) -> str:
-    """Name a file that the previous save of the series has and this one has not, if there is any."""
+    """Describe a file that the series' previous save has and ``save`` does not, or return ""."""
     parent = os.path.dirname(save.path)
     with contextlib.suppress(OSError):
-        others = (names.numbered(os.path.join(parent, one)) for one in os.listdir(folder / parent))
-        earlier = [one for one in others if one and one.series == save.series and one < save]
+        others = (
+            names.numbered(os.path.join(parent, name)) for name in os.listdir(folder / parent)
+        )
+        earlier = [
+            other for other in others if other and other.series == save.series and other < save
+        ]
         if earlier:
             before = _files_of(folder, previous := max(earlier))
             if missing := before.keys() - _files_of(folder, save).keys():
@@ -64,12 +70,12 @@ def _lacking(folder: Path, save: names.Numbered) -> str:
 
 def _files_of(folder: Path, save: names.Numbered) -> dict[tuple[str, int], str]:
     """List the files of a save, under keys that do not depend on the step in their names."""
-    top, found = folder / save.path, {}
+    top, files = folder / save.path, {}
     counts: dict[str, int] = {}
     for file in sorted(islice(top.rglob("*"), MAX_COMPARED_FILES)):
         path = str(file.relative_to(top))
         if not names.is_log(path):
             pattern = re.sub(r"\d+", "0", path)
             counts[pattern] = counts.get(pattern, 0) + 1
-            found[pattern, counts[pattern]] = path
-    return found
+            files[pattern, counts[pattern]] = path
+    return files

@@ -58,7 +58,7 @@ class Container(Struct, frozen=True):
 
 
 class RunContainers:
-    """The containers of one run on this node. Workers hold the file ``lock`` while they use it."""
+    """The containers of one run on this node. Workers must hold the ``lock`` file while calling its methods."""
 
     def __init__(self, run_dir: Path, podman: Podman) -> None:
         self._run_id, self._podman = run_dir.name, podman
@@ -66,7 +66,7 @@ class RunContainers:
         self.lock = self._directory / "lock"
 
     def attach(self) -> Container | None:
-        """Attach this process to the container that runs, as ``entering.attach`` does; None if there is none."""
+        """Attach this process to the running container and return it, or None if none is running."""
         for path in map(str, self._directory.glob("*.sock")):
             with contextlib.suppress(ConnectionError, FileNotFoundError):
                 reply, namespaces = entering.attach(path)
@@ -82,17 +82,17 @@ class RunContainers:
         """
         name = f"distroml-{self._run_id}-{secrets.token_hex(4)}"
         (self._directory / f"{name}.name").touch()
-        sets_home = any(one.startswith("HOME=") for one in image.config.env)
+        sets_home = any(entry.startswith("HOME=") for entry in image.config.env)
         user = "" if sets_home else image.config.user.partition(":")[0]
         try:
             self._podman.start(
                 [
                     *(f"--name={name}", *_OPTIONS),
                     *(
-                        f"--volume={one.source}:{one.target}:{'ro' if one.read_only else 'rw'}"
-                        for one in mounts
+                        f"--volume={mount.source}:{mount.target}:{'ro' if mount.read_only else 'rw'}"
+                        for mount in mounts
                     ),
-                    *(f"--device={one}" for one in devices),
+                    *(f"--device={device}" for device in devices),
                     *(image.id, "-I", "-S", holder.__file__),
                     *(str(self._directory / f"{name}.sock"), str(os.getpid()), user),
                 ]

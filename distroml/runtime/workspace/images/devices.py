@@ -41,9 +41,9 @@ def devices_for(plan: WorkerPlan, root: Path = Path("/")) -> Devices:
     names += _present(root, _OTHER_GPUS)
     if _has_cdi_file(root):
         # "all" leaves out the instances of MIG.
-        instances = [one for one in plan.visible_gpus or () if one.startswith("MIG-")]
-        return Devices([*names, *(f"{_CDI_KIND}={one}" for one in ("all", *instances))])
-    if not any((root / one.lstrip("/")).exists() for one in NVIDIA.drivers):
+        instances = [gpu for gpu in plan.visible_gpus or () if gpu.startswith("MIG-")]
+        return Devices([*names, *(f"{_CDI_KIND}={device}" for device in ("all", *instances))])
+    if not any((root / driver.lstrip("/")).exists() for driver in NVIDIA.drivers):
         return Devices(names)
     problem = (
         f"image: containers on node '{plan.node}' cannot use its GPUs, since it has no CDI file for them. Install NVIDIA's "
@@ -57,12 +57,14 @@ def devices_for(plan: WorkerPlan, root: Path = Path("/")) -> Devices:
 def _present(root: Path, names: tuple[str, ...]) -> list[str]:
     """Return those of the paths that exist, except empty directories, which Podman refuses."""
     paths = (root / name for name in names)
-    return [str(one) for one in paths if one.exists() and (not one.is_dir() or any(one.iterdir()))]
+    return [
+        str(path) for path in paths if path.exists() and (not path.is_dir() or any(path.iterdir()))
+    ]
 
 
 def _has_cdi_file(root: Path) -> bool:
     kind = re.compile(rf"""kind["']?\s*:\s*["']?{re.escape(_CDI_KIND)}\b""")
-    for path in (one for directory in _CDI_DIRECTORIES for one in root.glob(f"{directory}/*")):
+    for path in (file for directory in _CDI_DIRECTORIES for file in root.glob(f"{directory}/*")):
         with contextlib.suppress(OSError):
             if path.suffix in (".json", ".yaml") and kind.search(path.read_text(errors="replace")):
                 return True

@@ -18,7 +18,7 @@ import sys
 REPLY_TIMEOUT_S = 30.0
 MAX_REPLY_BYTES = 1024 * 1024
 DEFERRED = "DISTROML_IN_IMAGE_"
-"""Begins the names of variables that are set only inside, since they would disturb the start of the node's Python."""
+"""Prefix of variables that take effect only inside the container, since they could break the node's Python."""
 CANNOT_ENTER_EXIT, NOT_EXECUTABLE_EXIT, NOT_FOUND_EXIT = 125, 126, 127
 """The exit codes of ``podman run`` for the same failures."""
 
@@ -31,9 +31,9 @@ def attach(path: str) -> tuple[bytes, list[int]]:
     Raises:
         OSError: the container does not run.
     """
-    with _connect(path) as asking:
-        asking.send(b"?")
-        reply, namespaces, _, _ = socket.recv_fds(asking, MAX_REPLY_BYTES, 2)
+    with _connect(path) as connection:
+        connection.send(b"?")
+        reply, namespaces, _, _ = socket.recv_fds(connection, MAX_REPLY_BYTES, 2)
         if len(namespaces) != 2:
             raise ConnectionResetError("the container has ended")
         _die_when_closed(_connect(path).detach())
@@ -86,10 +86,10 @@ def _enter(path: str) -> None:
 def _variables() -> dict[str, str]:
     with open("/proc/self/environ", "rb") as file:  # Python may have added a locale to os.environ
         entries = os.fsdecode(file.read()).split("\0")
-    given = dict(entry.split("=", 1) for entry in entries if "=" in entry)
+    environ = dict(entry.split("=", 1) for entry in entries if "=" in entry)
     return {
         name.removeprefix(DEFERRED): value
-        for name, value in given.items()
+        for name, value in environ.items()
         if not name.startswith("LD_")
     }
 

@@ -44,7 +44,7 @@ def main(path: str, creator_pid: str, user: str) -> None:
 
 
 def _answer(worker: socket.socket, reply: bytes, namespaces: list[int]) -> bool:
-    """Answer a worker's request, and return whether it is still connected."""
+    """Respond to a worker's request, and return whether it is still connected."""
     with contextlib.suppress(OSError):
         if worker.recv(1):
             socket.send_fds(worker, [reply], namespaces)
@@ -57,7 +57,7 @@ def _description(user: str) -> dict[str, object]:
         entries = file.read().decode(errors="replace").split("\0")
     variables = dict(entry.split("=", 1) for entry in entries if "=" in entry)
     # Packages that the image's USER installed with --user are found through HOME.
-    homes = (one.pw_dir for one in pwd.getpwall() if user in (one.pw_name, str(one.pw_uid)))
+    homes = (entry.pw_dir for entry in pwd.getpwall() if user in (entry.pw_name, str(entry.pw_uid)))
     if home := next(homes, None):
         variables["HOME"] = home
     return {"pid": os.getpid(), "python": sys.executable, "variables": variables}

@@ -19,7 +19,7 @@ from distroml.spec.scripts import command_of, variables_of
 from distroml.spec.store_urls import parse_store
 
 _CGROUPS = "/sys/fs/cgroup"
-"""Processes read their limits there. Podman would show only the group of the container's main process."""
+"""The cgroup tree, where processes read their limits. Podman would show only the main process's group."""
 
 
 def mounts_for(plan: WorkerPlan) -> list[Mount]:
@@ -38,14 +38,14 @@ def mounts_for(plan: WorkerPlan) -> list[Mount]:
     # Writable as far as the node's user may write, or another Python would compile their modules at every start.
     needed += [Mount(path, path) for path in _with_real_paths(distroml.__path__)]
     needed += [Mount(path, LENT_AT + path) for path in _package_folders()]
-    asked = [parse_mount(text) for text in plan.spec.mounts]
-    for mount in asked:
+    requested = [parse_mount(text) for text in plan.spec.mounts]
+    for mount in requested:
         _check(mount, needed, plan.node)
-    chosen = list(asked)
+    chosen = list(requested)
     # Nested mounts are avoided, since no file can be renamed or linked from one mount to another.
-    for mount in sorted(needed, key=lambda one: (one.target, one.read_only)):
-        around = (one for one in chosen if Path(mount.target).is_relative_to(one.target))
-        nearest = max(around, key=lambda one: len(one.target), default=None)
+    for mount in sorted(needed, key=lambda other: (other.target, other.read_only)):
+        around = (other for other in chosen if Path(mount.target).is_relative_to(other.target))
+        nearest = max(around, key=lambda other: len(other.target), default=None)
         if nearest is None or not _provides(nearest, mount):
             chosen.append(mount)
     return chosen
@@ -64,7 +64,7 @@ def unmounted_paths(spec: JobSpec, in_container: Callable[[Path], Path]) -> list
 
     words = (*command_of(spec.script or ""), *variables_of(spec.env).values())
     values = {word if word.startswith("/") else word.partition("=")[2] for word in words}
-    return sorted(one for one in values if one.startswith("/") and is_unmounted(Path(one)))
+    return sorted(value for value in values if value.startswith("/") and is_unmounted(Path(value)))
 
 
 def _written(plan: WorkerPlan) -> Iterator[str]:
@@ -109,7 +109,7 @@ def _check(mount: Mount, needed: list[Mount], node: str) -> None:
             f"mounts: node '{node}' has no {mount.source}. Create it there, or choose other nodes with node_selector.",
             field="mounts",
         )
-    if any(one.target == mount.target and not _provides(mount, one) for one in needed):
+    if any(other.target == mount.target and not _provides(mount, other) for other in needed):
         raise InvalidSpec(
             f"mounts: node '{node}' needs its own {mount.target} in the container; choose another target.",
             field="mounts",

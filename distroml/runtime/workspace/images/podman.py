@@ -1,4 +1,4 @@
-"""Runs the commands of Podman, each within a time limit. They get the node's variables, and never a job's."""
+"""Runs Podman commands with timeouts, always with the node's environment variables and never a job's."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from distroml.model.nodes.inventory import PODMAN
 from distroml.runtime.control.worker_side.console import say
 
 COMMAND_TIMEOUT_S = 300.0
-"""Generous, because commands wait for Podman's locks while another job's image is unpacked."""
+"""Timeout for Podman commands. It is long because they wait for locks while another image is unpacked."""
 PULL_TIMEOUT_S = 1800.0
 REPORT_EVERY_S = 60.0
 POLL_S = 0.1
@@ -33,11 +33,11 @@ _prctl = ctypes.CDLL(None).prctl
 
 
 class PodmanError(Exception):
-    """A command has failed. The text is Podman's own, if it gave one."""
+    """A Podman command failed. The message is Podman's own, if it printed one."""
 
 
 class ImageConfig(Struct, frozen=True, rename="pascal"):
-    """What an image's ``USER`` and ``ENV`` say."""
+    """The ``USER`` and ``ENV`` settings of an image."""
 
     user: str = ""
     env: tuple[str, ...] = ()
@@ -54,15 +54,15 @@ class Image(Struct, frozen=True, rename="pascal"):
 
 
 class Podman(NamedTuple):
-    """The node's Podman. Methods block, and raise ``PodmanError``."""
+    """A client for the node's Podman. Methods block, and raise ``PodmanError`` on failure."""
 
     check: Callable[[], None] = lambda: None
-    """Called while a command runs; what it raises ends the command."""
+    """Called periodically while a command runs; if it raises, the command is killed."""
     cgroups: tuple[str, ...] = ()
-    """The calling worker's. Podman leaves them, since an image and a container serve other workers too."""
+    """The calling worker's cgroups. Podman leaves them, because images and containers serve other workers too."""
 
     def find(self, name: str) -> Image | None:
-        """Return the image with this name or id, or None if the node lacks it."""
+        """Return the image with this name or id, or None if it is not on the node."""
         try:
             described = self._call(["image", "inspect", name])
         except PodmanError as error:
@@ -81,7 +81,7 @@ class Podman(NamedTuple):
         self._call(["pull", f"docker://{name}"], timeout_s=PULL_TIMEOUT_S, is_pull=True)
 
     def start(self, arguments: Sequence[str]) -> None:
-        """Start a container. This is not interrupted, because one that is half made does not remove itself."""
+        """Start a container. ``check`` cannot abort this, since a half-created container does not remove itself."""
 
         def show_life() -> None:
             with contextlib.suppress(Exception):
@@ -93,7 +93,7 @@ class Podman(NamedTuple):
         return bool(self._call(["ps", "--quiet", f"--filter=name={container}"]).strip())
 
     def remove(self, containers: Sequence[str]) -> None:
-        """Kill and remove those of the containers that exist."""
+        """Kill and remove containers, ignoring those that do not exist."""
         self._call(["rm", "--force", "--ignore", "--time=0", *containers])
 
     def _call(
@@ -131,7 +131,7 @@ class Podman(NamedTuple):
     def _wait(
         self, process: subprocess.Popen[bytes], timeout_s: float, log: _PullLog | None
     ) -> bool:
-        """Return whether the process has ended in time. Otherwise it is killed."""
+        """Wait for a process and return True, or kill it and return False after ``timeout_s``."""
         deadline_s = time.monotonic() + timeout_s
         try:
             while process.returncode is None and time.monotonic() < deadline_s:
@@ -148,7 +148,7 @@ class Podman(NamedTuple):
 
 
 class _PullLog:
-    """Copies the output of a pull to the job's log, and says there that a silent one is still running."""
+    """Forwards the output of an image pull to the job's log, with periodic progress messages."""
 
     def __init__(self, output: IO[bytes]) -> None:
         self._output, self._offset = output, 0
@@ -166,7 +166,10 @@ class _PullLog:
 
 @contextlib.contextmanager
 def _not_adopting() -> Iterator[None]:
-    """Let orphans go to the host's init. A script's worker would adopt Podman's daemons, and kill them with its script."""
+    """Temporarily stop being a subreaper, so that orphaned processes go to the host's init.
+
+    Otherwise a script's worker would adopt Podman's daemons and kill them along with its script.
+    """
     adopts = ctypes.c_int()
     _prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(adopts), 0, 0, 0)
     _prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)

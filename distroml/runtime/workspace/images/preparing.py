@@ -32,11 +32,11 @@ def stack_for(plan: WorkerPlan, pinning: pulling.Pinning, check: Callable[[], No
     """Return the stack of the job's image. From now on, this process keeps the container alive and dies with it.
 
     Args:
-        check: called while it waits; what it raises ends the wait, and a pull.
+        check: called periodically while waiting; if it raises, the wait and any pull are aborted.
 
     Raises:
         InvalidSpec: the job cannot run in its image on this node.
-        Unavailable: the same, where another try may succeed.
+        Unavailable: the image could not be started, but a retry may succeed.
     """
     name = plan.spec.image
     assert name is not None
@@ -105,7 +105,7 @@ def _stack_in(
         _interpreter(plan.spec.python, container), stack.before_prefix(inside), stack.prefix
     )
     if python.path != container.python:
-        # Its commands, such as accelerate, and a bare python in a shell script are to be its own.
+        # Commands such as accelerate, and a bare python in shell scripts, must use the chosen interpreter.
         folders = (os.path.dirname(python.path), *os.get_exec_path(container.variables))
         changes["PATH"] = os.pathsep.join(folders)
     python_path = provide(python, Builder(plan, check))

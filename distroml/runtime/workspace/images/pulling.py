@@ -1,4 +1,4 @@
-"""Brings a job's image to this node, and makes sure that it is the one which the job's other nodes have."""
+"""Pulls a job's image to this node, and ensures that all of the job's nodes use the same image."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Pinning = Callable[[ImagePin | None], ImagePin | None]
 """Returns the job's pin from the log. If it has none, the given one is proposed first."""
 
 _BUILT_LOCALLY = "localhost/"
-"""How Podman's names begin for images that come from no registry."""
+"""The prefix of Podman's names for images that do not come from a registry."""
 
 
 def obtain(podman: Podman, name: str, node: str, pinning: Pinning) -> Image:
@@ -73,7 +73,7 @@ def _by_pin(podman: Podman, name: str, node: str, pin: ImagePin) -> Image:
 
 
 def _try_pull(podman: Podman, name: str) -> str:
-    """Pull an image, and return why that has failed, or an empty string."""
+    """Pull an image; return the error message, or "" on success."""
     if name.startswith(_BUILT_LOCALLY):
         return f"a name that begins with {_BUILT_LOCALLY} has no registry"
     try:

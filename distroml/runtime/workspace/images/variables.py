@@ -1,4 +1,4 @@
-"""Decides which environment variables a process in a container gets from its node, and which from its image. Pure."""
+"""Decides which environment variables a process in a container gets from its node, and which from its image."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _OF_INSTALLATION: Final = (
     *("PATH", "LD_*", "PYTHONPATH", "PYTHONHOME", "PYTHONUSERBASE", "VIRTUAL_ENV", "CONDA_*"),
     *("LANG", "LANGUAGE", "LC_*", "BASH_FUNC_*", "NCCL_VERSION"),
 )
-"""These describe the programs and locales that are installed on the node."""
+"""Variables that describe the programs and locales installed on the node."""
 _OF_HARDWARE: Final = ("*_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "NCCL_*", "GLOO_*", "UCX_*", "FI_*")
-"""These describe the node's devices and network, which an image cannot know."""
+"""Variables that describe the node's devices and network, which an image cannot know."""
 _OF_STORES: Final = ("AWS_*", "AZURE_*", "GOOGLE_*", "HF_*")
 _CREDENTIALS: Final = ("*_KEY", "*_SECRET", "*_TOKEN", "*_PASSWORD")
-"""In Base64, their values may begin with a slash."""
+"""Variables that are never treated as paths, although their Base64 values may start with a slash."""
 
 
 def changes(
@@ -37,7 +37,7 @@ def changes(
 
 
 def missed(node: Mapping[str, str], mounts: Sequence[Mount]) -> list[str]:
-    """Name the node's settings for training that are removed because their paths are not mounted."""
+    """Return the node's hardware and store variables that are dropped because their paths are not mounted."""
     return sorted(
         name
         for name, value in node.items()
@@ -47,7 +47,7 @@ def missed(node: Mapping[str, str], mounts: Sequence[Mount]) -> list[str]:
 
 def _is_unmounted(name: str, value: str, mounts: Sequence[Mount]) -> bool:
     is_path = value.startswith("/") and not _matches(name, _CREDENTIALS)
-    return is_path and not any(PurePath(value).is_relative_to(one.target) for one in mounts)
+    return is_path and not any(PurePath(value).is_relative_to(mount.target) for mount in mounts)
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:

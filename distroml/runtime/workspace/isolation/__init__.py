@@ -1,5 +1,6 @@
-"""The agent's side of running each project's workers as a user of their own.
+"""The agent's side of running each project's workers as a separate Unix user.
 
-``settings`` says who that is, and ``sandboxes`` what such a worker sees. It sees no store: ``checkpoints`` and ``files`` copy
-between the stores and its run's directory, and trust nothing that they find there. The system calls are in ``distroml.common.host``.
+``settings`` maps projects to users, and ``sandboxes`` defines what a worker can see. Workers cannot access any store:
+``checkpoints`` and ``files`` copy between the stores and the run's directory, and treat that directory as untrusted.
+The system calls are in ``distroml.common.host``.
 """

@@ -34,15 +34,17 @@ from distroml.runtime.storage.stores.threads import StoreThreads
 from distroml.runtime.workspace.isolation.sandboxes import STORE, Sandboxes
 
 THREADS = 4
-"""For each project and store, so that none holds up another."""
+"""Number of threads for each project and store, so that they cannot block each other."""
 COPY_LIMIT_S = 3600.0
 
 
 class CheckpointHandover:
-    """Methods raise ``StoreError``, and may be repeated.
+    """Copies checkpoint files between an isolated run's directory and its store.
+
+    Methods are idempotent and raise ``StoreError``.
 
     Args:
-        stores: in which ``local`` is this node's own directory.
+        stores: the node's stores, with ``local`` referring to this node's own directory.
     """
 
     def __init__(self, sandboxes: Sandboxes, stores: Stores) -> None:
@@ -63,7 +65,7 @@ class CheckpointHandover:
         await copy()
 
     async def give(self, job: Job, need: NeedCheckpoint) -> None:
-        """Put a checkpoint where the job's workers read it; they verify it."""
+        """Copy a checkpoint into the run's directory, where the job's workers read and verify it."""
         async with self._giving.setdefault(job.run_id, asyncio.Lock()):  # all ranks ask at once
             await self._run(job, need.checkpoint.store, partial(_give, need))
 
@@ -80,7 +82,7 @@ class CheckpointHandover:
                     staged.sync()
                     staged.publish()
                 return
-            # Not the user's file itself: if that were cut while it is mapped, SIGBUS would end the node.
+            # Map a private copy: if the user truncated a mapped file, SIGBUS would kill the node.
             with self._sandboxes.scratch_file() as copy:
                 copy.writelines(_exactly(file, size_bytes))
                 copy.flush()
@@ -117,7 +119,7 @@ def _give(need: NeedCheckpoint, run: UserDirectory, store: CheckpointStore) -> N
     for file in (manifest_file(need.checkpoint), *shards):
         path = f"{STORE}/{file.path}"
         if need.mend or file.size_bytes is None or not run.has(path, file.size_bytes):
-            with contextlib.suppress(MissingFile):  # the reader says what that means
+            with contextlib.suppress(MissingFile):  # the worker's reader reports the missing file
                 offsets = range(0, store.size(file.path), READ_BYTES)
                 run.write(path, (store.read(file.path, at, READ_BYTES) for at in offsets))
 

@@ -1,7 +1,7 @@
-"""Copies code and kept files between the node's blobs and a run's directory.
+"""Copies code and preserved files between the node's blobs and an isolated run's directory.
 
-All projects share the node's blobs, which are named by their contents. So a job must show the contents of each blob that it
-commits, unless that is one of its own already: knowing a name gives it nothing.
+All projects share the node's content-addressed blobs. A job must therefore supply the contents of every blob that it
+commits and does not already own, so that knowing a hash grants no access.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from distroml.runtime.workspace.isolation.sandboxes import BLOBS, Sandboxes
 
 
 class FileHandover:
-    """Methods raise ``DistroMLError`` or ``OSError``, and may be repeated."""
+    """Copies trees of blobs between the node and an isolated run's directory.
+
+    Methods are idempotent and raise ``DistroMLError`` or ``OSError``.
+    """
 
     def __init__(self, sandboxes: Sandboxes, blobs: BlobDirectory) -> None:
         self._sandboxes, self._blobs = sandboxes, blobs
@@ -32,18 +35,18 @@ class FileHandover:
         self._giving: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def give(self, job: Job, tree: str, without: Collection[str] = ()) -> None:
-        """Put one of the job's trees, which is on this node, where its workers read it, ``without`` some paths."""
+        """Copy a job's tree from this node's blobs into the run's directory, skipping the paths in ``without``."""
         async with self._giving.setdefault(job.run_id, asyncio.Lock()):
             await self._threads.run(
                 job.project, partial(self._give, job, tree, without), COPY_LIMIT_S
             )
 
     async def take(self, job: Job, names: Collection[str]) -> None:
-        """Make the trees that a worker wants to commit, and all their files, blobs of the node."""
+        """Verify the trees that a worker wants to commit, and copy them and their files into the node's blobs."""
         await self._threads.run(job.project, partial(self._take, job, names), COPY_LIMIT_S)
 
     def clear(self, run_id: str) -> None:
-        """Remove what an ended run has outside of its directory. Blocks."""
+        """Delete a finished run's files outside its run directory. Blocks."""
         self._sandboxes.clear(run_id)
 
     def _give(self, job: Job, tree: str, without: Collection[str]) -> None:
@@ -78,7 +81,7 @@ class FileHandover:
             self._blobs.publish(blob)
 
     def _own_blobs(self, job: Job) -> set[str]:
-        """What the log says that the job has, as far as its trees are on this node."""
+        """Return the blobs of the job's code and committed trees, for those trees that are on this node."""
         own: set[str] = set()
         for tree in filter(None, (job.spec.code, *(job.folder.trees if job.folder else ()))):
             with contextlib.suppress(MissingBlob):
@@ -86,13 +89,13 @@ class FileHandover:
         return own
 
 
-def _check_name(actual: str, told: str) -> None:
-    if actual != told:
-        raise InvalidTree(f"The job's copy of blob {told} has other contents.")
+def _check_name(actual: str, expected: str) -> None:
+    if actual != expected:
+        raise InvalidTree(f"The job's copy of blob {expected} has other contents.")
 
 
 def _prune(run: UserDirectory, needed: set[str]) -> None:
     for name in set(run.names(BLOBS)) - needed:
-        found = run.stat(f"{BLOBS}/{name}")
-        if found is not None and time.time() - found.st_mtime > SUPERSEDED_GRACE_S:
+        status = run.stat(f"{BLOBS}/{name}")
+        if status is not None and time.time() - status.st_mtime > SUPERSEDED_GRACE_S:
             run.remove(f"{BLOBS}/{name}")

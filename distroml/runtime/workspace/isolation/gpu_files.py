@@ -1,8 +1,8 @@
-"""Keeps an isolated run from the GPUs that are not its own.
+"""Restricts an isolated run to the GPUs assigned to it.
 
-Each run has copies of the device files ``/dev/nvidiaN``, which its sandboxes show in place of the host's. They belong to root,
-and only those of its GPUs have any permissions. Unlike a mount, a mode can be changed from outside: a worker that survives must be
-able to open the GPU of a neighbour that comes later.
+Each run has copies of the device files ``/dev/nvidiaN``, which its sandboxes see instead of the host's. Root owns the
+copies, and only those of the run's GPUs have any permissions. Modes are used because, unlike mounts, they can be
+changed from outside: a surviving worker must be able to open the GPU of a rank that joins later.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _log = logging.getLogger("distroml.agent")
 
 
 class GpuFiles:
-    """The copies of all runs, below ``directory``.
+    """Manages each run's copies of the GPU device files, under ``directory``.
 
     Args:
         root: where ``dev`` and ``proc`` are.
@@ -35,10 +35,10 @@ class GpuFiles:
         self._directory, self._root = directory, root
         self._allowed: dict[str, Set[str] | None] = {}
         self._names: dict[str, str] = {}
-        """The file of each GPU, by UUID. Its number is not the GPU's index."""
+        """The device file name of each GPU, by UUID. The number in the name is not the GPU's index."""
 
     def allow(self, run_id: str, uuids: Set[str] | None) -> None:
-        """From now on the run can open only these GPUs; None: all. What it has open stays so."""
+        """Let a run open only the GPUs in ``uuids``, or all if it is None. Open descriptors are unaffected."""
         if run_id in self._allowed and self._allowed[run_id] == uuids:
             return
         self._allowed[run_id] = uuids
@@ -48,10 +48,12 @@ class GpuFiles:
             _log.warning("the GPUs of run %s cannot be changed: %s", run_id, error)
 
     def for_sandbox(self, run_id: str) -> dict[str, str]:
-        """The run's copy of each device file, by its path; none unless ``allow`` was called.
+        """Create a run's copies of the device files, and map each original path to its copy.
+
+        The result is empty unless ``allow`` was called for the run.
 
         Raises:
-            OSError: they cannot be made.
+            OSError: the copies cannot be created.
         """
         originals = self._originals() if run_id in self._allowed else []
         directory = self._directory / run_id
@@ -60,14 +62,14 @@ class GpuFiles:
             with contextlib.suppress(FileExistsError):
                 os.mknod(directory / original.name, stat.S_IFCHR, original.stat().st_rdev)
         self._set_modes(run_id)
-        return {str(one): str(directory / one.name) for one in originals}
+        return {str(device): str(directory / device.name) for device in originals}
 
     def hides_any(self, run_id: str) -> bool:
-        """Whether the host has a GPU that the run cannot open."""
+        """Return whether the host has a GPU that the run cannot open."""
         return self._files_of(self._allowed.get(run_id)) != self._files_of(None)
 
     def clear(self, run_id: str) -> None:
-        """The run has no workers here."""
+        """Delete a run's device files once it has no workers on this node."""
         self._allowed.pop(run_id, None)
         remove_tree(self._directory / run_id)
 
@@ -81,7 +83,7 @@ class GpuFiles:
             copy.chmod(stat.S_IMODE(original.st_mode) if copy.name in names else 0)
 
     def _files_of(self, uuids: Set[str] | None) -> set[str]:
-        everything = {one.name for one in self._originals()}
+        everything = {device.name for device in self._originals()}
         if uuids is None:
             return everything
         if not uuids <= self._names.keys():
@@ -100,4 +102,8 @@ class GpuFiles:
                     self._names[uuid[1]] = f"nvidia{minor[1]}"
 
     def _originals(self) -> list[Path]:
-        return [one for one in sorted(self._root.glob("dev/nvidia[0-9]*")) if one.is_char_device()]
+        return [
+            device
+            for device in sorted(self._root.glob("dev/nvidia[0-9]*"))
+            if device.is_char_device()
+        ]

@@ -42,21 +42,27 @@ from distroml.runtime.workspace.isolation.settings import IsolationSettings
 from distroml.spec.store_urls import StoreSettings
 
 STORE, BLOBS = "store", "blobs"
-"""In a run's directory: what its workers take for the node's."""
+"""Subdirectories of a run's directory that its workers use in place of the node's store and blobs."""
 _PRIVATE, _READABLE, _STICKY = 0o700, 0o755, 0o1777
 _TRIAL = ".trial"
-"""In place of a run's id."""
+"""The placeholder run id of trial sandboxes."""
 _NCCL_DID_NOT_START = re.compile(r"nvmlDevice|ncclSystemError|unhandled system error")
 
 
 def host_wide_name(node: str, data_dir: Path) -> str:
-    """Distinguishes the nodes of one host, also in containers with equal paths; the same after each restart."""
+    """Return a name for this node that is unique on its host and stable across restarts.
+
+    Nodes in containers with identical paths also get different names.
+    """
     digest = hashlib.sha256(os.fsencode(f"{node}:{data_dir}")).hexdigest()
     return f"distroml-{digest[:16]}"
 
 
 class Sandboxes:
-    """Methods block, and raise ``OSError`` where a directory cannot be used."""
+    """Creates the sandboxes and directories of a node's isolated workers.
+
+    Methods block, and raise ``OSError`` if a directory cannot be used.
+    """
 
     def __init__(
         self, settings: IsolationSettings, *, node: str, data_dir: Path, store_dir: Path
@@ -68,10 +74,10 @@ class Sandboxes:
         self.hiding_breaks_nccl = False
         """Whether a trial has shown that NVML counts the GPUs that a sandbox cannot open."""
         self.control_path = self._memory / "control" / "agent.sock"
-        """Alone in its directory, so that workers see the socket of the next agent too."""
+        """The agent's socket. It has its own directory, so that workers also see a restarted agent's socket."""
 
     def open(self) -> None:
-        """Close the node's directories to all users, and make what all runs share."""
+        """Make the node's directories private, and create the directories that all runs share."""
         for directory in (self._data, self._store):
             directory.mkdir(parents=True, exist_ok=True)
             directory.chmod(_PRIVATE)
@@ -82,12 +88,12 @@ class Sandboxes:
         _make(self._memory / "plans", _PRIVATE)
 
     def close(self) -> None:
-        """All workers have ended."""
+        """Delete the node's directory in ``/dev/shm``. Call after all workers have exited."""
         with contextlib.suppress(OSError):
             remove_tree(self._memory)
 
     def problem(self) -> str:
-        """Why workers could not run in a sandbox here; empty if they can."""
+        """Return why workers cannot be sandboxed on this node, or "" if they can."""
         projects = {user.uid: project for project, user in self.settings.users.items()}
         # ``python -m`` imports from the current directory too.
         for path in _with_parents(self._data, self._store, Path.cwd(), *_python_directories()):
@@ -97,7 +103,7 @@ class Sandboxes:
 
     @contextlib.contextmanager
     def trial_with_gpu(self, uuid: str) -> Iterator[Sandbox]:
-        """Provide a sandbox of no run, which can open only this GPU."""
+        """Yield a trial sandbox that belongs to no run and can open only the GPU ``uuid``."""
         self.gpu_files.allow(_TRIAL, {uuid})
         try:
             yield replace(self._trial(), devices=self.gpu_files.for_sandbox(_TRIAL))
@@ -109,7 +115,7 @@ class Sandboxes:
         return Sandbox(user=user, home="/", hidden=self._hidden(), shown=_python_directories())
 
     def user_of(self, project: str) -> User:
-        """Raises ``InvalidSpec`` for a project that has none here."""
+        """Return a project's Unix user. Raises ``InvalidSpec`` if it has none on this node."""
         if project not in self.settings.users:
             raise InvalidSpec(
                 f"project: node '{self._node}' has no user for project '{project}'. Ask an administrator to add "
@@ -122,18 +128,18 @@ class Sandboxes:
         return UserDirectory(self._data / "runs" / job.run_id, self.user_of(job.project))
 
     def confine(self, plan: WorkerPlan) -> WorkerPlan:
-        """Make a worker's directories, and return its plan with them."""
+        """Create a worker's directories, and return its plan updated to use them and a sandbox."""
         user, run, log = self.user_of(plan.spec.project), Path(plan.run_dir), Path(plan.log_path)
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
-            # The run had another user before. It resumes as on a new node, and this is deleted.
+            # The run's user has changed. Resume as on a new node; the renamed directory is deleted later.
             self._clear_temporary(plan.run_id)
             run.rename(run.with_name(f"{run.name}.{secrets.token_hex(4)}"))
         for directory in (run, home):
             directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
             os.chown(directory, user.uid, user.gid)
         _make_log(log, user)
-        tmp, shm = (str(_make(one, _STICKY)) for one in self._temporary(plan.run_id))
+        tmp, shm = (str(_make(path, _STICKY)) for path in self._temporary(plan.run_id))
         replaced = dict.fromkeys(filter(os.path.isdir, ("/tmp", "/var/tmp")), tmp)
         replaced |= {"/dev/shm": shm, f"/tmp/distroml-gpus-{user.uid}": str(self._memory / "gpus")}
         if plan.spec.script is not None and mount_point.PARENT.is_dir():
@@ -156,7 +162,7 @@ class Sandboxes:
         )
 
     def explain(self, run_id: str, error: str) -> str:
-        """Add the cause to an error of NCCL's start, if the trial has shown that the run's sandbox leads to one."""
+        """Append an explanation to an NCCL startup error if hiding GPUs from the run is its likely cause."""
         is_suspect = self.hiding_breaks_nccl and _NCCL_DID_NOT_START.search(error)
         if not (is_suspect and self.gpu_files.hides_any(run_id)):
             return error
@@ -166,11 +172,11 @@ class Sandboxes:
         )
 
     def scratch_file(self) -> IO[bytes]:
-        """A file without a name that only root can change. The host's /tmp may be too small for a shard."""
+        """Open an anonymous root-only file in the data directory; ``/tmp`` may be too small for a shard."""
         return tempfile.TemporaryFile(dir=self._data)
 
     def plan_path(self, worker: int) -> Path:
-        """Where a plan waits for its worker: for root only, and on no disk."""
+        """Return the root-only, in-memory path through which a worker receives its plan."""
         return self._memory / "plans" / str(worker)
 
     def clear(self, run_id: str) -> None:
@@ -191,15 +197,18 @@ class Sandboxes:
 
 def _make(directory: Path, mode: int) -> Path:
     directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
-    found = directory.lstat()
-    if found.st_uid != os.geteuid() or not stat.S_ISDIR(found.st_mode):
+    status = directory.lstat()
+    if status.st_uid != os.geteuid() or not stat.S_ISDIR(status.st_mode):
         raise PermissionError(errno.EPERM, f"another user has made {directory}; remove it")
     directory.chmod(mode)
     return directory
 
 
 def _make_log(path: Path, user: User) -> None:
-    """It stays root's: its owner could take a lease on it, for which the agent would have to wait."""
+    """Create a worker's log file, writable by the user's group but owned by root.
+
+    A file's owner can take a lease on it, which would block the agent.
+    """
     _make(path.parent, _READABLE)
     path.touch()
     os.chown(path, -1, user.gid)
@@ -207,13 +216,13 @@ def _make_log(path: Path, user: User) -> None:
 
 
 def _with_parents(*paths: str | Path) -> list[Path]:
-    """Both as they are written and where their links lead."""
-    both = (one for path in map(Path, paths) for one in (path, path.resolve()))
-    return sorted({part for one in both for part in (one, *one.parents)})
+    """Return ``paths`` and all their ancestors, both as written and with symlinks resolved."""
+    both = (variant for path in map(Path, paths) for variant in (path, path.resolve()))
+    return sorted({part for variant in both for part in (variant, *variant.parents)})
 
 
 def _python_directories() -> tuple[str, ...]:
-    """The node's interpreter and packages, which are often installed in root's home."""
+    """Return the directories of the node's interpreter and packages, which are often in root's home."""
     named = [sys.prefix, sys.base_prefix, *site.getsitepackages(), *distroml.__path__]
     named += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     return tuple(map(os.path.abspath, named))

@@ -1,4 +1,4 @@
-"""Which user each project has on this node, and what of the node its workers get."""
+"""Isolation settings: each project's Unix user, and what its workers inherit from the node."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ USUAL_VARIABLES: Final = (
     *("FI_*", "UCX_*", "HSA_*", "TORCH_*", "PYTORCH_*"),
     "DISTROML_SAME_PATH",
 )
-"""What programs need to run, and to compute the same as on other nodes."""
+"""Patterns of the variables that workers always inherit, to run and to compute the same results everywhere."""
 
 
 class IsolationSettings(Struct, frozen=True, kw_only=True):
-    """How a node keeps jobs apart."""
+    """The settings with which a node isolates projects from each other."""
 
     users: dict[str, User]
-    """By project."""
+    """The Unix user of each project."""
     variables: tuple[str, ...] = ()
-    """Patterns, beside the usual ones."""
+    """Patterns of the variables that workers inherit in addition to ``USUAL_VARIABLES``."""
     hidden: tuple[str, ...] = ()
-    """The node's credentials, wherever they are."""
+    """Paths of the node's credentials, which sandboxes hide."""
 
     @property
     def fingerprint(self) -> str:
-        """Workers are adopted only by an agent that would have confined them alike."""
+        """A hash of the settings. An agent adopts only workers that were confined with the same fingerprint."""
         return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:16]
 
     def passed_on(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Those of the node's variables that workers get."""
+        """Return the variables in ``environ`` that isolated workers inherit."""
         patterns = (*USUAL_VARIABLES, *self.variables)
         return {
             name: value
@@ -50,13 +50,13 @@ class IsolationSettings(Struct, frozen=True, kw_only=True):
 
 
 def parse_users(text: str) -> dict[str, User]:
-    """The users in ``PROJECT=USER[:GROUP],...``.
+    """Parse ``PROJECT=USER[:GROUP],...`` into the user of each project.
 
     Raises:
-        ConfigError: an entry is wrong, or would keep nothing apart.
+        ConfigError: an entry is malformed, or names root or another project's user.
     """
     users: dict[str, User] = {}
-    for entry in [one.strip() for one in text.split(",") if one.strip()] or [text]:
+    for entry in [item.strip() for item in text.split(",") if item.strip()] or [text]:
         project, _, name = (part.strip() for part in entry.partition("="))
         try:
             users[project] = _checked(project, name, users)
@@ -75,7 +75,7 @@ def _checked(project: str, name: str, others: Mapping[str, User]) -> User:
     user = find_user(name)
     if 0 in (user.uid, user.gid, *user.groups):
         raise ValueError("choose a user who is not root, nor in root's group")
-    for other, theirs in others.items():
-        if theirs.uid == user.uid:
+    for other, other_user in others.items():
+        if other_user.uid == user.uid:
             raise ValueError(f"'{other}' has that user already; give each project its own")
     return user

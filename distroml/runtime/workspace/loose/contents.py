@@ -21,11 +21,11 @@ from distroml.runtime.workspace.loose.places import Place
 from distroml.runtime.workspace.workdir.layout import Check
 
 MAX_MEASURED = 1_000_000
-"""Files of one directory that are counted. Far fewer are already too many for a copy."""
+"""Maximum number of files counted per directory; far more than can be copied."""
 
 
 class Measured(Struct, frozen=True):
-    """A place with loose files, and what the log is to say about it."""
+    """A directory of loose files, with the id and the summary that the log records for it."""
 
     loose_id: str
     place: Place
@@ -33,18 +33,18 @@ class Measured(Struct, frozen=True):
 
 
 def measure(node: str, place: Place) -> Measured | None:
-    """Count the files of a place, and derive the id of their record. Returns None if it has no files."""
+    """Count a directory's loose files and derive the id of their record. Returns None if there are none."""
     file_count = size_bytes = fingerprint = 0
     is_empty = True
-    for path, found in islice(_walk(place), MAX_MEASURED):
-        if isinstance(found, OSError):
+    for path, status in islice(_walk(place), MAX_MEASURED):
+        if isinstance(status, OSError):
             is_empty = False  # what cannot be read may be a result
             continue
-        if stat.S_ISREG(found.st_mode):
-            is_empty, file_count, size_bytes = False, file_count + 1, size_bytes + found.st_size
+        if stat.S_ISREG(status.st_mode):
+            is_empty, file_count, size_bytes = False, file_count + 1, size_bytes + status.st_size
         # Files outside of runs never change, but may be hard links to blobs, whose times do.
-        modified_ns = found.st_mtime_ns if place.names else 0
-        fingerprint ^= _hash(path, found.st_size, modified_ns)
+        modified_ns = status.st_mtime_ns if place.names else 0
+        fingerprint ^= _hash(path, status.st_size, modified_ns)
     if is_empty:
         return None
     directory = Directory(
@@ -58,7 +58,7 @@ def measure(node: str, place: Place) -> Measured | None:
 
 
 def copy_to_blobs(measured: Measured, blobs: BlobDirectory, check: Check) -> str:
-    """Store all files and links of a place as a tree, and return its name.
+    """Store a directory's loose files and symlinks as a tree of blobs, and return the tree's name.
 
     Raises:
         DistroMLError: no tree can hold them.
@@ -71,11 +71,11 @@ def copy_to_blobs(measured: Measured, blobs: BlobDirectory, check: Check) -> str
     owner = root.lstat()
     source = UserDirectory(root, User(name="", uid=owner.st_uid, gid=owner.st_gid))
     entries = []
-    for path, found in islice(_walk(measured.place), MAX_ENTRIES + 1):
-        if isinstance(found, OSError):
-            raise found
-        if stat.S_ISREG(found.st_mode):
-            entries.append(_copy_file(source, path, found, blobs, check))
+    for path, status in islice(_walk(measured.place), MAX_ENTRIES + 1):
+        if isinstance(status, OSError):
+            raise status
+        if stat.S_ISREG(status.st_mode):
+            entries.append(_copy_file(source, path, status, blobs, check))
         elif source.stat(path):
             entries.append(Entry(path=path, link=os.readlink(root / path)))
     tree = tree_of(entries)
@@ -85,10 +85,10 @@ def copy_to_blobs(measured: Measured, blobs: BlobDirectory, check: Check) -> str
 
 
 def _copy_file(
-    source: UserDirectory, path: str, found: os.stat_result, blobs: BlobDirectory, check: Check
+    source: UserDirectory, path: str, status: os.stat_result, blobs: BlobDirectory, check: Check
 ) -> Entry:
     with source.open(path) as file, contextlib.closing(blobs.new()) as blob:
-        while chunk := file.read(min(CHUNK_BYTES, found.st_size - blob.size_bytes)):
+        while chunk := file.read(min(CHUNK_BYTES, status.st_size - blob.size_bytes)):
             check()
             blob.write(chunk)
         blobs.publish(blob)
@@ -96,8 +96,8 @@ def _copy_file(
         path=path,
         blob=blob.name,
         size_bytes=blob.size_bytes,
-        executable=bool(found.st_mode & stat.S_IXUSR),
-        modified_ns=found.st_mtime_ns,
+        executable=bool(status.st_mode & stat.S_IXUSR),
+        modified_ns=status.st_mtime_ns,
     )
 
 
@@ -107,11 +107,11 @@ def _walk(place: Place) -> Iterator[tuple[str, os.stat_result | OSError]]:
     while pending:
         path = pending.pop()
         try:
-            found = os.lstat(whole := f"{place.root}/{path}")
-            if stat.S_ISDIR(found.st_mode):
+            status = os.lstat(whole := f"{place.root}/{path}")
+            if stat.S_ISDIR(status.st_mode):
                 pending += (f"{path}/{name}".lstrip("/") for name in os.listdir(whole))
-            elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
-                yield path, found
+            elif stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
+                yield path, status
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:

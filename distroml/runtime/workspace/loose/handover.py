@@ -18,25 +18,25 @@ SMALL_BYTES = 256 * 1024**2
 """Output up to this size is copied when its job ends. Anything larger may be a cache, so it waits for a drain or a request."""
 
 
-def is_due(state: ClusterState, one: LooseFiles) -> bool:
-    """Decide whether a node should copy these files now."""
-    if not one.is_only_copy:
+def is_due(state: ClusterState, record: LooseFiles) -> bool:
+    """Return whether a node should replicate the loose files of ``record`` now."""
+    if not record.is_only_copy:
         return False
-    if one.copy_requested or state.nodes[one.node].drained:
+    if record.copy_requested or state.nodes[record.node].drained:
         return True
-    directory, job = one.directory, state.jobs.get(one.directory.job_id)
+    directory, job = record.directory, state.jobs.get(record.directory.job_id)
     if directory.kind is not LooseKind.OUTSIDE or directory.size_bytes > SMALL_BYTES:
         return False
     # Only once, or a directory that somebody keeps changing would pile up copies.
     copied = ((other.node, other.directory.path) for other in state.loose.values() if other.tree)
-    return job is not None and job.terminal and (one.node, directory.path) not in copied
+    return job is not None and job.terminal and (record.node, directory.path) not in copied
 
 
 class Handover:
-    """Makes the copies of one node.
+    """Replicates this node's loose files to other nodes.
 
     Args:
-        report: gives the newest report of a node, for its free disk space.
+        report: returns a node's latest report, which includes its free disk space.
     """
 
     def __init__(self, blobs: Blobs, report: Callable[[str], NodeReport | None]) -> None:
@@ -62,7 +62,10 @@ class Handover:
         return tree
 
     def _check_room(self, needed_bytes: int) -> None:
-        """The copies of learners go to voters, whose logs must not run out of space."""
+        """Raise ``StoreError`` unless this node and all voters have ``needed_bytes`` free.
+
+        Learners' copies go to voters, whose Raft logs must not run out of space.
+        """
         for node in sorted({self._blobs.node, *self._blobs.voters}):
             report = self._report(node)
             for disk in report.condition.disks if report and report.condition else ():

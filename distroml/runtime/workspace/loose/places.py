@@ -25,9 +25,9 @@ class Place(Struct, frozen=True):
     kind: LooseKind
     job_id: str = ""
     names: tuple[str, ...] | None = None
-    """The entries that count, in the directory of a run. Elsewhere all do."""
+    """The top-level entries of a run directory that are loose. None for other directories, where all are."""
     generation: int = 0
-    """The newest one of its job, so that it is measured again after the job has run again."""
+    """The job's latest generation, included so that the directory is measured again after a rerun."""
 
 
 def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterator[Place]:
@@ -48,7 +48,7 @@ def of_runs(runs_dir: Path, state: ClusterState, busy: Container[str]) -> Iterat
 
 def kept_by_restores(*directories: Path) -> Iterator[Place]:
     """Find the directories ``unlisted`` in a node's data and store directories."""
-    roots = (one / UNLISTED for one in directories)
+    roots = (directory / UNLISTED for directory in directories)
     return (Place(root, LooseKind.UNLISTED) for root in roots if root.is_dir())
 
 
@@ -62,16 +62,20 @@ def in_store(store_dir: Path) -> list[Place]:
 
 
 def unowned(stored: Collection[Place], state: ClusterState) -> list[Place]:
-    """Select those of ``in_store`` that neither a job nor the record of a removed one names."""
+    """Return the directories in ``stored`` that belong to no current or removed job."""
     owned = {tuple(path.split("/")[:2]) for path in _named_paths(state)} if stored else set()
-    return [one for one in stored if owned.isdisjoint([(one.job_id,), (one.job_id, one.root.name)])]
+    return [
+        place
+        for place in stored
+        if owned.isdisjoint([(place.job_id,), (place.job_id, place.root.name)])
+    ]
 
 
 def _named_paths(state: ClusterState) -> Iterator[str]:
     for job in state.jobs.values():
         yield f"{job.job_id}/{job.run_id}"
         if job.imported:
-            yield from (one.directory for one in job.checkpoints)
+            yield from (checkpoint.directory for checkpoint in job.checkpoints)
     for left in state.leftovers.values():
         yield from left.directories
 

@@ -1,7 +1,7 @@
-"""Keeps the log's records of a node's loose files in line with its disks, and does what the records ask for.
+"""Reconciles the log's records of a node's loose files with its disks, and copies or deletes them on request.
 
-Each round compares the two and proposes only the difference, so a node at rest writes nothing, and one that restarts
-needs no memory.
+Each round proposes only the difference between the two, so an idle node writes nothing and a restarted node needs no
+saved state.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from distroml.runtime.workspace.workdir.layout import remove
 
 ROUND_S = 2.0
 PAUSE_PARTS, MAX_PAUSE_S = 50.0, 20.0
-"""A pause is also this many times as long as the search before it, up to the limit."""
+"""The minimum ratio of a pause to the CPU time of the previous search, and the longest pause."""
 THOROUGH_S = 300.0
 """How often the store is listed and all files are measured again. Other rounds measure only new directories of runs."""
 COPYING_S = 10.0
-"""After so long a round begins no further copy."""
+"""Time after which a round starts no more copies."""
 RETRY_S = 60.0
 """How long a failed copy waits for its next attempt."""
 GONE_PER_ENTRY = 500
@@ -46,13 +46,13 @@ _log = logging.getLogger(__name__)
 
 
 class LooseFilesService:
-    """Runs on every node.
+    """The per-node background service that records, replicates and deletes loose files.
 
     Args:
-        current: whether ``state`` has all that was acknowledged before this node began.
-        confirm: returns once ``state`` has all that was acknowledged before the call.
-        keep_unlisted: returns once what a restore does not list is in ``unlisted``.
-        busy: gives the ids of the runs that have workers here.
+        current: returns whether ``state`` includes everything acknowledged before this node started.
+        confirm: waits until ``state`` includes everything acknowledged before the call.
+        keep_unlisted: waits until the files that a restored cluster does not list have been moved to ``unlisted``.
+        busy: returns the ids of the runs that have workers on this node.
     """
 
     def __init__(
@@ -83,10 +83,10 @@ class LooseFilesService:
         self._measured: dict[Place, Measured | None] = {}
         self._retry_s: dict[str, float] = {}
         self.search = DiskSearch()
-        """For the node's reports."""
+        """The outcome of the last disk search, which is included in the node's reports."""
 
     async def run(self) -> None:
-        """Make rounds until it is cancelled."""
+        """Run rounds until cancelled."""
         while True:
             await pause(min(MAX_PAUSE_S, max(ROUND_S, PAUSE_PARTS * self._took_s)))
             try:
@@ -125,7 +125,7 @@ class LooseFilesService:
         await self._copy_due(found)
 
     def _drained_at(self, busy: Set[str]) -> float | None:
-        """Identify the node's drain, once no job can write here any more."""
+        """Return the time at which this node was drained, or None unless it is drained and idle."""
         state = self._state()
         node = state.nodes.get(self._node)
         if node is None or not node.drained or busy or self._node in state.slots_used():
@@ -133,22 +133,22 @@ class LooseFilesService:
         return node.changed_at
 
     def _records(self, busy: Set[str]) -> dict[str, LooseFiles]:
-        """Select this node's records. Those of a run that works here again stay as they are meanwhile."""
+        """Return this node's loose file records, except those of runs that currently have workers here."""
         return {
-            name: one
-            for name, one in self._state().loose.items()
-            if one.node == self._node and one.directory.name not in busy
+            name: record
+            for name, record in self._state().loose.items()
+            if record.node == self._node and record.directory.name not in busy
         }
 
     def _discarded(self, busy: Set[str]) -> list[str]:
-        return [name for name, one in self._records(busy).items() if one.discarded]
+        return [name for name, record in self._records(busy).items() if record.discarded]
 
     async def _find(self, busy: Set[str]) -> dict[str, Measured]:
         thorough = self._monotonic() >= self._thorough_due_s
         await asyncio.to_thread(self._search, self._state(), busy, thorough=thorough)
         if thorough:
             self._thorough_due_s = self._monotonic() + THOROUGH_S
-        return {one.loose_id: one for one in self._measured.values() if one}
+        return {entry.loose_id: entry for entry in self._measured.values() if entry}
 
     def _search(self, state: ClusterState, busy: Set[str], *, thorough: bool) -> None:
         began_s = time.thread_time()
@@ -168,26 +168,26 @@ class LooseFilesService:
     def _difference(
         self, found: dict[str, Measured], busy: Set[str]
     ) -> tuple[list[Measured], list[str]]:
-        """Return what the log lacks and has room for, and the ids of the records whose files are gone."""
+        """Return the unrecorded directories that fit in the log, and the ids of records whose files are gone."""
         state, records = self._state(), self._records(busy)
         if state.level < Feature.LOOSE_FILES:
             return [], []
-        new = [one for name, one in found.items() if name not in state.loose]
+        new = [entry for name, entry in found.items() if name not in state.loose]
         room = MAX_RECORDS - len(state.loose)
         # A directory that has changed keeps its old record until the new one fits.
-        waiting = {one.directory.path for one in new[room:]}
+        waiting = {entry.directory.path for entry in new[room:]}
         return new[:room], [
             name
-            for name, one in records.items()
-            if name not in found and not one.tree and one.directory.path not in waiting
+            for name, record in records.items()
+            if name not in found and not record.tree and record.directory.path not in waiting
         ]
 
     async def _record(self, new: list[Measured], gone: list[str]) -> None:
-        """New records go first, so that a directory that has changed is never without one."""
-        sizes = (len(msgspec.msgpack.encode({one.loose_id: one.directory})) for one in new)
+        """Propose new records and then removals, so that a changed directory always has a record."""
+        sizes = (len(msgspec.msgpack.encode({entry.loose_id: entry.directory})) for entry in new)
         per_entry = MAX_ENTRY_BYTES // 2 // max(sizes, default=1)
         for start in range(0, len(new), per_entry):
-            batch = {one.loose_id: one.directory for one in new[start : start + per_entry]}
+            batch = {entry.loose_id: entry.directory for entry in new[start : start + per_entry]}
             await self._propose(RecordLooseFiles(node=self._node, found=batch))
         for start in range(0, len(gone), GONE_PER_ENTRY):
             names = tuple(gone[start : start + GONE_PER_ENTRY])
@@ -195,7 +195,7 @@ class LooseFilesService:
 
     def _why_unrecorded(self, found: dict[str, Measured]) -> str:
         state = self._state()
-        first = next((one for name, one in found.items() if name not in state.loose), None)
+        first = next((entry for name, entry in found.items() if name not in state.loose), None)
         if first is None:
             return ""
         if state.level < Feature.LOOSE_FILES:
@@ -203,7 +203,7 @@ class LooseFilesService:
         return f"{first.directory.path} is not among the log's records, which are limited to {MAX_RECORDS:,}"
 
     async def _delete_discarded(self, found: dict[str, Measured]) -> None:
-        """Files that have changed since they were given up have another id, and stay."""
+        """Delete the loose files that were discarded. Files changed since then have a new id and are kept."""
         for name in found.keys() & self._discarded(frozenset()):
             place = found[name].place
             is_same = await asyncio.to_thread(measure, self._node, place) == found[name]
@@ -212,7 +212,8 @@ class LooseFilesService:
             if place.names is None:
                 await asyncio.to_thread(remove, place.root)
             else:
-                # In one step, since its job may start here again. The agent deletes what belongs to no run.
+                # Rename atomically, since the job may restart here. The agent deletes directories that belong to no
+                # run.
                 place.root.rename(place.root.with_name(f"discarded-{secrets.token_hex(8)}"))
             _log.info("%s is deleted as asked", place.root)
             del found[name], self._measured[place]
@@ -224,18 +225,22 @@ class LooseFilesService:
             state = self._state()
             if self._monotonic() - now_s > COPYING_S or self._node not in state.nodes:
                 return
-            one = state.loose.get(name)
-            if one and is_due(state, one) and (one.copy_requested or name not in self._retry_s):
-                await self._copy(measured, one)
+            record = state.loose.get(name)
+            if (
+                record
+                and is_due(state, record)
+                and (record.copy_requested or name not in self._retry_s)
+            ):
+                await self._copy(measured, record)
 
-    async def _copy(self, measured: Measured, one: LooseFiles) -> None:
+    async def _copy(self, measured: Measured, record: LooseFiles) -> None:
         name, path = measured.loose_id, measured.directory.path
         try:
-            tree = await self._handover.copy(measured, requested=one.copy_requested)
+            tree = await self._handover.copy(measured, requested=record.copy_requested)
         except (DistroMLError, OSError) as error:
             self._retry_s[name] = self._monotonic() + RETRY_S
             del self._measured[measured.place]  # it may have changed
-            if (problem := _described(error)) != one.problem:
+            if (problem := _described(error)) != record.problem:
                 _log.warning("%s is on this node only, and cannot be copied: %s", path, problem)
                 await self._propose(RecordLooseCopy(name=name, problem=problem))
         else:

@@ -1,5 +1,6 @@
-"""The working directory of a run: its shipped code, and the moments of what its script writes.
+"""A run's working directory: its submitted code, and directory snapshots of what its script writes.
 
-``working`` and ``code`` are what a worker calls, ``service`` is the agent's side. ``saves``, ``agreement`` and ``merge`` decide,
-and are pure. How blobs get from node to node belongs to ``storage.blobs``, the script's processes to ``script``.
+Workers call ``working`` and ``code``; ``service`` is the agent's side. ``detection.saves``, ``agreement`` and ``merge``
+contain the decision logic and do no I/O. ``storage.blobs`` transfers blobs between nodes, and ``script`` manages the
+script's processes.
 """

@@ -1,4 +1,4 @@
-"""Makes a working directory the shipped code with given entries over it. What is in the way is set aside."""
+"""Rebuilds a working directory as the submitted code plus given entries, displacing conflicting files."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ from distroml.runtime.workspace.workdir.merge import Entries, without_clashes
 from distroml.runtime.workspace.workdir.site import Site
 
 CODE_AGE_NS = 2 * 10**9
-"""Shipped files are this much older than all that scripts wrote: some take the newest file for their save."""
+"""How far submitted files are backdated, since some scripts treat the newest file as their last save."""
 
 
 class Arrangement:
-    """One attempt. It may be interrupted anywhere: the ledger then knows fewer files than are right, never more.
+    """One attempt to make the working directory match the submitted code overlaid with ``entries``.
+
+    It is safe to interrupt: the ledger may then omit correct files, but never lists a wrong one.
 
     Args:
-        spared: paths that stay as they are on disk.
-        in_log: files that need not be set aside here, since the log has them or has seen them replaced.
-        only_grown: the spared files were only appended to, which has left the times of their directories as ``entries`` has them.
+        spared: paths that are left unchanged on disk.
+        in_log: files that may be deleted rather than displaced, because they are committed or were superseded by a
+            commit.
+        only_grown: whether the spared files were only appended to, so that their directories' times still match
+            ``entries``.
     """
 
     def __init__(
@@ -41,16 +45,18 @@ class Arrangement:
         self._site, self._ledger, self._entries = site, ledger, entries
         self._spared, self._in_log, self._only_grown = spared, in_log, only_grown
         files = {path for path, entry in entries.items() if not entry.is_directory}
-        code = {path: one for path, one in site.code.items() if files.isdisjoint(parents_of(path))}
+        code = {
+            path: entry for path, entry in site.code.items() if files.isdisjoint(parents_of(path))
+        }
         self._wanted = without_clashes(code | entries)
         self.settled: Stamps = {}
         self.set_aside: list[str] = []
 
     def make(self, listing: Listing, check: Check) -> None:
-        """What is right already is not read.
+        """Remove unwanted files and create missing ones, without reading files that are known to be correct.
 
         Raises:
-            MissingBlob: it has to be fetched first.
+            MissingBlob: a blob must be fetched first.
         """
         touched = []
         for path, stamp in listing.files.items():
@@ -65,7 +71,7 @@ class Arrangement:
             for path, entry in self._wanted.items()
             if path not in self.settled and path not in self._spared and not self._is_there(entry)
         ]
-        times = (one.modified_ns - CODE_AGE_NS for one in self._entries.values())
+        times = (entry.modified_ns - CODE_AGE_NS for entry in self._entries.values())
         shipped_ns = min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
         for entry in sorted(missing, key=_age):
             check()
@@ -73,7 +79,7 @@ class Arrangement:
         self._date_directories([*touched, *(entry.path for entry in missing)], shipped_ns)
 
     def _clear(self, path: str, stamp: Stamp) -> bool:
-        """Remove a file unless it is the wanted one; whether it was."""
+        """Delete or displace a file unless it is known to be the wanted version; return whether it was removed."""
         site, ledger, wanted = self._site, self._ledger, self._wanted.get(path)
         shipped = site.code.get(path)
         known = (ledger.entries.get(path) or shipped) if ledger.settled.get(path) == stamp else None
@@ -89,9 +95,16 @@ class Arrangement:
         return True
 
     def _remove_directories(self, listing: Listing, touched: list[str]) -> None:
-        """Also empty ones: scripts resume from a checkpoint directory just because it exists."""
-        scanner, emptied = self._site.scanner, {one for path in touched for one in parents_of(path)}
-        needed = {"", *self._spared, *(one for path in self._wanted for one in parents_of(path))}
+        """Remove unwanted empty directories, since scripts may resume from one merely because it exists."""
+        scanner, emptied = (
+            self._site.scanner,
+            {parent for path in touched for parent in parents_of(path)},
+        )
+        needed = {
+            "",
+            *self._spared,
+            *(parent for path in self._wanted for parent in parents_of(path)),
+        }
         needed.update(path for path, entry in self._wanted.items() if entry.is_directory)
         for path in reversed(listing.directories):
             if path not in needed and (path in emptied or scanner.keeps(f"{path}/")):
@@ -99,7 +112,7 @@ class Arrangement:
                     (scanner.root / path).rmdir()
 
     def _is_there(self, entry: Entry) -> bool:
-        """For directories, and shipped files that scans pass over."""
+        """Return whether a directory, or a submitted file that scans skip, is already in place."""
         scanner, path = self._site.scanner, entry.path
         if entry.is_directory:
             return (scanner.root / path).is_dir()
@@ -110,7 +123,7 @@ class Arrangement:
 
     def _place(self, entry: Entry, shipped_ns: int) -> None:
         site, path = self._site, self._site.run.files / entry.path
-        # A shipped file that scans pass over. Git rewrites its own files whenever it is asked something.
+        # This is a submitted file that scans skip. Ignore .git, which even read-only Git commands rewrite.
         if path.is_file() and not is_within(entry.path, ".git") and not has_contents(path, entry):
             site.aside.move(entry.path, self._ledger.generation)
             self.set_aside.append(entry.path)
@@ -121,11 +134,16 @@ class Arrangement:
             self.settled[entry.path] = stamp
 
     def _date_directories(self, touched: list[str], shipped_ns: int) -> None:
-        """Last, since making a file changes the time of its directory. Those with spared files have theirs."""
+        """Restore the modification times of directories, except those that contain spared files.
+
+        This must run last, because creating a file updates its directory's time.
+        """
         root = self._site.run.files
-        spared = {one for path in self._spared if not self._only_grown for one in parents_of(path)}
-        changed = {one for path in touched for one in parents_of(path)}
-        written = {one for path in self._entries for one in (path, *parents_of(path))}
+        spared = {
+            parent for path in self._spared if not self._only_grown for parent in parents_of(path)
+        }
+        changed = {parent for path in touched for parent in parents_of(path)}
+        written = {parent for path in self._entries for parent in (path, *parents_of(path))}
         for path in changed - spared - written if shipped_ns else ():
             _date(root / path, shipped_ns)
         for entry in sorted(self._entries.values(), key=_age):
@@ -134,7 +152,7 @@ class Arrangement:
 
 
 def _age(entry: Entry) -> int:
-    """Times of change cannot be set, and some scripts go by those. So they are at least made in the right order."""
+    """Return the sort key that recreates files oldest first; some scripts use ctime, which cannot be set."""
     return entry.modified_ns
 
 

@@ -1,4 +1,4 @@
-"""Files that a restart has taken out of the working directory. They stay on the node until they are committed."""
+"""Files that a restart displaced from the working directory. They stay on the node until committed."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from distroml.runtime.workspace.workdir.merge import Entries, without_clashes
 
 
 class Aside:
-    """For the worker that holds the directory's lock."""
+    """Manages a run's displaced files on one node. Only the worker that holds the directory's lock may use it."""
 
     def __init__(self, run: RunDirectory, versions: Versions, node: str) -> None:
         self._run, self._versions, self._node = run, versions, node
 
     def move(self, path: str, generation: int) -> None:
-        """By a rename, which takes neither time nor disk space."""
+        """Move a file out of the working directory with a rename, which needs no copy or extra space."""
         target = self._run.set_aside / str(generation) / self._node / path
         target.parent.mkdir(parents=True, exist_ok=True)
         (self._run.files / path).rename(target)
 
     def copy(self, paths: Collection[str], ledger: Ledger, exports: Collection[str] = ()) -> bool:
-        """Note files of the working directory as set aside, and leave them where they are; whether there was space for all."""
+        """Record copies of files as displaced, leaving the originals in place; return whether all were recorded."""
         prefix = f"{ledger.generation}/{self._node}"
         earlier = ledger.exports.intersection(ledger.set_aside) - {
-            f"{prefix}/{one}" for one in paths
+            f"{prefix}/{path}" for path in paths
         }
         ledger.exports = earlier.union(f"{prefix}/{path}" for path in exports)
         for path in paths:
@@ -41,18 +41,26 @@ class Aside:
         return all(f"{prefix}/{path}" in ledger.set_aside for path in paths)
 
     def gather(self, ledger: Ledger) -> None:
-        """Note all that was moved. What there is no space for stays on the node."""
+        """Record all moved files in the ledger. Files that do not fit remain only on this node."""
         for path in (
             Scanner(self._run.set_aside, ["*"]).scan().files.keys() - ledger.set_aside.keys()
         ):
             self._add(path, self._run.set_aside / path, ledger)
 
     def is_committed(self, ledger: Ledger, committed: KeptFolder) -> bool:
-        """A commit leaves them out below level 8, and once a job has too many."""
+        """Return whether all displaced files in the ledger are committed.
+
+        Commits omit them below cluster level 8, and once a job has too many.
+        """
         if not ledger.set_aside or not committed.set_aside:
             return not ledger.set_aside
-        trees = (tree_of(without_clashes(one).values()) for one in ledger.set_aside_trees.values())
-        return {name_of(encode(one)) for one in trees} <= {one.tree for one in committed.set_aside}
+        trees = (
+            tree_of(without_clashes(entries).values())
+            for entries in ledger.set_aside_trees.values()
+        )
+        return {name_of(encode(tree)) for tree in trees} <= {
+            record.tree for record in committed.set_aside
+        }
 
     def drop_committed(self, ledger: Ledger, committed: KeptFolder) -> None:
         entries = ledger.set_aside

@@ -1,4 +1,4 @@
-"""The code that was shipped with a job, from its blobs to files on this node."""
+"""Unpacks a job's submitted code from blobs into files on this node."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from distroml.runtime.workspace.workdir.layout import Check, RunDirectory, locke
 from distroml.runtime.workspace.workdir.merge import Entries, by_path
 
 MAX_FETCHES = 8
-"""Limit for one blob. Damage is detected only when a blob is read, so many may be fetched one after the other."""
+"""Maximum number of fetches per blob. Damage is detected only on read, so many blobs may fail in turn."""
 
 _T = TypeVar("_T")
 
 
 def unpack_code(plan: WorkerPlan, link: ControlLink, check: Check) -> Path:
-    """A directory with the files that were submitted, whatever an earlier worker did to them.
+    """Unpack the job's submitted files, undoing any changes by earlier workers, and return their directory.
 
     Raises:
         StoreError: this node cannot get them.
-        OSError: they cannot be written.
+        OSError: the files cannot be written.
     """
     run, blobs = RunDirectory(Path(plan.run_dir)), BlobDirectory(plan.blob_dir)
 
@@ -47,7 +47,7 @@ def unpack_code(plan: WorkerPlan, link: ControlLink, check: Check) -> Path:
 
 
 def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
-    """What the job's code consists of. Raises ``StoreError`` where this node cannot get it."""
+    """Return the entries of the job's submitted code. Raises ``StoreError`` if they cannot be fetched."""
     name, blobs = plan.spec.code, BlobDirectory(plan.blob_dir)
     if name is None:
         return {}
@@ -57,7 +57,7 @@ def shipped(plan: WorkerPlan, link: ControlLink, check: Check) -> Entries:
 
 
 def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
-    """The result of ``read``, which is tried again after ``fetch`` if a blob is missing."""
+    """Return the result of ``read``, calling ``fetch`` and retrying whenever a blob is missing."""
     fetches: Counter[str] = Counter()
     while True:
         try:
@@ -70,9 +70,8 @@ def fetching(read: Callable[[], _T], fetch: Callable[[], object]) -> _T:
 
 
 def place(entry: Entry, root: Path, blobs: BlobDirectory) -> None:
-    """Make an entry below ``root``, replacing whatever is in its way. Nothing is written through a
-    link."""
-    for parent in reversed([root / one for one in parents_of(entry.path)]):
+    """Create an entry under ``root``, replacing whatever is in its way and never writing through a symlink."""
+    for parent in reversed([root / ancestor for ancestor in parents_of(entry.path)]):
         _make_directory(parent)
     path = root / entry.path
     if entry.link:
@@ -84,7 +83,7 @@ def place(entry: Entry, root: Path, blobs: BlobDirectory) -> None:
             with path.open("wb") as file:
                 file.writelines(blobs.chunks(entry.blob))
         except MissingBlob:
-            path.unlink()  # or the next attempt would take it for a script's
+            path.unlink()  # otherwise the next attempt would mistake it for a script's file
             raise
         if entry.executable:
             path.chmod(0o755)
@@ -104,11 +103,11 @@ def has_contents(path: Path, entry: Entry) -> bool:
     try:
         if entry.link:
             return path.readlink() == Path(entry.link)
-        alike = (
+        matches = (
             path.lstat().st_size == entry.size_bytes
             and os.access(path, os.X_OK) == entry.executable
         )
-        if not alike or path.is_symlink():
+        if not matches or path.is_symlink():
             return False
         with path.open("rb") as file:
             return hashlib.file_digest(file, blake3).hexdigest() == entry.blob  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What a worker needs of its script's working directory, whether that is the run's own or external."""
+"""The interface between a worker and its script's working directory, whether managed or external."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ CHECK_S = 0.1
 
 
 class WorkingDirectory(ABC):
-    """A directory in which scripts run. Only one whose files are kept has to act when a script starts or ends."""
+    """A directory in which scripts run. The start and exit hooks matter only if its files are backed up."""
 
     def __init__(self, link: ControlLink, path: Path, originals: Path) -> None:
         self._link, self.path = link, path
         self.originals = originals
-        """Where a newcomer among survivors keeps the files that it is about to change."""
+        """The directory where a new process that joins survivors backs up the files that it is about to change."""
         self.code: frozenset[str] = frozenset()
         """Paths of the shipped files."""
         self.saved = False
@@ -30,7 +30,7 @@ class WorkingDirectory(ABC):
 
     @abstractmethod
     def prepare(self, join: Join, check: Check, restart: Restart) -> None:
-        """Return when the directories of all ranks are ready for the generation's scripts."""
+        """Block until the directories of all ranks are ready for the generation's scripts."""
 
     @abstractmethod
     def stored_files(self) -> list[StoredFile]:
@@ -41,7 +41,7 @@ class WorkingDirectory(ABC):
         return None
 
     def is_foreign(self, path: str) -> bool:
-        """Return whether a path is known to be no save of this job."""
+        """Return whether a path is known not to be a save of this job."""
         return False
 
     def watch(self, join: Join, pid: int) -> None:  # noqa: B027
@@ -61,7 +61,10 @@ class WorkingDirectory(ABC):
         """Note that the script has failed, and that the job may end with that."""
 
     def _meet(self, check: Check, **values: int) -> list[int]:
-        """Wait for all ranks at these barriers, however long they take: the coordinator decides what is too long."""
+        """Wait for all ranks at one barrier per keyword, and return the largest value passed to each.
+
+        There is no timeout; the coordinator decides how long is too long.
+        """
         meetings = self._link.meetings
         for name, value in values.items():
             meetings.arrive(f"folder-{name}", value)

@@ -1,4 +1,4 @@
-"""What is where in the directory that a run has on a node, and how its workers take turns there."""
+"""The layout of a run's directory on a node, and the file lock that its workers share."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from distroml.common.files import replacing
 LOCK_POLL_S = 0.002
 MAX_MARK_BYTES = 64
 UNLISTED = "unlisted"
-"""Marks what a restored cluster does not know: as the name of a directory, and as the suffix of a run's."""
+"""The directory name, and run directory suffix, for files that a restored cluster has no record of."""
 _OWN_NAMES = frozenset(
     {"files", "code", "code.lock", "keeping", "set-aside", "programs", "workers", "store", "blobs"}
 )
-"""All that nodes and workers make in it."""
+"""The entries that nodes and workers themselves create in a run's directory."""
 
 Check = Callable[[], None]
-"""Called now and then during what may take long; what it raises ends that."""
+"""A callback invoked periodically during a long operation, which it can abort by raising."""
 
 
 class RunDirectory:
-    """The parts of it that hold the job's files."""
+    """The paths in a run's directory that hold the job's files and their backup state."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -40,13 +40,13 @@ class RunDirectory:
         self.lock = self.keeping / "lock"
         """Held by the one worker that may change the ledger."""
         self.boundaries = self.keeping / "boundaries"
-        """What the processes that train say of their steps. Each change in it wakes the worker that has the lock."""
+        """The step counters of training processes. Any change here wakes the worker that holds the lock."""
         self.wanted = self.boundaries / "wanted"
-        """Made by a worker that waits for the lock."""
+        """The file that a worker creates to request the lock."""
         self.agreed = self.keeping / "agreed"
-        """Has a time: the saves until then are part of a moment that all nodes share."""
+        """The file with the time up to which saves are in a directory snapshot that all nodes agree on."""
         self.kept = self.keeping / "kept"
-        """Has a time, by the clock of files. Scripts whose saves ended before it need not wait for them to be committed."""
+        """The file with the file system time up to which scripts need not wait for their saves to be committed."""
         self.stored = self.keeping / "stored"
         """Lists the newest files that are committed (``backup.stored``)."""
         self.versions = self.keeping / "versions"
@@ -54,19 +54,19 @@ class RunDirectory:
         self.writers = self.keeping / "writers"
         self.originals = self.keeping / "originals"
         self.nodes = self.keeping / "nodes.json"
-        """Tells scripts where the working directories of the job's nodes are served, if it has several."""
+        """The file that tells scripts where each node of a multi-node job serves its working directory."""
         self.memory = self.keeping / "memory"
-        """Has a socket of each worker, at which scripts get their snapshots in memory."""
+        """The directory of the workers' sockets, from which scripts get their memory snapshots."""
         self.transfers = self.keeping / "transfers"
         """Files that are on their way from another node."""
         self.external = self.keeping / "external"
-        """Exists if scripts run in the node's ``script_dir``, and tells them of it."""
+        """The settings file that exists only if scripts run in the node's ``script_dir``."""
         self.journals = self.keeping / "journals"
-        """What each process has written there."""
+        """Each process's journal of what it wrote to an external working directory."""
         self.only_copy = self.keeping / "only-copy"
-        """Exists while something could not be kept: the directory then stays for as long as the job is known."""
+        """The marker of files that are not backed up. It preserves the directory for as long as the job is known."""
         self.set_aside = root / "set-aside"
-        """What restarts have taken back, until it is committed. The directory stays for that too."""
+        """Files displaced by restarts. Until they are committed, they also preserve the run's directory."""
 
     def mark_kept(self, until_ns: int) -> None:
         _mark(self.kept, until_ns)
@@ -100,7 +100,10 @@ class RunDirectory:
             os.close(descriptor)
 
     def strays(self) -> list[str]:
-        """The names of what the job has put beside its working directory. The directory stays for these as well."""
+        """Return the names of entries that the job created next to its working directory.
+
+        These also prevent the deletion of the run's directory.
+        """
         try:
             return sorted(set(os.listdir(self._root)) - _OWN_NAMES)
         except (FileNotFoundError, NotADirectoryError):
@@ -108,14 +111,14 @@ class RunDirectory:
 
     @property
     def is_unlisted(self) -> bool:
-        """Whether it is of a run that a restore did not list."""
+        """Whether the directory belongs to a run that the restored cluster has no record of."""
         return self._root.suffix == f".{UNLISTED}"
 
     def loose_names(self) -> tuple[str, ...]:
-        """Name the entries that may hold files which no commit has."""
+        """Return the names of the entries that may contain uncommitted files."""
         is_uncommitted = self.is_unlisted or self.only_copy.exists()
         own = (self.files, self.set_aside) if is_uncommitted else (self.set_aside,)
-        return (*(one.name for one in own if one.exists()), *self.strays())
+        return (*(path.name for path in own if path.exists()), *self.strays())
 
 
 @contextlib.contextmanager

@@ -1,5 +1,4 @@
-"""One directory from the parts that the nodes of a run have committed. Pure, so every node gets the
-same result."""
+"""Merges the parts that a run's nodes have committed into one directory, identically on every node."""
 
 from __future__ import annotations
 
@@ -16,11 +15,11 @@ from distroml.runtime.workspace.workdir.detection import shards
 from distroml.runtime.workspace.workdir.detection.names import checkpoint_of, is_log
 
 Entries = dict[str, Entry]
-"""By path."""
+"""Tree entries by path."""
 _Chosen = Sequence[tuple[FolderPart, str]]
 """Parts, each with the name of one of its trees."""
 LAST_SAVE = "last-save/all"
-"""In place of generation and node, for the files that a failed job's exports have replaced."""
+"""The prefix, in place of ``generation/node``, of files that a failed job's exports have displaced."""
 
 
 def by_path(tree: Tree) -> Entries:
@@ -42,50 +41,58 @@ def as_listed(
     has_ended: bool = False,
     has_failed: bool = False,
 ) -> Tree:
-    """The files and links at the newest moment that all nodes have, and below ``SET_ASIDE`` what was taken back.
+    """Return a job's files as users see them: the newest directory snapshot that all nodes agree on.
+
+    Displaced files appear under ``SET_ASIDE``.
 
     Args:
-        trees: those of ``folder.trees``.
-        has_ended: so the nodes will not agree on anything newer, which then counts as taken back.
-        has_failed: so no script will write its exports again, which are then at their own paths.
+        trees: the contents of ``folder.trees``, by name.
+        has_ended: whether the job has finished. Nodes can then agree on nothing newer, so newer files count as
+            displaced.
+        has_failed: whether the job has failed. No script will then rewrite its exports, so they appear at their own
+            paths.
     """
     if has_moments(folder):
         entries = union_at(folder, trees, agreement.agreed(agreement.histories_of(folder)))
     else:
         entries = newest_union(folder, trees)
     aside = taken_back(folder, trees, entries) if has_ended else {}
-    for one in folder.set_aside:
-        aside |= by_path(trees[one.tree])
+    for record in folder.set_aside:
+        aside |= by_path(trees[record.tree])
     if has_failed:
         exports = _exports(folder, trees, entries)
         for path in exports.keys() & entries.keys():
             aside[f"{LAST_SAVE}/{path}"] = entries[path]
         entries |= exports
     entries |= {
-        f"{SET_ASIDE}/{path}": replace(one, path=f"{SET_ASIDE}/{path}")
-        for path, one in aside.items()
+        f"{SET_ASIDE}/{path}": replace(entry, path=f"{SET_ASIDE}/{path}")
+        for path, entry in aside.items()
     }
-    return tree_of(one for one in without_clashes(entries).values() if not one.is_directory)
+    return tree_of(entry for entry in without_clashes(entries).values() if not entry.is_directory)
 
 
 def _exports(folder: KeptFolder, trees: Mapping[str, Tree], saved: Entries) -> Entries:
     """Return the finished files that scripts wrote after ``saved``, the last snapshot that all nodes share."""
-    found = [
+    candidates = [
         replace(entry, path=entry.path.split("/", 2)[-1])
-        for one in folder.set_aside
-        if one.is_export
-        for entry in trees[one.tree].entries
+        for record in folder.set_aside
+        if record.is_export
+        for entry in trees[record.tree].entries
     ]
     # The job may have ended before the other nodes could confirm one node's newest snapshot.
     newest = newest_union(folder, trees).values()
-    found += [
-        one for one in newest if one != saved.get(one.path) and checkpoint_of(one.path) is None
+    candidates += [
+        entry
+        for entry in newest
+        if entry != saved.get(entry.path) and checkpoint_of(entry.path) is None
     ]
-    latest = {one.path: one for one in sorted(found, key=lambda one: one.modified_ns)}
+    latest = {
+        entry.path: entry for entry in sorted(candidates, key=lambda entry: entry.modified_ns)
+    }
     return {
-        one.path: one
-        for one in missing_from(latest.values(), saved)
-        if one.path not in saved or one.modified_ns >= saved[one.path].modified_ns
+        entry.path: entry
+        for entry in missing_from(latest.values(), saved)
+        if entry.path not in saved or entry.modified_ns >= saved[entry.path].modified_ns
     }
 
 
@@ -95,37 +102,41 @@ def union_at(folder: KeptFolder, trees: Mapping[str, Tree], choice: Choice | Non
 
 
 def newest_union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
-    """The newest files of each node, whether or not they are of one moment."""
+    """Merge the newest files of each node, even if they do not form a consistent snapshot."""
     return _merged(folder, trees, _newest(folder))
 
 
 def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
-    """What the nodes have written and is missing from ``chosen``, by the paths that it is set aside under."""
-    found = Entries()
+    """Return the files that nodes wrote and ``chosen`` omits, keyed by their paths as displaced files."""
+    displaced = Entries()
     for part, _, written in _changes(folder, trees, _newest(folder)):
-        found |= set_aside(missing_from(written.values(), chosen), folder.since, part.node)
-    return found
+        displaced |= set_aside(missing_from(written.values(), chosen), folder.since, part.node)
+    return displaced
 
 
 def missing_from(entries: Iterable[Entry], chosen: Entries) -> list[Entry]:
-    """The files and links whose contents ``chosen`` does not have at their paths."""
+    """Return the files and symlinks in ``entries`` that are absent from ``chosen`` or differ there."""
     return [
-        one
-        for one in entries
-        if not one.is_directory
-        and not ((kept := chosen.get(one.path)) and (kept.blob, kept.link) == (one.blob, one.link))
+        entry
+        for entry in entries
+        if not entry.is_directory
+        and not (
+            (kept := chosen.get(entry.path)) and (kept.blob, kept.link) == (entry.blob, entry.link)
+        )
     ]
 
 
 def set_aside(entries: Iterable[Entry], generation: int, node: str) -> Entries:
-    moved = (replace(one, path=f"{generation}/{node}/{one.path}") for one in entries)
-    return {one.path: one for one in moved}
+    moved = (replace(entry, path=f"{generation}/{node}/{entry.path}") for entry in entries)
+    return {entry.path: entry for entry in moved}
 
 
 def without_clashes(entries: Entries) -> Entries:
-    """Where one path is both a file and a directory, the directory stays."""
+    """Return ``entries`` without the files whose path is also a parent directory of another entry."""
     parents = {parent for path in entries for parent in parents_of(path)}
-    return {path: one for path, one in entries.items() if one.is_directory or path not in parents}
+    return {
+        path: entry for path, entry in entries.items() if entry.is_directory or path not in parents
+    }
 
 
 def _newest(folder: KeptFolder) -> _Chosen:
@@ -141,15 +152,17 @@ def _changes(
     for part, name in chosen:
         entries = by_path(trees[name])
         deleted = base.keys() - entries.keys()
-        written = {path: one for path, one in entries.items() if one != base.get(path)}
+        written = {path: entry for path, entry in entries.items() if entry != base.get(path)}
         if part.copies_shards:
-            deleted -= {one for one in deleted if shards.is_shard(one) and dirname(one) in entries}
+            deleted -= {
+                path for path in deleted if shards.is_shard(path) and dirname(path) in entries
+            }
             written = written if first is None else shards.without_dropped(written, first)
         yield part, deleted, written
 
 
 def _merged(folder: KeptFolder, trees: Mapping[str, Tree], chosen: _Chosen) -> Entries:
-    """The base with what each node has changed in it.
+    """Return the base with each node's changes applied.
 
     If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
     wins over a deletion.
@@ -158,7 +171,9 @@ def _merged(folder: KeptFolder, trees: Mapping[str, Tree], chosen: _Chosen) -> E
     untouched, written = set(base), Entries()
     for _, deleted, own in _changes(folder, trees, chosen):
         untouched -= deleted
-        written |= {path: one for path, one in own.items() if _wins(one, written.get(path), logs)}
+        written |= {
+            path: entry for path, entry in own.items() if _wins(entry, written.get(path), logs)
+        }
     # A directory gets a new time without anything being written that is kept.
     for path in (base.keys() - untouched) & written.keys():
         if written[path].is_directory:

@@ -1,6 +1,7 @@
-"""A directory from parts without moments: those of earlier versions, and those committed below level 8. Pure.
+"""Rebuilds a directory from parts without directory snapshots, as committed below level 8 or by old versions.
 
-They do not say when they were taken. So the names of checkpoint directories must show which ones lack the share of a node.
+Such parts do not record when they were taken, so the names of checkpoint directories must reveal which ones are missing
+a node's files.
 """
 
 from __future__ import annotations
@@ -20,50 +21,50 @@ from distroml.runtime.workspace.workdir.merge import Entries, base_of
 
 
 def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
-    """The checkpoint directories that lack the files of some node, and are newer than all complete ones of their series."""
+    """Return the checkpoint directories that miss a node's files and are newer than their series' complete ones."""
     base = base_of(folder, trees)
     writers: dict[Numbered, set[str]] = defaultdict(set)
     names: dict[Numbered, set[str]] = defaultdict(set)
     for part in folder.parts:
         for entry in trees[part.tree].entries:
             is_written = not entry.is_directory and entry != base.get(entry.path)
-            if is_written and (one := checkpoint_of(entry.path)):
-                writers[one].add(part.node)
-                names[one].add(entry.path.removeprefix(one.path))
+            if is_written and (save := checkpoint_of(entry.path)):
+                writers[save].add(part.node)
+                names[save].add(entry.path.removeprefix(save.path))
 
-    def is_missing_a_node(one: Numbered) -> bool:
-        absent = [part for part in folder.parts if part.node not in writers[one]]
+    def is_missing_a_node(save: Numbered) -> bool:
+        absent = [part for part in folder.parts if part.node not in writers[save]]
         begun = (numbered(path) for part in absent for path in part.unfinished)
-        if any(_up_to(one, begun)):
+        if any(_up_to(save, begun)):
             return True
-        if any(one.path in part.sharded for part in folder.parts):
-            return len(writers[one]) < folder.node_count
+        if any(save.path in part.sharded for part in folder.parts):
+            return len(writers[save]) < folder.node_count
         return any(
-            writers[one] < writers[other] and len(names[one]) < len(names[other])
-            for other in _up_to(one, writers)
+            writers[save] < writers[other] and len(names[save]) < len(names[other])
+            for other in _up_to(save, writers)
         )
 
-    found, whole_series = [], set()
-    for one in sorted(writers.keys() - map(checkpoint_of, base), reverse=True):
-        if one.series not in whole_series and is_missing_a_node(one):
-            found.append(one)
+    partial_saves, whole_series = [], set()
+    for save in sorted(writers.keys() - map(checkpoint_of, base), reverse=True):
+        if save.series not in whole_series and is_missing_a_node(save):
+            partial_saves.append(save)
         else:
-            whole_series.add(one.series)
-    return found
+            whole_series.add(save.series)
+    return partial_saves
 
 
 def by_rank(paths: Iterable[str], ranks: Collection[int]) -> list[str]:
-    """For ``FolderPart.sharded``: the checkpoint directories that begin a series with one file for each of these ranks."""
+    """Return the checkpoint directories that start a series and have one file per rank (``FolderPart.sharded``)."""
     numbers: dict[tuple[Numbered, str, int], set[int]] = defaultdict(set)
     directories = set()
     for path in paths:
-        if one := checkpoint_of(path):
-            directories.add(one)
-            name = path.removeprefix(one.path)
+        if save := checkpoint_of(path):
+            directories.add(save)
+            name = path.removeprefix(save.path)
             for place, number in enumerate(re.findall(r"\d+", name)):
-                numbers[one, shape_of(name), place].add(int(number))
-    sharded = {one for (one, _, _), found in numbers.items() if found == set(ranks)}
-    return [one.path for one in sorted(sharded) if one == min(_up_to(one, directories))]
+                numbers[save, shape_of(name), place].add(int(number))
+    sharded = {save for (save, _, _), found in numbers.items() if found == set(ranks)}
+    return [save.path for save in sorted(sharded) if save == min(_up_to(save, directories))]
 
 
 def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, list[bytes]]:
@@ -80,9 +81,9 @@ def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, lis
         if gone.isdisjoint((checkpoint_of(path), numbered(path) if entry.is_directory else None))
     }
     contents = []
-    for one in gone:
-        parent, name = split(one.path)
-        before = max(_up_to(one, map(checkpoint_of, left)), default=None)
+    for save in gone:
+        parent, name = split(save.path)
+        before = max(_up_to(save, map(checkpoint_of, left)), default=None)
         blobs = {name_of(f"{name}{end}".encode()): end for end in ("", "\n")}
         for path, entry in list(left.items()):
             if dirname(path) != parent or not (entry.link == name or entry.blob in blobs):
@@ -98,14 +99,14 @@ def without(entries: Entries, dropped: Iterable[Numbered]) -> tuple[Entries, lis
 
 
 def without_deleted(entries: Entries, folder: KeptFolder) -> Entries:
-    """The entries without checkpoint directories that a script has deleted, where there is a newer one."""
-    found = sorted(filter(None, {*map(checkpoint_of, entries)}))
-    newest = {one.series: one for one in found}.values()
+    """Return ``entries`` without the checkpoint directories that a script deleted, except each series' newest."""
+    saves = sorted(filter(None, {*map(checkpoint_of, entries)}))
+    newest = {save.series: save for save in saves}.values()
     deleted = {path for part in folder.parts for path in part.deleted}
-    gone = {one for one in found if one.path in deleted and one not in newest}
+    gone = {save for save in saves if save.path in deleted and save not in newest}
     return {path: entry for path, entry in entries.items() if checkpoint_of(path) not in gone}
 
 
 def _up_to(last: Numbered, others: Iterable[Numbered | None]) -> Iterator[Numbered]:
-    """Those of the series of ``last`` that are not newer than it."""
-    return (one for one in others if one and one.series == last.series and one <= last)
+    """Yield the directories in ``others`` that are in the series of ``last`` and not newer than it."""
+    return (save for save in others if save and save.series == last.series and save <= last)

@@ -1,4 +1,4 @@
-"""Gets a node's working directory ready for a generation: it stays as the last scripts left it, or goes back to a moment before."""
+"""Prepares a node's working directory for a generation, keeping it or rolling back to a directory snapshot."""
 
 from __future__ import annotations
 
@@ -37,35 +37,40 @@ NEVER_NS = 2**63 - 1
 
 
 class Restart(NamedTuple):
-    """What the ranks have exchanged about the generation before."""
+    """Facts about the previous generation, which the ranks exchange before restoring the directory."""
 
     survivors: Collection[str] = ()
-    """The nodes on which a script has stayed, with its state."""
+    """The nodes on which a script survived with its state."""
     failed_at_start: bool = False
-    """A script failed by itself before its first step, with another error than the last time."""
+    """Whether a script failed by itself before its first step, with a different error than last time."""
     is_joined: bool = False
-    """A new process on this node is to run its script from the top, and so catch up with survivors."""
+    """Whether a new process on this node will run its script from the top to catch up with survivors."""
     keeps_saves: bool = False
-    """The ranks have waited after each save until it was committed."""
+    """Whether the ranks waited after each save until it was committed."""
 
 
 class Restorer:
-    """For the worker that holds the lock. Each method can be interrupted anywhere, and done again by another worker."""
+    """Restores one node's working directory to a consistent state at the start of a generation.
+
+    Only the worker that holds the directory's lock may use it. Any method may be interrupted at any point and repeated
+    by another worker.
+    """
 
     def __init__(self, site: Site, join: Join, restart: Restart, check: Check) -> None:
         self._site, self._join, self._restart, self._check = site, join, restart, check
         self._ledger = load(site.run)
         self._moved: list[str] = []
-        """What was set aside on this node, and is yet to be named in the log."""
+        """Files displaced on this node that are not yet reported in the job's log."""
         self._copier: Copier = site.copier(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
         self._left: Left | None = None
         self._unfinished = ""
-        """Why what survivors and the dead have left on this node stays on its disk, and is not kept yet."""
+        """Why the files on a node with survivors are an incomplete save, which stays on disk but is not backed up yet.
+        """
         self._former_code = ""
         self._lacks_blobs = self._omits_shards = False
         self._is_listed = False
-        """Whether the directory is still as ``_left`` has it."""
+        """Whether the listing in ``_left`` still matches the directory."""
 
     def judge(self) -> None:
         """Find out whether the last scripts ended in the middle of a save."""
@@ -82,7 +87,11 @@ class Restorer:
                 self._copier.recorder.withdraw_presumed(self._left.changes)
 
     def resume_locally(self) -> bool:
-        """If this node has all ranks and had them before, nobody knows more: continue without copying or committing anything."""
+        """Resume from local files without copying or committing; return whether that was possible.
+
+        This requires that the node has all ranks and also had them in the previous generation, so no other node has
+        newer files.
+        """
         ledger, join, left = self._ledger, self._join, self._left
         if left is None or not (
             ledger.node_count == join.node_count == 1 and ledger.generation == join.generation - 1
@@ -139,22 +148,22 @@ class Restorer:
         return fetching(lambda: self._take(self._fetch(index)), lambda: None)
 
     def start_clock(self) -> None:
-        """The ranks of all nodes have just left a barrier."""
+        """Set the origin of snapshot times. Call right after the ranks of all nodes have left a barrier."""
         self._ledger.began_s = time.monotonic()
         store(self._site.run, self._ledger)
 
     def _mark_assessed(self) -> None:
-        """From here on no file on disk is attributed to the scripts."""
+        """Record that the previous scripts' files were assessed, so later changes are not attributed to them."""
         if self._ledger.scripts:
             self._ledger.scripts = 0
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(self._site.run, self._ledger)
 
     def _is_cut_short(self, left: Left) -> bool:
-        """Whether a doubt rests on more than the pause in which survivors wait."""
+        """Return whether a save was really interrupted, rather than merely paused while survivors wait."""
         site, ledger = self._site, self._ledger
         ranks, records = site.boundaries.read(), site.writers(ledger).records()
-        have_survived = sum(runs(one.pid) for one in records) >= ledger.scripts
+        have_survived = sum(runs(record.pid) for record in records) >= ledger.scripts
         return (
             not have_survived
             or left.changes.is_being_saved(ranks)
@@ -162,7 +171,10 @@ class Restorer:
         )
 
     def _without_torn(self, left: Left) -> Left:
-        """What survivors wrote stays, since they will not write it again. Only files that a death has cut short go back."""
+        """Roll back only the files that a process's death truncated, and return the updated assessment.
+
+        Everything that survivors wrote stays, because they will not write it again.
+        """
         site, ledger, changes = self._site, self._ledger, left.changes
         for path in filter(self._copier.finder.is_abandoned, left.torn):
             site.aside.move(path, ledger.generation)
@@ -174,8 +186,10 @@ class Restorer:
                 if stamp := site.scanner.stamp(path):
                     ledger.settled[path] = changes.listing.files[path] = stamp
         # Scripts delete their oldest save by its time, and one that a death left half deleted would seem the newest.
-        filled = {one for path in (*changes.written, *changes.made) for one in parents_of(path)}
-        emptied = {one for path in changes.deleted for one in parents_of(path)}
+        filled = {
+            parent for path in (*changes.written, *changes.made) for parent in parents_of(path)
+        }
+        emptied = {parent for path in changes.deleted for parent in parents_of(path)}
         for path in emptied - filled:
             if entry := ledger.entries.get(path):
                 with contextlib.suppress(OSError):
@@ -187,23 +201,24 @@ class Restorer:
         if self._lacks_blobs:
             supply.files(NeedCode(), self._check)
         ranks = tuple(self._own_ranks()) if self._join.node_rank else ()
-        answer = supply.files(NeedFolder(index=index, ranks=ranks), self._check)
-        self._former_code, self._omits_shards = answer.former_code, answer.omits_shards
-        if answer.warning and self._join.rank == 0:
-            self._site.notices.say("inherited", answer.warning)
-        return answer.folder
+        response = supply.files(NeedFolder(index=index, ranks=ranks), self._check)
+        self._former_code, self._omits_shards = response.former_code, response.omits_shards
+        if response.warning and self._join.rank == 0:
+            self._site.notices.say("inherited", response.warning)
+        return response.folder
 
     def _own_ranks(self) -> list[int]:
         return [rank for rank, node in enumerate(self._join.nodes) if node == self._site.plan.node]
 
     def _take(self, folder: KeptFolder) -> int:
+        """Restore the directory from the committed ``folder``, start the new ledger, and return the folder's log index."""
         site, ledger = self._site, self._ledger
         trees = {name: site.versions.blobs.read_tree(name) for name in folder.working_trees}
         entries, fallback, falls_back = self._choose(folder, trees)
         is_inherited = bool(folder.parts) and not folder.since
-        taken = {} if is_inherited else merge.taken_back(folder, trees, entries)
+        displaced = {} if is_inherited else merge.taken_back(folder, trees, entries)
         if falls_back:
-            taken |= merge.set_aside(
+            displaced |= merge.set_aside(
                 merge.missing_from(merge.base_of(folder, trees).values(), entries),
                 folder.since,
                 "all",
@@ -223,11 +238,11 @@ class Restorer:
         # A node that lives may have moved a newer version from its disk, under the same name.
         others = set(self._join.nodes) - {site.plan.node}
         ledger.set_aside |= {
-            path: one
-            for path, one in taken.items()
+            path: entry
+            for path, entry in displaced.items()
             if path.split("/")[1] not in others and not os.path.lexists(site.run.set_aside / path)
         }
-        set_aside += [path.split("/", 2)[2] for path in taken if self._join.node_rank == 0]
+        set_aside += [path.split("/", 2)[2] for path in displaced if self._join.node_rank == 0]
         doubt = self._left.doubt if self._left else ""
         self._say(set_aside, _FAILED if falls_back else doubt)
         self._begin(self._join.generation, entries, fallback and _without(fallback, omitted), None)
@@ -250,7 +265,7 @@ class Restorer:
     def _choose(
         self, folder: KeptFolder, trees: dict[str, Tree]
     ) -> tuple[Entries, Entries | None, bool]:
-        """What to begin with, what to go back to if that fails, and whether this is such a going back."""
+        """Return the files to start from, the fallback if that start fails, and whether this is already a fallback."""
         if self._restart.survivors:
             return merge.newest_union(folder, trees), None, False
         if not merge.has_moments(folder):
@@ -272,19 +287,24 @@ class Restorer:
         return merge.union_at(folder, trees, choice), fallback, False
 
     def _adopt(self, folder: KeptFolder, entries: Entries, *, is_inherited: bool) -> None:
-        """Take over what the nodes before knew of the scripts."""
+        """Copy what earlier nodes learned about the scripts, such as logs and save patterns, into the ledger."""
         ledger, join = self._ledger, self._join
         ledger.logs = {path for part in folder.parts for path in part.logs}
         ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
         if is_inherited and not self._site.plan.spec.continues:
-            newest_ns = max((one.modified_ns for one in entries.values()), default=0)
+            newest_ns = max((entry.modified_ns for entry in entries.values()), default=0)
             # An archive may carry any timestamp.
             ledger.inherited_ns = min(newest_ns, file_time_ns() - 1)
-        same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
+        same = (
+            part for part in folder.parts if part.node_rank == join.node_rank and not is_inherited
+        )
         ledger.saves = next((list(part.saves) for part in same), [])
 
     def _without_shipped(self, entries: Entries) -> Entries:
-        """A shipped file that the other job has rewritten is a part of its save, unless it was submitted with other contents now."""
+        """Drop inherited files that this job submitted with different contents than its predecessor did.
+
+        Any other submitted file that the predecessor rewrote is part of its save, and is kept.
+        """
         blobs, name = self._site.versions.blobs, self._former_code
         former = merge.by_path(blobs.read_tree(name)) if name else {}
         changed = {path for path, entry in self._site.code.items() if entry != former.get(path)}
@@ -294,7 +314,7 @@ class Restorer:
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
     def _spared(self, entries: Entries) -> set[str]:
-        """What is newer on this node than in the log, and is to stay."""
+        """Return the paths whose local version is newer than the committed one and must be left unchanged."""
         left, own = self._left, self._ledger.entries
         if left is None:
             return set()
@@ -314,7 +334,7 @@ class Restorer:
                 *(() if is_in_log else (*changes.written, *changes.made, *changes.deleted)),
             }
         is_chosen = all(
-            entries.get(path) == one for path, one in own.items() if path in changes.files
+            entries.get(path) == entry for path, entry in own.items() if path in changes.files
         )
         return set(changes.ongoing) if is_chosen and not changes.has_save else set()
 
@@ -326,7 +346,7 @@ class Restorer:
         *,
         only_grown: bool = False,
     ) -> list[str]:
-        """Returns the paths of what was set aside."""
+        """Make the directory match ``entries``, and return the paths of the displaced files."""
         site, ledger = self._site, self._ledger
         listing = (
             self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
@@ -349,7 +369,7 @@ class Restorer:
         return moved
 
     def _written_since(self, listing: Listing) -> set[str]:
-        """What survivors have gone on to write since the files were judged, perhaps by an attempt that was interrupted."""
+        """Return the paths that survivors wrote since the files were assessed, possibly by an interrupted attempt."""
         seen, ledger = self._left.changes.listing if self._left else Listing({}, {}), self._ledger
         files = {
             path
@@ -370,14 +390,14 @@ class Restorer:
     ) -> None:
         """Write the ledger of the new generation. ``stays`` is what the scripts had left, if that is still on disk."""
         site, before, join = self._site, self._ledger, self._join
-        own = {path: one for path, one in before.entries.items() if not one.is_directory}
+        own = {path: entry for path, entry in before.entries.items() if not entry.is_directory}
         sizes = {
-            path: one.size_bytes
-            for path, one in own.items()
-            if one.modified_ns > before.inherited_ns
+            path: entry.size_bytes
+            for path, entry in own.items()
+            if entry.modified_ns > before.inherited_ns
         }
         directories = {
-            one for path in (*site.code, *before.entries) for one in (path, *parents_of(path))
+            parent for path in (*site.code, *before.entries) for parent in (path, *parents_of(path))
         }
         if stays is not None:
             sizes = {
@@ -405,7 +425,7 @@ class Restorer:
             exports=before.exports,
             settled=before.settled,
             directories=directories - site.code.keys() - own.keys()
-            | {path for path, one in site.code.items() if one.is_directory},
+            | {path for path, entry in site.code.items() if entry.is_directory},
             left_out=before.left_out,
             standing=before.standing if self._has_survivors else {},
             in_place=before.in_place if self._has_survivors else set(),
@@ -421,9 +441,9 @@ class Restorer:
         for record in site.run.writers.iterdir():
             record.unlink(missing_ok=True)
         processes = site.boundaries.read().processes
-        survivors = [one for one in processes if self._has_survivors and runs(one.pid)]
+        survivors = [process for process in processes if self._has_survivors and runs(process.pid)]
         site.boundaries.reset(survivors)
-        # With the only node, no survivor is left either.
+        # If a job's only node is lost there are no survivors, so scripts need not wait for commits.
         for mark in (site.run.mark_kept, site.run.mark_agreed):
             mark(NEVER_NS if join.node_count == 1 else 0)
         site.boundaries.forget(set(processes) - set(survivors))
@@ -431,4 +451,4 @@ class Restorer:
 
 
 def _without(entries: Entries, paths: Collection[str]) -> Entries:
-    return {path: one for path, one in entries.items() if path not in paths}
+    return {path: entry for path, entry in entries.items() if path not in paths}

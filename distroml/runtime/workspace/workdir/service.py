@@ -1,4 +1,4 @@
-"""The agent's side: fetches code and files for its workers, commits what they have kept, and cleans up after ended runs."""
+"""The agent's side of working directories: fetching and committing files, and cleaning up after runs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CATCH_UP_S = 30.0
 """How long a request waits for this node's copy of the log."""
 CATCH_UP_POLL = Backoff(first_s=0.001, limit_s=0.05)
 AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
-"""For files whose nodes do not respond, as when a whole cluster starts again."""
+"""Retry count and pause for files on unresponsive nodes, such as during a restart of the whole cluster."""
 SWEEP_S = 1.0
 
 _log = logging.getLogger(__name__)
@@ -61,11 +61,11 @@ class TreeCopies(Protocol):
     def lease(self, name: str, /) -> None: ...
 
     async def spread(self, name: str, job: Job, /) -> str:
-        """Make a tree durable. Returns why only this node has it although others should, or else an empty string."""
+        """Make a tree durable; return the reason if no peer stored a wanted copy, or ""."""
 
 
 class Handover(Protocol):
-    """Copies between the node's blobs and workers that cannot reach them."""
+    """Copies trees between the node's blobs and isolated workers, which cannot access them."""
 
     async def give(self, job: Job, tree: str, /, without: Collection[str] = ()) -> None: ...
 
@@ -75,13 +75,13 @@ class Handover(Protocol):
 
 
 class FolderService:
-    """Serves the workers of one node, which repeat their requests to an agent that comes back.
+    """Serves the file requests of one node's workers, which repeat them after an agent restart.
 
     Args:
-        queue_dir: where commits wait that have failed.
-        current: whether ``state`` has all that was acknowledged before this node began.
-        handover: None where workers use the node's blobs themselves.
-        remove_containers: called with the directory of each run that has ended.
+        queue_dir: the directory in which failed commits wait for a retry.
+        current: returns whether ``state`` includes everything acknowledged before this node started.
+        handover: None if workers access the node's blobs directly.
+        remove_containers: called with the directory of each finished run.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class FolderService:
         await self._queue.stop()
 
     def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
-        """Start on a worker's request; it gets a reply whatever happens."""
+        """Handle a worker's request in the background, and pass the result or error to ``answer``."""
 
         async def serve() -> None:
             try:
@@ -129,7 +129,7 @@ class FolderService:
         """Remove the directories of runs that have ended, except those in ``busy``, which still
         have workers here. Also retry the queued commits."""
         if LAUNCHER in os.environ:
-            return  # it removes them itself, once the scripts of a failed run have had time to save
+            return  # the launcher removes them, once a failed run's scripts have had time to save
         under_way = self._sweeping is not None and not self._sweeping.done()
         if time.monotonic() >= self._sweep_at_s and self._current() and not under_way:
             self._sweep_at_s = time.monotonic() + SWEEP_S
@@ -193,7 +193,7 @@ class FolderService:
             return set()
         try:
             trees = [await self._blobs.read_tree(name, job) for name in folder.working_trees]
-        except FilesAway:  # fetching everything has more patience, and more ways
+        except FilesAway:  # a full fetch retries longer and has more sources
             return set()
         return shards.of_other_ranks(trees, ranks)
 
@@ -204,9 +204,11 @@ class FolderService:
         is_known = folder.has_commit(self._node, commit.since, commit.part.sequence)
         if is_known or commit.since < folder.since or job.status is JobStatus.COMPLETED:
             return True
-        named = {commit.base, *commit.part.trees, *(one.tree for one in commit.set_aside)}
+        named = {commit.base, *commit.part.trees, *(record.tree for record in commit.set_aside)}
         new = named - {"", *folder.trees}
-        for name in new:  # all of them must outlast an outage, though the first one fails
+        for (
+            name
+        ) in new:  # lease all first, so that they outlast an outage even if the first upload fails
             self._blobs.lease(name)
         if self._handover is not None:
             await self._handover.take(job, new)
@@ -219,7 +221,7 @@ class FolderService:
         return outcome.error != "wrong-status"
 
     async def _measured(self, commit: CommitFolder, job: Job, folder: KeptFolder) -> CommitFolder:
-        """With the sizes that count for the project's quota, which a worker could understate."""
+        """Return ``commit`` with its sizes recomputed for the project's quota, since a worker could understate them."""
         base: dict[str, int] = {}
         if name := commit.base if commit.since > folder.since else folder.base:
             with contextlib.suppress(DistroMLError):  # lost old files must not hold up new ones
@@ -231,20 +233,21 @@ class FolderService:
         part = replace(commit.part, size_bytes=size_bytes, base_bytes=sum(base.values()))
         set_aside = [
             replace(
-                one, size_bytes=sum((await self._blobs.read_tree(one.tree, job)).blobs.values())
+                record,
+                size_bytes=sum((await self._blobs.read_tree(record.tree, job)).blobs.values()),
             )
-            for one in commit.set_aside
+            for record in commit.set_aside
         ]
         return replace(commit, part=part, set_aside=tuple(set_aside))
 
     def _predecessor(self, job: Job) -> Job:
-        """The job whose files this one starts from; itself if there is none."""
+        """Return the job whose files ``job`` starts from, or ``job`` itself if there is none."""
         other = job.spec.continues or job.spec.after
         if other is None:
             return job
-        if (found := self._state().known_job(other)) is None or found.project != job.project:
+        if (source := self._state().known_job(other)) is None or source.project != job.project:
             raise NotFound(f"Job '{other}', whose files this one starts from, no longer exists.")
-        return found
+        return source
 
     async def _supply(
         self, name: str, job: Job, source: Job, without: Collection[str] = ()
@@ -262,7 +265,7 @@ class FolderService:
         await self._blobs.bring(name, job, without=without)
 
     async def _job(self, job_id: str, index: int) -> Job:
-        """The job, once this node has applied the log up to ``index``."""
+        """Wait until this node has applied the log up to ``index``, and return the job."""
         ends_s, pause_s = time.monotonic() + CATCH_UP_S, CATCH_UP_POLL.first_s
         while not self._current() or self._state().index < index:
             if time.monotonic() >= ends_s:
@@ -277,12 +280,12 @@ class FolderService:
 
     async def _sweep(self, runs_dir: Path, busy: Collection[str]) -> None:
         # Listed before the state is read, so that a run which begins meanwhile is known.
-        found = await asyncio.to_thread(
+        run_dirs = await asyncio.to_thread(
             lambda: [path for path in runs_dir.glob("*") if path.name not in busy]
         )
-        jobs = {job.run_id: job for job in self._state().jobs.values()} if found else {}
-        recorded = recorded_runs(self._state()) if found else {}
-        for path in found:
+        jobs = {job.run_id: job for job in self._state().jobs.values()} if run_dirs else {}
+        recorded = recorded_runs(self._state()) if run_dirs else {}
+        for path in run_dirs:
             job = jobs.get(path.name)
             if job is not None and not job.terminal:
                 continue
@@ -304,9 +307,9 @@ class FolderService:
                 _log.debug("%s cannot be removed yet: %s", path, error)
 
     def _is_committed_by_now(self, run: RunDirectory, job: Job) -> bool:
-        """Return whether the commit has succeeded for which a directory was left on this node."""
+        """Return whether the pending commit that kept a run's directory on this node has since succeeded."""
         folder = job.folder
-        if folder is None or any(one.node == self._node for one in job.unstored):
+        if folder is None or any(record.node == self._node for record in job.unstored):
             return False
         if self._state().level < Feature.FILES_SET_ASIDE or len(folder.set_aside) >= MAX_SET_ASIDE:
             return False  # the log may have dropped what that commit had set aside

@@ -1,4 +1,4 @@
-"""The parts with which one worker keeps a working directory."""
+"""The components with which one worker backs up and restores a working directory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Site:
-    """Lives as long as the worker."""
+    """One worker's scanner, file copies, publisher and paths for a working directory, shared across generations."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
         self.plan, self.link = plan, link
@@ -57,12 +57,12 @@ class Site:
         )
 
     def _leave_out(self, directories: Collection[str]) -> None:
-        """Beside these, a shipped ``.git`` is never kept: asking git anything may rewrite its index."""
+        """Exclude ``directories`` from scans, plus a submitted ``.git``, whose index any Git command may rewrite."""
         is_shipped = any(is_within(path, ".git") for path in self.code)
         self.scanner.left_out = {*directories, *([".git"] if is_shipped else [])}
 
     def mark_only_copy(self, until: Offer | None = None) -> None:
-        """Have the directory outlast its job; with ``until``, only for as long as that offer is not committed."""
+        """Mark the directory to be preserved after its job, or with ``until``, only until that offer is committed."""
         with contextlib.suppress(OSError):
             self.run.only_copy.write_text(f"{until.ledger.since} {until.sequence}" if until else "")
 

@@ -32,10 +32,10 @@ from distroml.runtime.workspace.workdir.restoring import Restart, Restorer
 from distroml.runtime.workspace.workdir.site import Site
 
 FINISH_S = 90.0
-"""How long a script that was stopped or has failed keeps its worker, if a disk or store fails."""
+"""How long the worker of a stopped or failed script retries its final commit if a disk or store fails."""
 RETRY = Backoff(first_s=RETRY_S, limit_s=10.0)
 FAILED_S = 3.0
-"""How long the news of a failure waits for the files that may explain it."""
+"""How long a failure report is delayed to commit the files that may explain it."""
 _FIRST = Restart()
 
 
@@ -45,13 +45,15 @@ class _Kept(Enum):
     ALL = auto()
     SOME = auto()
     QUEUED = auto()
-    """The agent has the commit, and keeps trying."""
+    """The agent has queued the commit and is retrying it."""
     STALE = auto()
-    """Only earlier files are."""
+    """Earlier files are committed, but the newest are not."""
 
 
 class Folder(WorkingDirectory):
-    """The workers of a node share the directory; the first of them prepares it, and the last one finishes it.
+    """A run's managed working directory, which is backed up continuously and restored after failures.
+
+    A node's workers share the directory. Local rank 0 prepares it, and the last worker to finish commits it.
 
     Raises:
         InvalidSpec: ``keep`` has an invalid pattern.
@@ -68,14 +70,14 @@ class Folder(WorkingDirectory):
         self._inherited: frozenset[str] = frozenset()
 
     def prepare(self, join: Join, check: Check, restart: Restart = _FIRST) -> None:
-        """Return when the directories of all ranks have the code, and what scripts wrote as it was at one moment.
+        """Block until every rank's directory has the job's code and a consistent snapshot of the scripts' files.
 
         Called by every rank of the generation, once no script of an earlier one writes on its node.
 
         Raises:
             NotMet: the generation is over.
             StoreError: code or files cannot be fetched.
-            OSError: they cannot be written.
+            OSError: the files cannot be written.
         """
         self.pause()
         site, self._join, self._watch = self._site, join, None
@@ -101,36 +103,37 @@ class Folder(WorkingDirectory):
         self._inherited = frozenset(ledger.entries.keys() - self._own)
 
     def is_foreign(self, path: str) -> bool:
-        """Whether a file or directory came with the code or from another job, and this job has written nothing to it."""
-        came = any(is_within(one, path) for one in (*self.code, *self._inherited))
-        return came and not any(is_within(one, path) for one in self._own)
+        """Return whether a path came with the code or from another job, and this job has written nothing there."""
+        came = any(is_within(file, path) for file in (*self.code, *self._inherited))
+        return came and not any(is_within(file, path) for file in self._own)
 
     def stored_files(self) -> list[StoredFile]:
-        """The newest files that may be saves, of those that would outlast this node."""
+        """Return the newest files that may be saves and would survive the loss of this node."""
         return stored_files(self._site.run)
 
     def watch(self, join: Join, pid: int) -> None:
-        """Keep what is written from now on, in the background. ``pid`` is that of this worker's script."""
+        """Start backing up the directory in the background; ``pid`` identifies this worker's script."""
         if self._watch is not None:
             self._watch.stop()
         writer = OwnWriter(self._site.run.writers, join, pid)
         self._watch = Watch(self._site, join.generation, writer)
 
     def pause(self) -> None:
-        """The script has died or is about to be killed: a file that is closed from now on may be half written."""
+        """Stop the backup because the script has died or will be killed, so closed files may be half written."""
         self._end_watch(Status.INTERRUPTED)
 
     def finish(
         self, check: Check, *, whole: bool = True, stopped: bool = False, asked_ns: int = 0
     ) -> None:
-        """The script has ended for good. For the last one of the node this returns when its files are committed.
+        """Record the script's final exit; if it was the last on the node, commit the files and wait.
 
-        If they cannot be, it returns when the replicated log says so, which keeps the job from completing. The directory stays.
+        If the files cannot be committed, this returns once the replicated log records that, which stops the job from
+        completing. The directory is then preserved.
 
         Args:
-            whole: it ended by itself, not by a signal.
-            stopped: it was asked to.
-            asked_ns: when that was (Unix time), if it then ended without an error.
+            whole: whether the script exited by itself rather than by a signal.
+            stopped: whether the script was asked to stop.
+            asked_ns: the Unix time of the stop request, if the script then exited without an error.
         """
         by_itself = Status.STOPPED if stopped else Status.DONE
         self._end_watch(by_itself if whole else Status.TERMINATED, asked_ns)
@@ -149,7 +152,7 @@ class Folder(WorkingDirectory):
         self._leave(kept)
 
     def _commit_patiently(self, join: Join, check: Check, *, is_result: bool) -> _Kept:
-        """Repeat the last commit until it succeeds, the agent takes it over, or no more waiting is allowed."""
+        """Retry the final commit until it succeeds, the agent takes it over, or it times out."""
         began_s, limit_s, kept = time.monotonic(), FINISH_S, _Kept.ALL
         for failures in itertools.count(1):
             try:
@@ -200,12 +203,12 @@ class Folder(WorkingDirectory):
     def leave_failed(
         self, *, by_itself: bool, was_killed: bool = False, waiting: Check | None = None
     ) -> None:
-        """The script has failed, and the job may end with that: commit its files, if that does not take long.
+        """Try briefly to commit the files of a failed script, since the failure may end the job.
 
         Args:
-            by_itself: not because another rank was lost.
-            was_killed: a signal ended it.
-            waiting: if given, the commit has ``FINISH_S``, and this is called meanwhile.
+            by_itself: whether the script failed on its own, rather than because another rank was lost.
+            was_killed: whether a signal killed the script.
+            waiting: called while waiting. If given, the timeout is ``FINISH_S`` instead of ``FAILED_S``.
         """
         self._end_watch(Status.FAILED if by_itself and not was_killed else Status.INTERRUPTED)
         ends_s = time.monotonic() + (FINISH_S if waiting else FAILED_S)
@@ -226,14 +229,14 @@ class Folder(WorkingDirectory):
         except CommitQueued:
             kept = _Kept.QUEUED
         except TimeoutError:
-            pass  # the agent goes on with the commit, if it has got it
+            pass  # the agent continues the commit if it has received it
         except (DistroMLError, OSError) as error:
             with contextlib.suppress(DistroMLError, OSError):
                 self._report_error(join, error, check)
         self._leave(kept, unless=", unless it starts again")
 
     def _leave(self, kept: _Kept, unless: str = "") -> None:
-        """The end of a job deletes nothing that was not kept."""
+        """Protect uncommitted files from cleanup at the end of the job, and log where they remain."""
         if kept is _Kept.ALL:
             self._site.run.unmark_only_copy()
         else:
@@ -259,7 +262,7 @@ class Folder(WorkingDirectory):
             self._watch.stop()
 
     def _turn(self, check: Check) -> contextlib.AbstractContextManager[None]:
-        """The lock, which a worker that only watches gives up when it is asked to."""
+        """Return a context manager that acquires the directory's lock, asking a watching worker to release it."""
         run = self._site.run
 
         def ask() -> None:
@@ -279,19 +282,19 @@ class Folder(WorkingDirectory):
         is_result: bool = False,
         is_retry: bool = False,
     ) -> _Kept:
-        """Scan once more, and commit.
+        """Scan the directory once more, commit it, and return how much was committed.
 
         Args:
-            is_final: no script of the node writes any more.
-            sets_aside: files that were left in the middle of a save are committed as set aside.
-            is_result: all of them have succeeded.
-            is_retry: the earlier files were offered already, so there is nothing to commit without the newest.
+            is_final: whether all scripts on the node have stopped writing.
+            sets_aside: commit the files of an interrupted save as displaced files.
+            is_result: whether all scripts on the node have succeeded.
+            is_retry: whether earlier files were already offered, so there is nothing to commit without the newest.
         """
         site, self._whole_offer = self._site, None
         with self._turn(check):
             ledger = load(site.run)
             if ledger.generation != join.generation or not ledger.scripts:
-                return _Kept.ALL  # it is the next generation's by now
+                return _Kept.ALL  # the next generation owns the directory now
             copier = site.copier(ledger)
             left = copier.assess()
             has_all = not left.doubt and copier.keep_left(left, is_final=is_final)
@@ -321,12 +324,11 @@ class Folder(WorkingDirectory):
         return _Kept.ALL if has_all and not omits_some else _Kept.SOME
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:
-        """All nodes commit, and then all take what was committed; repeated if a late commit came
-        between two of them."""
+        """Have all nodes commit and then restore the merged result, repeating until all saw the same commits."""
         (index,) = self._meet(check, committed=restorer.commit() if restorer else 0)
         for attempt in itertools.count():
             taken = restorer.take_union(index) if restorer else None
-            # A barrier gives the largest value, so the smallest is asked for by its negative.
+            # A barrier returns the maximum, so the minimum is computed from negated values.
             values = {
                 f"newest-{attempt}": taken or 0,
                 f"oldest-{attempt}": -LARGEST_VALUE if taken is None else -taken,

@@ -1,8 +1,9 @@
-"""The blobs on one node: a directory of files that are named by their BLAKE3. Blocking; for several processes at once.
+"""One node's blobs: a directory of files named by their BLAKE3 hash.
 
-A blob gets its name only when its contents are durable. Whoever reads it verifies it, and removes it if it is damaged, so
-that it is fetched again. Whoever is going to rely on a blob *claims* it, which renews its modification time: the
-collector removes only what was not claimed since its scan.
+All operations block, and several processes may use the directory concurrently. A blob gets its name only after its
+contents are durable. Readers verify a blob and delete it if it is damaged, so that it is fetched again. A process that
+will rely on a blob *claims* it by updating its modification time; the collector deletes only blobs that were not
+claimed since its scan.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 
 CHUNK_BYTES = 1024 * 1024
 MAX_OPEN_FILES = 256
-"""Small blobs that are written before the first of them is waited for."""
+"""Maximum number of small blobs that are written and then fsynced as one batch."""
 OPEN_FILES_PARTS = 32
-"""They use at most 1/N of the process's limit on open files."""
+"""Divisor of the process's open-file limit that bounds the size of such a batch."""
 SYNC_THREADS = 16
-"""A file system serves all who wait for it with one flush of the disk."""
+"""Number of concurrent fsync calls; a file system can complete all of them with one disk flush."""
 CACHED_TREES, CACHED_TREE_BYTES = 8, 1024 * 1024
 
 _log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ class MissingBlob(StoreError):
 
 
 class NewBlob:
-    """A blob that is being written; gone when it is closed, unless it was published."""
+    """A blob being written to a temporary file. Closing it discards the data unless it was published."""
 
     def __init__(self, directory: Path) -> None:
         self.path = _temporary_in(directory)
@@ -75,7 +76,10 @@ class NewBlob:
 
 
 class BlobDirectory:
-    """Methods raise ``OSError`` where the disk fails, and those that read ``MissingBlob``."""
+    """A directory of content-addressed blobs.
+
+    Methods raise ``OSError`` if the disk fails. Verified reads raise ``MissingBlob`` if a blob is absent or damaged.
+    """
 
     def __init__(self, root: str | Path) -> None:
         self.root = Path(root)
@@ -87,18 +91,18 @@ class BlobDirectory:
         return self.size(name) is not None
 
     def size(self, name: str) -> int | None:
-        """A blob's size; None if it is not here."""
+        """Return a blob's size, or None if it is missing."""
         try:
             return os.stat(self._place(name)).st_size
         except FileNotFoundError:
             return None
 
     def missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Those of these blobs that are not here with their size. No contents are read."""
+        """Return the blobs in ``sizes`` that are absent or have a different size. No contents are read."""
         return {name: size for name, size in sizes.items() if self.size(name) != size}
 
     def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """As ``missing``; the others are safe from the collector for a while."""
+        """Protect blobs from garbage collection for a grace period, and return those that are missing."""
         with self._locked(fcntl.LOCK_SH):
             missing, now_ns = self.missing(sizes), time.time_ns()
             for name in sizes.keys() - missing.keys():
@@ -111,14 +115,14 @@ class BlobDirectory:
     # --- writing ---
 
     def put_bytes(self, data: bytes) -> str:
-        """Store these contents and return their name."""
+        """Store ``data`` as a blob and return its name."""
         name = trees.name_of(data)
         if self.claim({name: len(data)}) or not self.verify(name):
             self.put_many([data])
         return name
 
     def put_many(self, contents: Sequence[bytes]) -> list[str]:
-        """Write all of these, with few waits for the disk, and return their names."""
+        """Store each of ``contents`` as a blob, with batched fsyncs, and return their names."""
         names = []
         at_once = max(1, min(MAX_OPEN_FILES, open_files.limit() // OPEN_FILES_PARTS))
         for begin in range(0, len(contents), at_once):
@@ -158,7 +162,7 @@ class BlobDirectory:
         return NewBlob(self.root)
 
     def publish(self, *blobs: NewBlob) -> None:
-        """Give blobs their names, replacing existing files, which may be damaged."""
+        """Fsync new blobs and rename them to their hashes, replacing existing files that may be damaged."""
         if len(blobs) == 1:
             blobs[0].sync()
         else:
@@ -169,13 +173,13 @@ class BlobDirectory:
                 blob.path.replace(self._place(blob.name))
 
     def sync(self) -> None:
-        """Return when the names of all blobs are as durable as their contents."""
+        """Fsync the directory, making the names of all published blobs durable."""
         sync_directory(self.root)
 
     # --- reading ---
 
     def chunks(self, name: str) -> Iterator[bytes]:
-        """The contents of a blob. The last chunk comes only if all of them were right."""
+        """Yield a blob's contents in chunks. The last chunk is yielded only if the hash matches."""
         try:
             file = self.path(name).open("rb")
         except FileNotFoundError:
@@ -192,7 +196,7 @@ class BlobDirectory:
         yield chunk
 
     def verify(self, name: str) -> bool:
-        """Whether it is here with the right contents; all of them are read."""
+        """Read a whole blob and return whether it exists and is intact. A damaged blob is deleted."""
         try:
             for _ in self.chunks(name):
                 pass
@@ -201,13 +205,13 @@ class BlobDirectory:
         return True
 
     def read_tree(self, name: str) -> trees.Tree:
-        """Raises ``InvalidTree`` for a blob that is something else."""
+        """Read, verify and parse a tree. Raises ``InvalidTree`` if the blob is not a tree."""
         if (self.size(name) or 0) > trees.MAX_TREE_BYTES and self.verify(name):
             raise InvalidTree(f"Blob {name} is too large to be a list of files.")
         return decode_tree(b"".join(self.chunks(name)))
 
     def read_part(self, name: str, offset: int, length: int) -> bytes | None:
-        """For a reader that verifies the whole; None where the blob is not here."""
+        """Return an unverified byte range of a blob, or None if the blob is missing."""
         try:
             with self.path(name).open("rb") as file:
                 file.seek(offset)
@@ -216,8 +220,7 @@ class BlobDirectory:
             return None
 
     def copy_to(self, name: str, path: str | Path) -> None:
-        """Make ``path`` a new file with a blob's contents, atomically and verified, or leave it as
-        it is."""
+        """Atomically replace ``path`` with a verified copy of a blob. On failure, ``path`` is unchanged."""
         temporary = _temporary_in(Path(path).parent)
         try:
             with temporary.open("xb") as file:
@@ -230,21 +233,20 @@ class BlobDirectory:
     # --- removing ---
 
     def listing(self) -> dict[str, int]:
-        """When each blob or unfinished file was last written or claimed, in nanoseconds, by name."""
-        found = {}
+        """Return the time of the last write or claim of each blob and temporary file, in nanoseconds."""
+        mtimes = {}
         with contextlib.suppress(FileNotFoundError), os.scandir(self.root) as entries:
             for entry in entries:
                 if trees.is_name(entry.name) or entry.name.startswith(TEMPORARY_PREFIX):
                     with contextlib.suppress(FileNotFoundError):
-                        found[entry.name] = entry.stat().st_mtime_ns
-        return found
+                        mtimes[entry.name] = entry.stat().st_mtime_ns
+        return mtimes
 
     def remove_unclaimed(self, listed: Iterable[tuple[str, int]]) -> int:
-        """Remove those items of a ``listing`` that nobody has claimed since or is claiming. Returns
-        their number."""
+        """Delete the given ``listing`` entries unless they were claimed since; return the number deleted."""
         removed = 0
         for name, claimed_ns in listed:
-            # It does not wait for the lock: a worker that holds it may be stopped.
+            # Do not wait for the lock, because the worker that holds it may be suspended.
             with (
                 contextlib.suppress(FileNotFoundError, BlockingIOError),
                 self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB),
@@ -261,7 +263,7 @@ class BlobDirectory:
                 self.path(name).unlink()
 
     def _place(self, name: str) -> str:
-        """As text, since making a ``Path`` takes longer than checking the file."""
+        """Return a blob's path as a string, because creating a ``Path`` is slower than a stat call."""
         if not trees.is_name(name):
             raise InvalidTree(f"{name[:100]!r} is not the name of a blob.")
         return f"{self.root}/{name}"
@@ -284,7 +286,7 @@ class BlobDirectory:
 
 
 def decode_tree(data: bytes) -> trees.Tree:
-    """As ``trees.decode``, which takes far longer than reading and hashing; the same few trees are read again and again."""
+    """Parse a tree, caching small ones because parsing is slow and the same few are read repeatedly."""
     return _decode_cached(data) if len(data) <= CACHED_TREE_BYTES else trees.decode(data)
 
 

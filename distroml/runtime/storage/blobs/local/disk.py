@@ -1,4 +1,4 @@
-"""This node's blobs as the event loop uses them: blocking work in a few threads."""
+"""Async access to this node's blobs, with blocking work done in a small thread pool."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from distroml.runtime.storage.blobs.local.directory import BlobDirectory, Missin
 from distroml.runtime.storage.blobs.local.garbage import Garbage
 
 THREADS = 4
-"""Of normal priority, unlike those of checkpoints: a submit or a recovery waits for them."""
+"""Number of I/O threads. They have normal priority because submissions and recoveries wait for them."""
 
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
 
 
 class Disk:
-    """The directory, and which of its blobs the collector has found unneeded."""
+    """This node's blob directory, together with its I/O threads and garbage collection state."""
 
     def __init__(self, node: str, root: Path) -> None:
         self.node = node
@@ -31,7 +31,7 @@ class Disk:
         self._threads = ThreadPoolExecutor(THREADS, "blobs")
 
     def close(self) -> None:
-        """Work under way ends with the process."""
+        """Shut down the thread pool without waiting for running work."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
@@ -49,28 +49,27 @@ class Disk:
             ) from error
 
     async def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Claim the blobs of a tree that is leased or named by a job, and return those that are
-        missing.
+        """Claim the blobs of a tree that is leased or referenced by a job, and return the missing ones.
 
-        Only those whose grace has begun need a claim on the disk: no other is deleted before a scan that sees the tree.
+        Only blobs whose grace period has started are claimed on disk. No other blob can be deleted before a scan sees
+        the tree.
         """
         if endangered := {name: size for name, size in sizes.items() if name in self.garbage}:
             await self.run(self.blobs.claim, endangered)
         return await self.run(self.blobs.missing, sizes)
 
     async def tree(self, name: str) -> Tree | None:
-        """Read a tree; None if it is not here. Raises ``InvalidTree`` for a blob that is something
-        else."""
+        """Read a tree, or return None if it is missing. Raises ``InvalidTree`` if the blob is not a tree."""
         try:
             return await self.run(self.blobs.read_tree, name)
         except MissingBlob:
             return None
 
     async def blobs_of(self, trees: Iterable[str]) -> set[str]:
-        """These trees, plus the blobs of those that are on this node."""
-        found = set(trees)
-        for name in tuple(found):
-            with contextlib.suppress(InvalidTree):  # somebody submitted the name of a file as code
+        """Return the names in ``trees`` plus the blobs of those trees that are on this node."""
+        names = set(trees)
+        for name in tuple(names):
+            with contextlib.suppress(InvalidTree):  # a file's hash was submitted as a code tree
                 if (tree := await self.tree(name)) is not None:
-                    found.update(tree.blobs)
-        return found
+                    names.update(tree.blobs)
+        return names

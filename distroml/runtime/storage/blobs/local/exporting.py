@@ -1,4 +1,4 @@
-"""Links what the script of a removed job wrote into plain files, which stay readable if its record is dropped."""
+"""Exports a removed job's files as plain hard links, which stay readable after its record is dropped."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ from distroml.runtime.storage.blobs.local.directory import BlobDirectory, Missin
 
 
 def export_folder(blobs: BlobDirectory, job: Job) -> None:
-    """Put what is complete here beside the blobs: each node's part into ``<job>/<run>/files/<node>``, and what was set aside into
-    ``<job>/<run>/set-aside``. Blocking; can be repeated.
+    """Export those trees of a job's folder that are complete on this node as plain files.
+
+    Each node's part goes to ``<job>/<run>/files/<node>`` beside the blob directory, and displaced files go to
+    ``<job>/<run>/set-aside``. Blocking and idempotent.
 
     Raises:
         OSError: the disk failed.
     """
     folder, run = job.folder or KeptFolder(), Path(job.job_id, job.run_id)
     places = [(part.tree, run / "files" / part.node) for part in folder.parts]
-    for name, place in places + [(one.tree, run / "set-aside") for one in folder.set_aside]:
+    for name, place in places + [
+        (displaced.tree, run / "set-aside") for displaced in folder.set_aside
+    ]:
         with contextlib.suppress(MissingBlob):
             tree = blobs.read_tree(name)
             if not blobs.missing(tree.blobs):
@@ -30,7 +34,7 @@ def export_folder(blobs: BlobDirectory, job: Job) -> None:
 
 
 def remove_export(blobs: BlobDirectory, job: Job) -> None:
-    """Delete what ``export_folder`` has made. Blocking; can be repeated."""
+    """Delete the files that ``export_folder`` created. Blocking and idempotent."""
     for name in ("files", "set-aside"):
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(blobs.root.parent / job.job_id / job.run_id / name)
@@ -39,8 +43,8 @@ def remove_export(blobs: BlobDirectory, job: Job) -> None:
 def _export_tree(blobs: BlobDirectory, tree: Tree, place: Path) -> None:
     store = blobs.root.parent
     directories = {above for entry in tree.entries for above in (place / entry.path).parents}
-    # Trees that were set aside share a place, and a link of an earlier one may lead anywhere on this host.
-    for directory in sorted(one for one in directories if place in one.parents):
+    # Displaced trees share one destination, and a symlink from an earlier tree may point anywhere on this host.
+    for directory in sorted(folder for folder in directories if place in folder.parents):
         if (store / directory).is_symlink():
             (store / directory).unlink()
     for entry in tree.entries:
@@ -59,7 +63,7 @@ def _export_entry(blobs: BlobDirectory, entry: Entry, path: Path) -> None:
     else:
         try:
             path.hardlink_to(blobs.path(entry.blob))
-        except OSError:  # not every file system has them
+        except OSError:  # some file systems have no hard links
             blobs.copy_to(entry.blob, path)
             with path.open("rb") as file:
                 os.fsync(file.fileno())

@@ -1,6 +1,6 @@
-"""When a blob that no tree needs may go. Pure; ``blobs.collector`` carries it out.
+"""Grace periods that decide when an unneeded blob may be deleted. ``blobs.collector`` does the I/O.
 
-Time is counted from when this process first saw it unneeded, so no clock that jumps can shorten a grace.
+A grace period starts when this process first sees the blob as unneeded, so a clock jump cannot shorten it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ gigabytes every few seconds."""
 
 
 class Garbage:
-    """The unneeded blobs of one directory."""
+    """Tracks the unneeded blobs of one directory and their grace periods."""
 
     def __init__(self) -> None:
         self._unneeded: dict[str, tuple[int, float]] = {}
-        """The last claim of each, and when its grace ends."""
+        """The last claim time and the end of the grace period of each unneeded blob."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._unneeded
@@ -32,7 +32,7 @@ class Garbage:
         superseded: Container[str],
         now_s: float,
     ) -> list[str]:
-        """What may go now.
+        """Update the grace periods from a new scan, and return the blobs that may be deleted now.
 
         Args:
             listing: the last claim of each blob, read before the state that ``needed`` is from.
@@ -51,18 +51,20 @@ class Garbage:
         return [name for name, (_, until_s) in self._unneeded.items() if until_s <= now_s]
 
     def due_in_store(self, unneeded: Iterable[str], now_s: float) -> list[str]:
-        """The same for a shared store, where nothing is written before its tree is leased:
-        everything has the short grace."""
+        """Return the unneeded blobs of a shared store that may be deleted now.
+
+        All of them get the short grace period, because nothing is written there before its tree is leased.
+        """
         listing = dict.fromkeys(unneeded, 0)
         return self.due(listing, (), listing.keys() - self._unneeded.keys(), now_s)
 
     def prolong(self, names: Iterable[str], now_s: float) -> None:
-        """These are being read, which may take longer than the short grace."""
+        """Extend the grace period of blobs that are being read, since a read may outlast the short one."""
         for name in filter(self._unneeded.__contains__, names):
             claim, until_s = self._unneeded[name]
             self._unneeded[name] = (claim, max(until_s, now_s + SUPERSEDED_GRACE_S))
 
     def mark_needed(self, names: Iterable[str]) -> None:
-        """These were needed just now."""
+        """Cancel the grace period of blobs that are needed again."""
         for name in names:
             self._unneeded.pop(name, None)

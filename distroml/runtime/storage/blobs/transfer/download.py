@@ -1,4 +1,4 @@
-"""Takes blobs from a source: small ones many at a time, large ones part by part, and none without verifying it."""
+"""Verified download of blobs from a source: small blobs in batches, large ones in chunks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class BlobSource(Source, Protocol):
 
     @property
     def title(self) -> str:
-        """Its name in messages."""
+        """The source's name in messages."""
         ...
 
     async def size(self, name: str) -> int | None: ...
@@ -31,7 +31,7 @@ class BlobSource(Source, Protocol):
 
 
 class Transfer:
-    """Blobs on their way to this node. Where one source breaks off, the next resumes; ``aclose`` must be called."""
+    """A download of a set of blobs that can resume from another source. The caller must ``aclose`` it."""
 
     def __init__(self, disk: Disk, sizes: Mapping[str, int]) -> None:
         self._disk = disk
@@ -43,8 +43,7 @@ class Transfer:
             await asyncio.shield(self._disk.run(blob.close))
 
     async def take_from(self, source: BlobSource) -> bool:
-        """Take all that is missing and that ``source`` has a good copy of. Returns whether nothing
-        is missing now."""
+        """Download all missing blobs that ``source`` has intact; return whether the transfer is complete."""
 
         async def read(pieces: list[Piece]) -> tuple[list[Piece], list[bytes | None]]:
             return pieces, await source.read(pieces)
@@ -52,9 +51,9 @@ class Transfer:
         small = {name: size for name, size in self.missing.items() if size <= source.read_bytes}
         async with aclosing(read_ahead(map(read, batches(small, source.read_bytes)))) as replies:
             async for [(pieces, parts)] in replies:
-                kept = await self._disk.run(self._keep_right, pieces, parts)
+                stored = await self._disk.run(self._keep_right, pieces, parts)
                 for piece, data in zip(pieces, parts, strict=True):
-                    if piece.name in kept:
+                    if piece.name in stored:
                         del self.missing[piece.name]
                     elif data is not None:
                         await report_damaged(source, piece.name)
@@ -63,12 +62,12 @@ class Transfer:
         return not self.missing
 
     def _keep_right(self, pieces: Sequence[Piece], parts: Sequence[bytes | None]) -> set[str]:
-        right = [
+        verified = [
             data
             for piece, data in zip(pieces, parts, strict=True)
             if data is not None and len(data) == piece.length and trees.name_of(data) == piece.name
         ]
-        return set(self._disk.blobs.put_many(right))
+        return set(self._disk.blobs.put_many(verified))
 
     async def _take_large(self, source: BlobSource, name: str) -> None:
         disk, size_bytes = self._disk, self.missing[name]
@@ -85,14 +84,14 @@ class Transfer:
             await disk.run(disk.blobs.publish, blob)
             del self.missing[name]
         await disk.run(self._begun.pop(name).close)
-        if name in self.missing and offset:  # the wrong bytes may be those of the source before
+        if name in self.missing and offset:  # the bad bytes may be from the previous source
             await self._take_large(source, name)
         elif name in self.missing:
             await report_damaged(source, name)
 
 
 async def offers(source: BlobSource, name: str, size_bytes: int) -> bool:
-    """Whether a source has a blob with its right size."""
+    """Return whether a source has a blob of the expected size; report a wrong size as damage."""
     reported = await source.size(name)
     if reported not in (None, size_bytes):
         await report_damaged(source, name)
@@ -107,7 +106,7 @@ async def report_damaged(source: BlobSource, name: str) -> None:
 async def parts_of(
     source: BlobSource, name: str, offset: int, size_bytes: int
 ) -> AsyncGenerator[bytes]:
-    """A blob from ``offset`` on, not verified; ends early where the source's copy does."""
+    """Yield unverified chunks of a blob from ``offset``; stop early if the source's copy is short or gone."""
     with suppress(BadCopy):
         async with aclosing(read_chunks(source, name, offset, size_bytes)) as chunks:
             async for (data,) in chunks:
@@ -115,7 +114,7 @@ async def parts_of(
 
 
 def batches(sizes: Mapping[str, int], most_bytes: int) -> Iterator[list[Piece]]:
-    """Whole blobs, as many at a time as fit into one read."""
+    """Group whole blobs into batches that each fit in one read request."""
     batch: list[Piece] = []
     total = 0
     for name, size in sizes.items():

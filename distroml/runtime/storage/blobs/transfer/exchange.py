@@ -25,7 +25,7 @@ from distroml.runtime.storage.peers.messages import Kept
 from distroml.runtime.storage.peers.rpc import NO_REPLY, Links, RpcChannel, RpcError
 
 READS_PER_PEER = 8
-"""Concurrent reads per peer; this bounds the blob data queued before a report on its lane."""
+"""Concurrent reads per peer, which limits the blob data queued ahead of a report on the link."""
 
 
 class RequestHandler(Protocol):
@@ -38,7 +38,7 @@ class RequestHandler(Protocol):
 
 
 class BlobExchange(RpcChannel[Request, RequestHandler]):
-    """One node's end. Requests may raise ``RpcError``."""
+    """The RPC endpoint through which a node queries and transfers blobs. Requests may raise ``RpcError``."""
 
     _channel, _fetching = Channel.BLOBS, Keep
 
@@ -47,11 +47,11 @@ class BlobExchange(RpcChannel[Request, RequestHandler]):
         self._reads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def holds(self, peer: str, name: str, *, whole: bool = False) -> int | None:
-        """The size of a blob at a peer, None where it is not there; see ``Have``."""
+        """Return the size of a blob on a peer, or None if it is missing. See ``Have.whole``."""
         return (await self._ask(peer, lambda number: Have(number, name, whole), Holds)).size_bytes
 
     async def has(self, peer: str, name: str, *, whole: bool = False) -> bool:
-        """Whether a peer reports that it has a blob; never raises."""
+        """Return whether a peer has a blob; a failed request counts as False."""
         try:
             return await self.holds(peer, name, whole=whole) is not None
         except RpcError:
@@ -66,7 +66,7 @@ class BlobExchange(RpcChannel[Request, RequestHandler]):
         return parts.data
 
     async def keep(self, peer: str, tree: str, source: str | None) -> None:
-        """Have a peer fetch a tree with its blobs; returns when they are durable there."""
+        """Request that a peer fetch a tree and its blobs, and wait until they are durable there."""
         await self._ask(peer, lambda number: Keep(number, tree, source), Kept)
 
     def verify_copy(self, peer: str, name: str) -> None:

@@ -19,7 +19,10 @@ from distroml.runtime.storage.peers.replication import Neighbours
 
 
 class Fetcher:
-    """Methods raise ``FilesLost`` and ``FilesAway`` as ``Search.ask`` does, and ``StoreError`` where this disk fails."""
+    """Downloads trees and blobs to this node from peers and shared stores.
+
+    Methods raise ``FilesLost`` and ``FilesAway`` like ``Search.ask``, and ``StoreError`` if the local disk fails.
+    """
 
     def __init__(
         self,
@@ -33,7 +36,7 @@ class Fetcher:
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def search(self, tree: str, job: Job | None = None, first: str | None = None) -> Search:
-        """Where to look for a tree of this job, and what to report if it is not found."""
+        """Create the ``Search`` that says where to look for a tree and what to report if it is not found."""
         what, remedy, store = f"the tree {tree[:12]}", "send it again", None
         if job is not None and tree == job.spec.code:
             what, remedy = "the job's code", "submit the job again, which sends the code again"
@@ -55,16 +58,18 @@ class Fetcher:
     async def whole(
         self, name: str, search: Search, only: str | None = None, without: Collection[str] = ()
     ) -> Tree:
-        """Fetch and claim a tree with all of its blobs, ``only`` that of one path, or ``without`` those of some paths.
+        """Fetch and claim a tree and its missing blobs, and return the tree.
 
-        What is here already is not read again.
+        ``only`` restricts the blobs to one path, and ``without`` excludes paths. Local blobs are not verified again.
         """
-        # A second caller finds it already here.
+        # Serialize fetches of one tree, so that later callers find it already downloaded.
         async with self._turns.setdefault(name, asyncio.Lock()):
             tree = await self.tree(name, search)
             own = {name: await self._disk.run(self._disk.blobs.size, name) or 0}
             wanted = (
-                trees.tree_of(one for one in tree.entries if one.path == only) if only else tree
+                trees.tree_of(entry for entry in tree.entries if entry.path == only)
+                if only
+                else tree
             )
             wanted = wanted.without(without)
             if missing := await self._disk.claim(own | wanted.blobs):
@@ -72,7 +77,7 @@ class Fetcher:
             return tree
 
     async def tree(self, name: str, search: Search) -> Tree:
-        """A tree, whether or not its blobs are here."""
+        """Return a tree, fetching it if necessary, without fetching its blobs."""
 
         async def take(source: BlobSource) -> bool:
             size_bytes = await source.size(name)
@@ -87,7 +92,7 @@ class Fetcher:
         return await self._disk.run(self._disk.blobs.read_tree, name)
 
     async def blobs(self, tree: Tree, sizes: Mapping[str, int], search: Search) -> None:
-        """Fetch these blobs of a tree."""
+        """Fetch the blobs of ``tree`` that are listed in ``sizes``."""
         async with aclosing(Transfer(self._disk, sizes)) as transfer:
             await search.ask(
                 next(iter(sizes)), transfer.take_from, lambda: _paths(tree, transfer.missing)

@@ -1,4 +1,4 @@
-"""The leader's repair of code, folders and indexes: lost copies are made again, as for checkpoints."""
+"""Re-replication of code, folders and dataset indexes that have lost copies. Runs on the leader."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _log = logging.getLogger(__name__)
 
 
 class TreeRepair(Rounds[Root]):
-    """A copy is a tree with all of its blobs.
+    """Checks and repairs the replicas of trees. A replica counts only if it has all of the tree's blobs.
 
     Args:
-        own: serves for this node what ``exchange`` asks the others.
+        own: this node's request handler, which is called directly instead of through ``exchange``.
     """
 
     def __init__(
@@ -47,21 +47,21 @@ class TreeRepair(Rounds[Root]):
         """The items of ``_leftovers``, which are many and rarely change."""
 
     def _items(self, state: ClusterState) -> dict[str, Root]:
-        found = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
-        found |= {tree: roots.index_root(tree) for tree in roots.indexes_of(state)}
+        items = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
+        items |= {tree: roots.index_root(tree) for tree in roots.indexes_of(state)}
         if state.leftovers is not self._leftovers:
             self._leftovers = state.leftovers
             self._of_leftovers = roots.replicated(jobs_with_files(state.leftovers), removed=True)
         loose = {tree: roots.loose_root(tree) for tree in inventory.loose_trees(state)}
-        found |= {
-            tree: root for tree, root in (loose | self._of_leftovers).items() if tree not in found
+        items |= {
+            tree: root for tree, root in (loose | self._of_leftovers).items() if tree not in items
         }
-        return found
+        return items
 
     async def _repair(self, item: Root, nodes: Mapping[str, Node]) -> Check:
         replies = await asyncio.gather(*(self._has(node, item.tree) for node in nodes))
         holders = {node for node, has in zip(nodes, replies, strict=True) if has}
-        # Where no node has all of it, they may still have it together.
+        # Even if no node has the whole tree, its blobs may be spread over several nodes.
         if not holders and await self._make(self._node, item.tree, None):
             holders.add(self._node)
         staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}

@@ -1,4 +1,4 @@
-"""Whom to ask for a blob that is not on this node, in which order, and what it means when nobody has it."""
+"""The order in which sources are tried for a missing blob, and the error if none has it."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.peers.rpc import RpcError
 
 ENOUGH_S = 0.5
-"""After this long, peers that have not replied are tried last: their disks may
-hang."""
+"""How long a peer has to respond before it is tried last; its disk may be hung."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +50,7 @@ class Peer:
 
 @dataclass(frozen=True, kw_only=True)
 class Search:
-    """Where the blobs of one tree may be."""
+    """A search for the blobs of one tree on peers and, optionally, in a shared store."""
 
     node: str
     exchange: BlobExchange
@@ -59,23 +58,24 @@ class Search:
     what: str
     """The tree's name in messages."""
     remedy: str
-    """What the user can do if it is permanently lost, as a clause."""
+    """Advice for the user if the tree is permanently lost, phrased as a clause."""
     first: str | None = None
-    """A peer that is known to have it."""
+    """A peer that is known to have the tree, and is tried first."""
     store: RunStore | None = None
 
     async def ask(
         self, name: str, take: Callable[[BlobSource], Awaitable[bool]], missing: Callable[[], str]
     ) -> BlobSource:
-        """Call ``take`` with one source after the other, those with the blob ``name`` first, until
-        it returns True.
+        """Call ``take`` with each source until it returns True, and return that source.
+
+        Sources that have the blob ``name`` are tried first.
 
         Args:
-            missing: describes what ``take`` still needs, for messages.
+            missing: describes what ``take`` still needs, for error messages.
 
         Raises:
-            FilesLost: all who could have it have responded.
-            FilesAway: some have not.
+            FilesLost: every possible holder responded, and none had an intact copy.
+            FilesAway: some possible holders did not respond.
         """
         expected = () if self.store else sorted(self.neighbours.may_have)
         silent = {_title_of(node): f"Node '{node}' cannot be reached." for node in expected}
@@ -94,7 +94,7 @@ class Search:
         return found
 
     async def _sources(self, name: str, silent: dict[str, str]) -> AsyncGenerator[BlobSource]:
-        """Each source once; a store that fails is noted in ``silent``."""
+        """Yield each source once, the most promising first. A store's failure is recorded in ``silent``."""
         others = [node for node in self.exchange.connected() if node != self.first]
         if self.first is not None:
             yield Peer(self.first, self.exchange)
@@ -127,7 +127,7 @@ class Search:
 async def holders(
     exchange: BlobExchange, peers: Sequence[str], name: str, *, whole: bool = False
 ) -> AsyncGenerator[str]:
-    """Those of ``peers`` that report within ``ENOUGH_S`` that they have a blob, the quickest first."""
+    """Yield the peers that report having a blob within ``ENOUGH_S``, in order of response."""
 
     async def ask(peer: str) -> str | None:
         with contextlib.suppress(TimeoutError):
@@ -135,14 +135,14 @@ async def holders(
                 return peer if await exchange.has(peer, name, whole=whole) else None
         return None
 
-    asked = {asyncio.create_task(ask(peer)) for peer in peers}
+    pending = {asyncio.create_task(ask(peer)) for peer in peers}
     try:
-        while asked:
-            done, asked = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for peer in filter(None, (task.result() for task in done)):
                 yield peer
     finally:
-        await cancel_all(asked)
+        await cancel_all(pending)
 
 
 def _title_of(node: str) -> str:

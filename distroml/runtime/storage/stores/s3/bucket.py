@@ -1,4 +1,4 @@
-"""An S3 bucket as an ``ObjectStore``. Its coroutines, for what else S3 offers, must run in its loop thread (``run``)."""
+"""An S3 bucket as an ``ObjectStore``. Its coroutines expose other S3 operations; pass them to ``run``."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ _T = TypeVar("_T")
 
 
 class S3Bucket:
-    """Opening it sends no request.
+    """An ``ObjectStore`` backed by an S3 bucket. Construction sends no request.
 
     Args:
-        thread: gives the loop thread that sends its requests.
+        thread: returns the loop thread that sends the requests.
     """
 
     def __init__(
         self, url: StoreUrl, settings: StoreSettings, thread: Callable[[], LoopThread] = loop_thread
     ) -> None:
         self.name = f"s3://{url.place}/{url.prefix}".rstrip("/")
-        """Of the store in it, for messages."""
+        """The store's URL without options, for messages."""
         self.place = place_of(url, settings)
         self.address = {"Bucket": url.place}
         """The parameters of every request."""
@@ -57,7 +57,7 @@ class S3Bucket:
     def stat(self, key: str) -> Listed | None:
         # Unlike HEAD, this distinguishes a missing object from a missing bucket. A key sorts before all that begin with it.
         page = self.run(self.do("list_objects_v2", Prefix=key, MaxKeys=1))
-        return next((one for one in _objects(page) if one.name == key), None)
+        return next((entry for entry in _objects(page) if entry.name == key), None)
 
     def read(self, key: str, offset: int, length: int) -> Range | None:
         if length > 0:
@@ -73,7 +73,7 @@ class S3Bucket:
         self.run(self.put_object(key, data, hashlib.sha256(data).digest()))
 
     def pages(self, operation: str, **request: Any) -> Iterator[dict[str, Any]]:
-        """The responses to a listing, page by page."""
+        """Yield each response page of a paginated list operation."""
         while True:
             page = self.run(self.do(operation, **request))
             yield page
@@ -95,7 +95,7 @@ class S3Bucket:
     # --- in the loop -------------------------------------------------------------------------------------------
 
     async def send(self, request: Request[_T], size_bytes: int = 0) -> _T:
-        """As ``Requests.send``."""
+        """Send a request with retries and return the response. See ``Requests.send``."""
         return await self._requests.send(request, size_bytes=size_bytes)
 
     async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
@@ -142,5 +142,5 @@ class S3Bucket:
 
 
 def _objects(page: dict[str, Any]) -> Iterator[Listed]:
-    for one in page.get("Contents", ()):
-        yield Listed(one["Key"], one["Size"], one.get("ETag", "").strip('"'))
+    for entry in page.get("Contents", ()):
+        yield Listed(entry["Key"], entry["Size"], entry.get("ETag", "").strip('"'))

@@ -51,13 +51,13 @@ _RETRIED = (Kind.TRANSIENT, Kind.CONFLICT)
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _sessions: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
-"""By client."""
+"""The aiobotocore session of each client."""
 
 Request = Callable[[Any], Awaitable[_T]]
 
 
 class Place(Struct, frozen=True):
-    """An endpoint and an identity. Stores with the same place share connections."""
+    """The endpoint, region and identity of an S3 connection. Stores with equal settings share a client."""
 
     endpoint: str
     region: str
@@ -69,15 +69,17 @@ class Place(Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        """A description for messages."""
+        """The redacted endpoint, or "AWS", for messages."""
         return redacted(self.endpoint) or "AWS"
 
 
 def place_of(
     url: StoreUrl, settings: StoreSettings, environ: Mapping[str, str] = os.environ
 ) -> Place:
-    """Resolve a store's place. The URL overrides the node's settings, which override AWS's
-    variables and files."""
+    """Resolve a store's connection settings.
+
+    The URL overrides the node's settings, which override AWS's environment variables and files.
+    """
 
     def usual(names: tuple[str, ...]) -> str:
         return next((environ[name] for name in names if environ.get(name)), "")
@@ -94,11 +96,11 @@ def place_of(
 
 
 class Requests:
-    """Sends requests for one store.
+    """Sends the S3 requests of one store, with timeouts and retries.
 
     Args:
-        name: of the store, for errors.
-        thread: gives the loop thread in which it is used.
+        name: the store's name, for messages.
+        thread: returns the loop thread in which requests run.
     """
 
     def __init__(
@@ -172,7 +174,7 @@ class Requests:
 
 
 async def keys_of(client: Any) -> Any:
-    """The credentials with which a client of ``Requests`` would sign now; None if it has none."""
+    """Return the credentials that a client created by ``Requests`` currently signs with, or None."""
     credentials = await _sessions[client].get_credentials()
     return credentials and await credentials.get_frozen_credentials()
 
@@ -194,7 +196,7 @@ def library() -> tuple[Any, Any]:
 
 
 def quieten() -> None:
-    """At DEBUG the libraries log requests with their tokens."""
+    """Default the botocore loggers to WARNING, because at DEBUG they log requests with their tokens."""
     for name in ("botocore", "aiobotocore"):
         if logging.getLogger(name).level == logging.NOTSET:
             logging.getLogger(name).setLevel(logging.WARNING)

@@ -26,13 +26,15 @@ class Condition(Enum):
 
 
 async def condition_of_parts(bucket: S3Bucket, key: str) -> Condition:
-    """Try to replace the object ``key``, which is there, by one with the same content.
+    """Probe whether the server honors ``If-None-Match`` for multipart uploads.
+
+    The probe tries to overwrite the existing object ``key`` with identical contents.
 
     Raises:
         Refused: the test was inconclusive because a request failed.
     """
-    begun = await bucket.do("create_multipart_upload", Key=key, ChecksumAlgorithm="SHA256")
-    upload, ended = {"Key": key, "UploadId": begun["UploadId"]}, False
+    created = await bucket.do("create_multipart_upload", Key=key, ChecksumAlgorithm="SHA256")
+    upload, ended = {"Key": key, "UploadId": created["UploadId"]}, False
     checksum = base64.b64encode(hashlib.sha256(PROBE_CONTENT).digest()).decode()
     try:
         sent = await bucket.do(

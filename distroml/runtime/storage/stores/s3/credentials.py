@@ -26,7 +26,7 @@ _NAMED = (
 
 
 def from_file_only(session: Any, path: str) -> None:
-    """Have a session of aiobotocore take credentials from the section of its profile in ``path``.
+    """Restrict an aiobotocore session to the credentials of its profile in the file at ``path``.
 
     Raises:
         StoreError: the file cannot be used, or has no such section.
@@ -37,9 +37,9 @@ def from_file_only(session: Any, path: str) -> None:
     # An explicit profile takes precedence over roles in the environment.
     session.set_config_variable("profile", profile)
     resolver = session.get_component("credential_provider")
-    named = [one for one in resolver.providers if one.METHOD in _NAMED]
+    named = [provider for provider in resolver.providers if provider.METHOD in _NAMED]
     if "role_arn" not in section:  # otherwise its keys only serve to assume the role
-        named.sort(key=lambda one: one.METHOD != _STATIC)
+        named.sort(key=lambda provider: provider.METHOD != _STATIC)
     resolver.providers = named
 
 

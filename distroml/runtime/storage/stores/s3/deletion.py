@@ -15,7 +15,7 @@ from distroml.errors import StoreError
 from distroml.runtime.storage.stores.objects import Kind, Refused
 
 MAX_BULK_KEYS = 1000
-"""S3's limit per request."""
+"""S3's limit on the number of keys in one bulk delete."""
 MAX_PARALLEL_DELETES = 16
 
 _GONE = ("NoSuchKey", "NoSuchVersion")
@@ -43,9 +43,9 @@ class Removal:
             StoreError: the server names an object that it did not delete.
         """
         for begin in range(0, len(keys), MAX_BULK_KEYS):
-            some = keys[begin : begin + MAX_BULK_KEYS]
-            if not (self._has_bulk_delete and await self._delete_list(some)):
-                await self._delete_singly(some)
+            batch = keys[begin : begin + MAX_BULK_KEYS]
+            if not (self._has_bulk_delete and await self._delete_list(batch)):
+                await self._delete_singly(batch)
 
     async def _delete_list(self, keys: Sequence[str]) -> bool:
         """Delete in bulk. False if the server rejects bulk deletes."""
@@ -82,7 +82,7 @@ class Removal:
 
     def _warn_if_versioned(self, deleted: Sequence[dict[str, Any]]) -> None:
         """Warn once if the bucket is versioned, since deleting then frees no space."""
-        if not self._keeps_versions and any(one.get("DeleteMarker") for one in deleted):
+        if not self._keeps_versions and any(entry.get("DeleteMarker") for entry in deleted):
             self._keeps_versions = True
             _log.warning(
                 "%s keeps old versions, so deleted checkpoints still use storage: give the bucket a lifecycle rule that "

@@ -1,8 +1,7 @@
-"""What went wrong at an S3 endpoint, and what to do: retry, or advise the user how to fix it.
-Pure.
+"""Classification of S3 errors as retryable or permanent, with advice for the user.
 
-Library errors are not passed on, because the server controls their text. We report the code and our
-own advice.
+Known errors are reported by their code and DistroML's own advice, because the server controls the text of library
+errors.
 """
 
 from __future__ import annotations
@@ -142,8 +141,8 @@ def _of_response(response: dict[str, object]) -> Failure:
     meta = meta if isinstance(meta, dict) else {}
     code, status = str(error.get("Code", "")), meta.get("HTTPStatusCode")
     headers = meta.get("HTTPHeaders")
-    asked = headers.get("retry-after", "") if isinstance(headers, dict) else ""
-    wait_s = asked_wait_s(str(asked), time.time()) if asked else 0.0
+    retry_after = headers.get("retry-after", "") if isinstance(headers, dict) else ""
+    wait_s = asked_wait_s(str(retry_after), time.time()) if retry_after else 0.0
     for key in (code, str(status)):
         if key in _BY_CODE:
             kind, detail = _BY_CODE[key]

@@ -9,12 +9,12 @@ from distroml.runtime.storage.stores.interface import Buffer
 
 PART_BYTES = 16 * 1024 * 1024
 MAX_PARTS = 10_000
-"""S3's limit per object."""
+"""S3's limit on the number of parts per object."""
 _MIB = 1024 * 1024
 
 
 def part_size(size_bytes: int) -> int:
-    """Size of each part but the last: 16 MiB, or more if there would be too many parts."""
+    """Return the part size for a file: 16 MiB, or more if that would exceed ``MAX_PARTS``."""
     return max(PART_BYTES, -(-size_bytes // MAX_PARTS // _MIB) * _MIB)
 
 
@@ -33,11 +33,11 @@ class Parts:
 
     @property
     def missing_bytes(self) -> int:
-        """What has not arrived."""
+        """The number of bytes of the file that have not been added yet."""
         return self._missing_bytes
 
     def add(self, offset: int, data: Buffer) -> list[tuple[int, list[memoryview]]]:
-        """The parts that ``data`` completes, each with its number (from 1) and its bytes in order.
+        """Add ``data`` at ``offset``; return the 1-based number and the buffers of each part that it completes.
 
         Raises:
             ValueError: it lies outside of the file or overlaps earlier data.
@@ -45,15 +45,15 @@ class Parts:
         view, end = memoryview(data).cast("B"), offset + memoryview(data).nbytes
         if offset < 0 or end > self.size_bytes:
             raise ValueError(f"bytes {offset} to {end} of a file of {self.size_bytes}")
-        taken = []
+        completed = []
         with self._lock:
             while view:
                 number = offset // self.part_bytes
                 piece = view[: (number + 1) * self.part_bytes - offset]
                 if (part := self._take(number, offset, piece)) is not None:
-                    taken.append((number + 1, part))
+                    completed.append((number + 1, part))
                 offset, view = offset + len(piece), view[len(piece) :]
-        return taken
+        return completed
 
     def _take(self, number: int, offset: int, piece: memoryview) -> list[memoryview] | None:
         """Add one piece of one part; return the part's bytes if it is now complete."""
@@ -62,7 +62,7 @@ class Parts:
         pieces = self._waiting.setdefault(number, [])
         pieces.append((offset, piece))
         self._missing_bytes -= len(piece)
-        if sum(len(one) for _, one in pieces) < self._length(number):
+        if sum(len(view) for _, view in pieces) < self._length(number):
             return None
         self._complete.add(number)
         return _in_order(self._waiting.pop(number), number * self.part_bytes)

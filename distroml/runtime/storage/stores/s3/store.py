@@ -47,14 +47,14 @@ from distroml.spec.store_urls import StoreSettings, StoreUrl
 
 RANGE_BYTES = PART_BYTES
 MAX_PUT_BYTES = 5 * 1024**3
-"""S3's limit per request."""
+"""S3's limit on the size of a single PUT."""
 READ_CHUNK_BYTES = 256 * 1024
 UPLOAD_AGE_S = 24 * 3600.0
 """Age at which an upload counts as orphaned. A large shard may take hours, and nothing shows if its
 writer is alive."""
 MAX_LISTED = 1_000_000
 SHA256_KEY = "sha256"
-"""Metadata of an object: the hash of its content."""
+"""The object metadata key that holds the SHA-256 of the contents."""
 
 
 _T = TypeVar("_T")
@@ -69,7 +69,7 @@ class _Range(Struct, frozen=True):
 
 
 class S3Store:
-    """A prefix in a bucket. Opening it sends no request."""
+    """A checkpoint store under a prefix of an S3 bucket. Construction sends no request."""
 
     def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
         self._bucket = S3Bucket(url, settings)
@@ -121,7 +121,7 @@ class S3Store:
     def delete(self, path: str) -> None:
         key = self._key(path)
         with self._errors("delete", path):
-            keys = [one.name for one in self._list(f"{key}/")]
+            keys = [entry.name for entry in self._list(f"{key}/")]
             self._bucket.run(self._removal.delete(keys or [key]))
 
     def health(self) -> None:
@@ -134,10 +134,10 @@ class S3Store:
         prefix = self._key(directory) + "/"
         with self._errors("clean", directory):
             return sum(
-                self._bucket.run(self._abort(one["Key"], one["UploadId"]))
+                self._bucket.run(self._abort(upload["Key"], upload["UploadId"]))
                 for page in self._bucket.pages("list_multipart_uploads", Prefix=prefix)
-                for one in page.get("Uploads", ())
-                if one["Initiated"].timestamp() <= now - min_age_s
+                for upload in page.get("Uploads", ())
+                if upload["Initiated"].timestamp() <= now - min_age_s
             )
 
     # --- reading -----------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ class S3Store:
     # --- in the loop -------------------------------------------------------------------------------------------
 
     async def _create(self, path: str, data: bytes, sha256: str = "") -> bool:
-        """One request; False where the name is taken."""
+        """Create an object with one conditional PUT; return False if it already exists."""
         try:
             await self._put(self._key(path), data, sha256, IfNoneMatch="*")
         except Refused as refused:
@@ -191,14 +191,14 @@ class S3Store:
 
     async def _read(self, key: str, offset: int, length: int | None) -> bytes:
         first = bytearray(min(RANGE_BYTES, RANGE_BYTES if length is None else length))
-        found = await self._range(key, memoryview(first), offset)
-        end = found.size_bytes if length is None else min(found.size_bytes, offset + length)
-        if offset + found.count >= end:
-            return bytes(memoryview(first)[: found.count])
+        received = await self._range(key, memoryview(first), offset)
+        end = received.size_bytes if length is None else min(received.size_bytes, offset + length)
+        if offset + received.count >= end:
+            return bytes(memoryview(first)[: received.count])
         whole = bytearray(end - offset)
-        whole[: found.count] = first
-        rest = memoryview(whole)[found.count :]
-        count = found.count + await self._fill(key, rest, offset + found.count)
+        whole[: received.count] = first
+        rest = memoryview(whole)[received.count :]
+        count = received.count + await self._fill(key, rest, offset + received.count)
         return bytes(memoryview(whole)[:count])
 
     async def _fill(self, key: str, target: memoryview, offset: int) -> int:
@@ -214,22 +214,22 @@ class S3Store:
         return sum(task.result().count for task in tasks)
 
     async def _range(self, key: str, target: memoryview, offset: int) -> _Range:
-        """Fill ``target`` as far as the file goes."""
+        """Read one range from ``offset`` into ``target``, stopping at the end of the file."""
         damaged = 0
 
         async def get(client: Any) -> _Range:
             nonlocal damaged
-            asked = ranges.wanted(offset, len(target))
-            response = await client.get_object(**self._bucket.address, Key=key, Range=asked)
-            found = await _receive(response, target, offset)
+            byte_range = ranges.wanted(offset, len(target))
+            response = await client.get_object(**self._bucket.address, Key=key, Range=byte_range)
+            received = await _receive(response, target, offset)
             expected = response.get("Metadata", {}).get(SHA256_KEY)
-            if expected and offset == 0 and found.count == found.size_bytes and not damaged:
-                actual = await asyncio.to_thread(hashlib.sha256, target[: found.count])
+            if expected and offset == 0 and received.count == received.size_bytes and not damaged:
+                actual = await asyncio.to_thread(hashlib.sha256, target[: received.count])
                 if actual.hexdigest() != expected:
                     # Retry only once: it may be stored that way, which the caller judges.
                     damaged = 1
                     raise Incomplete("the received bytes differ from those stored")
-            return found
+            return received
 
         async with loop_thread().download_slots:
             try:
@@ -240,7 +240,7 @@ class S3Store:
                 raise
 
     async def _abort(self, key: str, upload_id: str) -> bool:
-        """False if the upload no longer exists."""
+        """Abort a multipart upload; return False if it no longer exists."""
         try:
             await self._bucket.do("abort_multipart_upload", Key=key, UploadId=upload_id)
         except Refused as refused:
@@ -252,7 +252,7 @@ class S3Store:
     # --- between threads and the loop --------------------------------------------------------------------------
 
     def _stored(self, path: str) -> Stored:
-        """Size and hash of the existing object."""
+        """Return the size and hash of an existing object."""
         head = self._run("read", path, self._head(self._key(path)))
         sha256 = head.get("Metadata", {}).get(SHA256_KEY)
         if sha256 is None:  # a shard that was staged, or another tool's
@@ -266,13 +266,13 @@ class S3Store:
             self._verified = True
 
     def _condition(self, size_bytes: int) -> Condition:
-        """How the server treats conditional writes of this size; probed once per process."""
+        """Return how the server treats conditional writes of this size, probing it on first use."""
         if size_bytes <= PART_BYTES:
             return Condition.KEPT
         if self._parts is None:
             self._verify_exclusive()
-            asked = condition_of_parts(self._bucket, self._key(PROBE))
-            self._parts = self._run("write", PROBE, asked)
+            probe = condition_of_parts(self._bucket, self._key(PROBE))
+            self._parts = self._run("write", PROBE, probe)
         return self._parts
 
     async def _probe(self) -> None:
@@ -285,12 +285,12 @@ class S3Store:
             )
 
     def _list(self, prefix: str) -> Sequence[Listed]:
-        found = list(islice(self._bucket.list(prefix), MAX_LISTED + 1))
-        if len(found) > MAX_LISTED:
+        objects = list(islice(self._bucket.list(prefix), MAX_LISTED + 1))
+        if len(objects) > MAX_LISTED:
             raise StoreError(
                 f"{self._bucket.name} has more than {MAX_LISTED} files; name a part of it in the URL."
             )
-        return found
+        return objects
 
     def _run(self, action: str, path: str, work: Coroutine[Any, Any, _T]) -> _T:
         with self._errors(action, path):

@@ -35,13 +35,13 @@ _T = TypeVar("_T")
 
 
 class Upload:
-    """One file; ``close`` must be called.
+    """A staged upload of one file to S3. The caller must ``close`` it.
 
     Args:
-        key: of the object.
-        path: the same, for errors.
-        create: creates the object from a small file's bytes; False if it exists.
-        condition: how the server treats ``If-None-Match`` at the end of a large one.
+        key: the object's key in the bucket.
+        path: the file's path in the store, for error messages.
+        create: creates the object from a small file's bytes; returns False if it exists.
+        condition: how the server treats ``If-None-Match`` when completing a multipart upload.
     """
 
     def __init__(
@@ -59,14 +59,14 @@ class Upload:
         self._thread = loop_thread()
         self._parts = Parts(size_bytes)
         self._whole: bytes | None = None
-        """All of a small file, once it is complete."""
+        """The contents of a single-part file, once fully written."""
         self._lock = threading.Lock()
         self._upload_id = ""
         self._sending: list[Future[dict[str, Any]]] = []
         self._failed: Future[dict[str, Any]] | None = None
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Take ``data``, and send each part that it completes; waits for a slot."""
+        """Add ``data`` at ``offset`` and upload each part that it completes, blocking for a free slot."""
         try:
             complete = self._parts.add(offset, data)
         except ValueError as error:
@@ -79,7 +79,7 @@ class Upload:
                 self._send(number, pieces)
 
     def sync(self) -> None:
-        """Return when all parts are at the server."""
+        """Block until all parts are uploaded."""
         if self._parts.size_bytes == 0:
             self._whole = b""
         if self._parts.missing_bytes:
@@ -153,7 +153,7 @@ class Upload:
         )
         return {"PartNumber": number, "ETag": response["ETag"], "ChecksumSHA256": sha256}
 
-    # --- the end -----------------------------------------------------------------------------------------------
+    # --- completion ---
 
     async def _complete(self, parts: list[dict[str, Any]]) -> bool:
         ordered = sorted(parts, key=lambda part: int(part["PartNumber"]))
@@ -179,7 +179,7 @@ class Upload:
         return True
 
     async def _existing_mark(self) -> str | None:
-        """The mark of the object that has the name, "" if it has none; None: there is no object."""
+        """Return the upload mark of the existing object, "" if it has none, or None if there is no object."""
         try:
             head = await self._do("head_object")
         except Refused as refused:

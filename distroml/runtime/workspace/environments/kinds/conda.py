@@ -20,7 +20,7 @@ from distroml.runtime.workspace.environments.layering import python_of
 from distroml.runtime.workspace.environments.recipe import Recipe
 
 PREFIX: Final = "conda"
-"""The environment within its folder of the cache; the tools want to create it themselves."""
+"""The environment's subdirectory in its cache folder; conda tools insist on creating it themselves."""
 ACTIVATION_TIMEOUT_S: Final = 120.0
 _TOOLS: Final = ("micromamba", "mamba", "conda")
 _ACTIVATE: Final = (
@@ -34,7 +34,7 @@ def find_tool(variables: Mapping[str, str]) -> str | None:
     """Find a program that builds conda environments: the one that a variable names, else the fastest on the ``PATH``."""
     named = filter(None, (variables.get("MAMBA_EXE"), variables.get("CONDA_EXE"), *_TOOLS))
     return next(
-        filter(None, (shutil.which(one, path=variables.get("PATH")) for one in named)), None
+        filter(None, (shutil.which(name, path=variables.get("PATH")) for name in named)), None
     )
 
 
@@ -42,10 +42,10 @@ def obtain(recipe: Recipe, version: str | None, builder: Builder) -> Path:
     """Return the prefix of a conda file's environment, which is built if need be.
 
     Args:
-        version: of Python, if the job asks for one.
+        version: the Python version that the job requests, if any.
 
     Raises:
-        Unmet: it cannot be built.
+        Unmet: the environment cannot be built.
     """
     if version and os.sep in version:
         raise Unmet(

@@ -1,4 +1,4 @@
-"""Builds an environment that has only what the node's own packages lack."""
+"""Builds a layered environment, which installs only what is missing from the node's own packages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.workspace.environments.locked import CAN_READ_LOCKS, requi
 from distroml.runtime.workspace.environments.recipe import Kind, Recipe
 
 _REFUSAL: Final = "cannot-be-layered"
-"""A file with what the installer found out, so that later workers need not ask an index again."""
+"""The file that records why layering failed, so that later workers need not query an index again."""
 
 
 class CannotLayer(Exception):
@@ -25,11 +25,11 @@ class CannotLayer(Exception):
 
 
 def obtain(recipe: Recipe, builder: Builder) -> Path:
-    """Return the folder of the environment, which is built if need be.
+    """Return the folder of the recipe's layered environment, building it if necessary.
 
     Raises:
-        CannotLayer: it has to stand alone.
-        Unmet: it cannot be built.
+        CannotLayer: the recipe needs a standalone environment.
+        Unmet: the environment cannot be built.
     """
     if not recipe.requires_python.contains(platform.python_version().rstrip("+"), True):
         raise CannotLayer(f"needs Python {recipe.requires_python}")
@@ -61,7 +61,7 @@ def _make(recipe: Recipe, installer: Installer) -> None:
 
 def _install(recipe: Recipe, installer: Installer) -> None:
     python, packages = layering.python_of(installer.folder), layering.node_packages()
-    versions = {name: one.version for name, one in packages.items()}
+    versions = {name: package.version for name, package in packages.items()}
     if recipe.kind in (Kind.PYLOCK, Kind.UV_LOCK):
         file = installer.sources / recipe.file
         lock = file if recipe.kind is Kind.PYLOCK else _export(file, python, installer)
@@ -72,9 +72,11 @@ def _install(recipe: Recipe, installer: Installer) -> None:
     if recipe.kind is Kind.PROJECT:
         listed = installer.write_list("requirements.txt", recipe.dependencies)
     torch = versions.get("torch", "")
-    held = installer.write_list("constraints.txt", [f"torch=={torch}"] if torch else [])
+    constraints = installer.write_list("constraints.txt", [f"torch=={torch}"] if torch else [])
     with layering.stand_ins(installer.folder, packages if installer.uv else {}):
-        installer.install(python, "-r", listed, "-c", held, explain=partial(diagnose, torch=torch))
+        installer.install(
+            python, "-r", listed, "-c", constraints, explain=partial(diagnose, torch=torch)
+        )
 
 
 def _export(uv_lock: Path, python: Path, installer: Installer) -> Path:

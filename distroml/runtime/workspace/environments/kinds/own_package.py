@@ -14,7 +14,7 @@ from distroml.runtime.workspace.environments.recipe import Recipe
 
 
 def obtain(recipe: Recipe, below: Path, builder: Builder, *, is_layered: bool) -> Path:
-    """Return the folder of an environment with the package and all of ``below``.
+    """Return the folder of an environment that adds the project's own package on top of ``below``.
 
     Args:
         is_layered: ``below`` lies over the node's packages. It is then returned itself if the package cannot be built.
@@ -46,7 +46,7 @@ def obtain(recipe: Recipe, below: Path, builder: Builder, *, is_layered: bool) -
 
 def _modules_in(sources: Path) -> set[Path]:
     """List the modules of a source tree. Those that a build adds exist only in the copy."""
-    return {one for one in sources.rglob("*") if one.suffix in (".py", ".so")}
+    return {path for path in sources.rglob("*") if path.suffix in (".py", ".so")}
 
 
 def _prefer_working_directory(site: Path, sources: Path, project: Path) -> None:
@@ -57,7 +57,7 @@ def _prefer_working_directory(site: Path, sources: Path, project: Path) -> None:
     copy = sources.resolve()
     lines = (line for file in site.glob("*.pth") for line in file.read_text("utf-8").splitlines())
     paths = (Path(line).resolve() for line in lines if line.startswith("/"))
-    roots = [str(one.relative_to(copy)) for one in paths if one.is_relative_to(copy)]
+    roots = [str(path.relative_to(copy)) for path in paths if path.is_relative_to(copy)]
     # For a flat layout setuptools installs an import hook instead of a path.
     line = f"import sys; sys.path.extend({roots or [str(project)]!a})\n"
     (site / "zz-code.pth").write_text(line)

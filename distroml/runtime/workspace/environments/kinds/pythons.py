@@ -23,7 +23,7 @@ from distroml.runtime.workspace.environments.layering import python_of
 from distroml.runtime.workspace.environments.recipe import Recipe
 
 _PREFERRED: Final = ("3.11", "3.12", "3.13", "3.14", "3.15", "3.10", "3.9", "3.8")
-"""The order within a range: first the oldest that DistroML runs on, for which most packages have wheels."""
+"""Python versions in order of preference, starting with the oldest supported one, which has the most wheels."""
 _LATE_PATCH: Final = 99
 _PIN: Final = re.compile(r"(?:c?python[-@]?)?(3\.\d+(?:\.\d+)?)(?:-.*)?")
 
@@ -53,18 +53,18 @@ def for_recipe(recipe: Recipe, builder: Builder) -> Interpreter:
             )
         return named(pin[1], builder)
     allowed = recipe.requires_python
-    versions = [one for one in _PREFERRED if allowed.contains(f"{one}.{_LATE_PATCH}")]
-    bounds = sorted(one.version for one in allowed if _PIN.fullmatch(one.version))
+    versions = [version for version in _PREFERRED if allowed.contains(f"{version}.{_LATE_PATCH}")]
+    bounds = sorted(specifier.version for specifier in allowed if _PIN.fullmatch(specifier.version))
     versions = versions or [
-        one for one in bounds if allowed.contains(one) and _minor(one) in _PREFERRED
+        version for version in bounds if allowed.contains(version) and _minor(version) in _PREFERRED
     ]
     return _obtain(versions, allowed, builder)
 
 
 def under_plain_name(found: Interpreter, builder: Builder) -> Path:
-    """Return a path of the interpreter that ends in ``python``, so that this word means it in shell scripts too.
+    """Return a path to the interpreter whose name is ``python``, so that shell scripts can call it so.
 
-    One such as ``/usr/bin/python3.12`` gets an empty virtual environment over its packages for that.
+    An interpreter such as ``/usr/bin/python3.12`` is wrapped in an empty virtual environment that sees its packages.
     """
     plain = Path(found.path).with_name("python")
     if plain.exists() and plain.samefile(found.path):
@@ -81,9 +81,9 @@ def under_plain_name(found: Interpreter, builder: Builder) -> Path:
 def _obtain(versions: Sequence[str], allowed: SpecifierSet, builder: Builder) -> Interpreter:
     for path in _candidates(versions, builder.variables):
         with suppress(Unmet):  # such as a shim of pyenv for a version that is not selected
-            found = probe(path, builder.variables)
-            if allowed.contains(found.release):
-                return found
+            interpreter = probe(path, builder.variables)
+            if allowed.contains(interpreter.release):
+                return interpreter
     if not versions:
         raise other_python(str(allowed))
     folder = builder.folder_for(versions[0], section="pythons")
@@ -102,8 +102,12 @@ def _candidates(versions: Sequence[str], variables: Mapping[str, str]) -> Iterat
         folders = os.get_exec_path(variables)
         with suppress(OSError):
             managed = sorted([*of_uv.glob(f"cpython-{minor}.*"), *of_pyenv.glob(f"{minor}.*[0-9]")])
-            folders += [str(one / "bin") for one in managed if "+" not in one.name]
-        yield from filter(None, (shutil.which(f"python{minor}", path=one) for one in folders))
+            folders += [
+                str(directory / "bin") for directory in managed if "+" not in directory.name
+            ]
+        yield from filter(
+            None, (shutil.which(f"python{minor}", path=directory) for directory in folders)
+        )
 
 
 def _install(version: str, installer: Installer) -> None:

@@ -16,10 +16,10 @@ from distroml.runtime.workspace.environments.recipe import Kind, Recipe
 
 
 def obtain(recipe: Recipe, base: Interpreter, builder: Builder) -> Path:
-    """Return the folder of the environment, which is built if need be.
+    """Return the folder of the recipe's standalone environment, building it if necessary.
 
     Raises:
-        Unmet: it cannot be built.
+        Unmet: the environment cannot be built.
     """
     if not recipe.requires_python.contains(base.release):
         raise other_python(f"{recipe.requires_python}, not {base.release}")
@@ -34,7 +34,7 @@ def obtain(recipe: Recipe, base: Interpreter, builder: Builder) -> Path:
 def _make(recipe: Recipe, base: Interpreter, installer: Installer) -> None:
     installer.create_venv(base.path)
     recipe.copy_to(installer.sources)
-    installer.variables.pop("PYTHONPATH", None)  # or pip takes what lies there as installed
+    installer.variables.pop("PYTHONPATH", None)  # otherwise pip treats packages there as installed
     python = python_of(installer.folder)
     if recipe.is_uv_project:
         _sync(recipe, installer)
@@ -54,7 +54,7 @@ def _make(recipe: Recipe, base: Interpreter, installer: Installer) -> None:
 
 
 def _sync(recipe: Recipe, installer: Installer) -> None:
-    """Leave a project to uv itself, so that its sources, indexes and settings mean what they mean at home."""
+    """Install a project with ``uv sync``, so its sources, indexes and settings work as they do for the user."""
     if installer.uv is None:
         raise missing_uv()
     installer.variables.pop("VIRTUAL_ENV", None)

@@ -1,1 +1,1 @@
-"""Brings the node's DistroML and its requirements into an interpreter that is not the node's, without changing that interpreter."""
+"""Makes the node's DistroML and its dependencies importable in another interpreter, without modifying it."""

@@ -24,7 +24,7 @@ from distroml.runtime.workspace.environments.support import requirements, sitecu
 OLDEST_PYTHON: Final = (3, 11)
 _OUR_PACKAGE: Final = Path(distroml.__file__).parent
 _MARSHAL_VERSION: Final = 2
-"""The format that every Python 3 reads."""
+"""A marshal format version that every Python 3 can read."""
 _MANYLINUX: Final = (28, 17)
 """The minor versions of glibc that wheels are commonly built for."""
 _FOR_THE_JOBS_PACKAGES: Final = ("CONSTRAINT", "REQUIRE_HASHES", "REQUIRE_VIRTUALENV", "NO_DEPS")
@@ -32,12 +32,12 @@ _FOR_THE_JOBS_PACKAGES: Final = ("CONSTRAINT", "REQUIRE_HASHES", "REQUIRE_VIRTUA
 
 
 def provide(python: Interpreter, builder: Builder) -> str:
-    """Return the folder that gives an interpreter DistroML, first on its ``PYTHONPATH``.
+    """Return a folder that makes DistroML importable when it is first on an interpreter's ``PYTHONPATH``.
 
     A script may not need it, so for scripts a failure is only logged, and the result is empty.
 
     Raises:
-        Unmet: it cannot be done, and the job is an adapter.
+        Unmet: DistroML cannot be provided, and the job is an adapter.
     """
     try:
         return _provide(python, builder)
@@ -55,7 +55,7 @@ def _provide(python: Interpreter, builder: Builder) -> str:
             f"is Python {python.release}. Choose 3.11 or later for adapters, in_place and 'import distroml'"
         )
     modules: dict[str, str] = {}
-    lacking = []
+    missing = []
     for needed in requirements.needed_by(builder.plan.spec):
         if version := python.packages.get(needed.name):
             if not needed.specifier.contains(version, prereleases=True):
@@ -65,9 +65,9 @@ def _provide(python: Interpreter, builder: Builder) -> str:
         elif borrowed := requirements.borrow(needed.name, python):
             modules |= borrowed
         else:
-            lacking.append(needed)
-    if lacking:
-        modules |= _installed(lacking, python, builder)
+            missing.append(needed)
+    if missing:
+        modules |= _installed(missing, python, builder)
     table = (python.abi, {"distroml": str(_OUR_PACKAGE.parent)}, modules)
     source = Path(sitecustomize.__file__).read_bytes()
     folder = builder.folder_for(table, source, section="support")
@@ -81,12 +81,12 @@ def _provide(python: Interpreter, builder: Builder) -> str:
 
 
 def _installed(
-    lacking: Sequence[Requirement], python: Interpreter, builder: Builder
+    missing: Sequence[Requirement], python: Interpreter, builder: Builder
 ) -> dict[str, str]:
     """Install packages into a folder of the cache, and return that folder for each of their modules."""
-    ranges = list(map(str, lacking))
-    present = filter(None, (requirements.on_node(one.name) for one in lacking))
-    pins = [f"{one.name}=={one.version}" for one in present]
+    ranges = list(map(str, missing))
+    present = filter(None, (requirements.on_node(requirement.name) for requirement in missing))
+    pins = [f"{package.name}=={package.version}" for package in present]
     folder = builder.folder_for(python.abi, python.glibc, ranges, pins, section="requirements")
     what = f"what DistroML needs in Python {python.release}"
     make = partial(_install, ranges, pins, python)
@@ -117,16 +117,16 @@ def _install(ranges: list[str], pins: list[str], python: Interpreter, installer:
         except Unmet:
             installer.install(runner, *options)
     except Unmet as error:
-        names = ", ".join(Requirement(one).name for one in ranges)
+        names = ", ".join(Requirement(requirement).name for requirement in ranges)
         raise type(error)(f"{error}. Or add {names} to the job's packages, for DistroML") from None
 
 
 def _platform_options(python: Interpreter, *, for_uv: bool) -> list[str]:
-    """Describe an interpreter to an installer that cannot run it."""
+    """Return the installer options that target an interpreter which the installer cannot run."""
     machine, glibc = platform.machine(), int(python.glibc.split(".")[1]) if python.glibc else 0
-    systems = [f"manylinux_2_{one}" for one in _MANYLINUX if one <= glibc]
+    systems = [f"manylinux_2_{minor}" for minor in _MANYLINUX if minor <= glibc]
     options = [f"--python-version={python.release}"]
     if for_uv:
         system = systems[0] if systems else "unknown-linux-musl"
         return [*options, f"--python-platform={machine}-{system}"]
-    return [*options, *(f"--platform={one}_{machine}" for one in systems or ["musllinux_1_2"])]
+    return [*options, *(f"--platform={tag}_{machine}" for tag in systems or ["musllinux_1_2"])]

@@ -28,7 +28,7 @@ OF_WORKERS: Final = (
     "zstandard",
 )
 LENT_AT: Final = "/.distroml"
-"""Containers see the node's folders of packages below this. At their own paths they could hide those of the image."""
+"""The prefix under which containers mount the node's package folders, so they do not hide the image's."""
 _OF_STORES: Final = {"s3": "aiobotocore", "gs": "gcsfs", "az": "adlfs"}
 
 
@@ -36,7 +36,10 @@ def needed_by(spec: JobSpec) -> list[Requirement]:
     """List the requirements of a job's processes, with the versions that DistroML declares for them."""
     names = [*OF_WORKERS, *_for_stores(spec)]
     ours = on_node("distroml")
-    ranges = {one.name: one.specifier for one in map(Requirement, (ours and ours.requires) or ())}
+    ranges = {
+        requirement.name: requirement.specifier
+        for requirement in map(Requirement, (ours and ours.requires) or ())
+    }
     return [Requirement(f"{name}{ranges.get(name, '')}") for name in names]
 
 
@@ -46,7 +49,10 @@ def on_node(name: str) -> Distribution | None:
 
 
 def borrow(name: str, python: Interpreter) -> dict[str, str]:
-    """Return the node's folder for each module of a package and of what it requires; empty if one does not run in ``python``."""
+    """Map the modules of a node package and its dependencies to their folders, for reuse by ``python``.
+
+    Returns an empty dict if any of the packages is missing or incompatible with that interpreter.
+    """
     markers = {
         "python_version": python.release.rpartition(".")[0],
         "python_full_version": python.release,
@@ -54,8 +60,8 @@ def borrow(name: str, python: Interpreter) -> dict[str, str]:
     }
     folders: dict[str, str] = {}
     wanted = [name]
-    for one in wanted:
-        package = on_node(one)
+    for package_name in wanted:
+        package = on_node(package_name)
         if package is None or not _runs_in(package, python):
             return {}
         folders |= modules_of(package)
@@ -92,7 +98,7 @@ def _for_stores(spec: JobSpec) -> list[str]:
 def _fits_glibc(wheel: str, glibc: str) -> bool:
     """Return whether a wheel's tags promise that it needs no library of the host, and no newer glibc than this."""
     needed = map(int, re.findall(r"manylinux_2_(\d+)", wheel))
-    return bool(glibc) and any(one <= int(glibc.split(".")[1]) for one in needed)
+    return bool(glibc) and any(minor <= int(glibc.split(".")[1]) for minor in needed)
 
 
 def _runs_in(package: Distribution, python: Interpreter) -> bool:

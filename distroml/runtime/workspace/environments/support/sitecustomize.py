@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from importlib.metadata import Distribution, DistributionFinder
 
 TABLE = "modules.marshal"
-"""Not JSON, whose import would come before that of a script's own ``json.py``, and slow down every start."""
+"""The file that maps modules to folders.
+
+It is not JSON, because importing ``json`` would shadow a script's own ``json.py`` and slow down every start.
+"""
 
 
 class _Finder:
@@ -35,7 +38,7 @@ class _Finder:
         return importlib.machinery.PathFinder.find_spec(name, [self._folders[name]])
 
     def find_distributions(self, context: "DistributionFinder.Context") -> "Iterator[Distribution]":
-        """Answer only for a given name. Libraries ask for the version of what they import; pip must not list it as installed."""
+        """Yield a distribution only when queried by name, so version lookups work but pip does not list it."""
         folder = self._folders.get((context.name or "").lower().replace("-", "_"))
         if folder is not None and context.path is sys.path:
             there = type(context)(name=context.name, path=[folder])

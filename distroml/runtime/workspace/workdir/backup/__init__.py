@@ -1,1 +1,1 @@
-"""Keeps consistent versions of a working directory, and has them replicated."""
+"""Takes consistent snapshots of a working directory and has them replicated."""

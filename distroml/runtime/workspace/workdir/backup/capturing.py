@@ -1,7 +1,8 @@
-"""Copies a working directory as it is at one instant, while its scripts keep running.
+"""Takes a point-in-time copy of a working directory while its scripts keep running.
 
-The changed files are opened and frozen, and a second scan shows that nothing moved meanwhile. From then on scripts may delete, replace
-and append as they like; one that rewrites a file in place waits for the copy of that file.
+The changed files are opened and frozen with leases, and a second scan confirms that nothing changed meanwhile. After
+that, scripts may freely delete, replace or append to files; a script that rewrites a file in place blocks until that
+file is copied.
 """
 
 from __future__ import annotations
@@ -23,20 +24,23 @@ from distroml.runtime.workspace.workdir.detection.scanning import Scanner, Stamp
 from distroml.runtime.workspace.workdir.merge import Entries
 
 MAX_FILES = 50_000
-"""Files and directories that one node keeps of a run."""
+"""Maximum number of files and directories that one node backs up for a run."""
 MAX_HELD = 256
-"""Files that are frozen at once: the most recently changed. Others are copied in turn, if they have not changed by then."""
+"""Number of most recently changed files that are frozen together. Others are copied if still unchanged."""
 SYNCED_BYTES = 64 * 1024**2
-"""A write to a map changes the file's time only if its page is clean. Larger maps are synced for that, smaller ones copied each time."""
+"""Size from which a memory-mapped file is synced instead of being copied for every snapshot.
+
+A write through a mapping updates the file's time only if its page is clean, so syncing makes later writes detectable.
+"""
 TICK_S, MAX_TICKS = 0.001, 20
 
 
 class TooManyFiles(OSError):
-    """A working directory exceeds ``MAX_FILES``. Unlike a full disk, that does not pass."""
+    """A working directory exceeds ``MAX_FILES``. Unlike a full disk, this is not transient."""
 
 
 class Capturer:
-    """Keeps the copies of an attempt that failed for the next one."""
+    """Copies changed files into a consistent directory snapshot, reusing copies from failed attempts."""
 
     def __init__(
         self, ledger: Ledger, scanner: Scanner, versions: Versions, notices: Notices
@@ -59,14 +63,16 @@ class Capturer:
         checks_maps: bool = False,
         may_add: bool = False,
     ) -> Entries | None:
-        """All that scripts had written; None if the directory moved. The ledger then knows these files as settled.
+        """Copy the changed files; return all entries that scripts have written, or None if they changed meanwhile.
+
+        On success, the ledger records the copied files as settled.
 
         Args:
-            is_still: asked once the files are frozen; False gives up.
-            frozen: called when the scripts need not wait any longer.
-            catch_s: how long to wait for a file to be closed, which is then taken as it is.
-            checks_maps: read files that change in place twice, since nothing holds their writers.
-            may_add: files that appear meanwhile are left for the next time.
+            is_still: called once the files are frozen; returning False aborts the capture.
+            frozen: called as soon as the scripts may continue.
+            catch_s: how long to wait for an open file to be closed; it is then copied as it is.
+            checks_maps: read files that change in place twice, because their writers are not paused.
+            may_add: tolerate files that appear meanwhile, and leave them for the next capture.
 
         Raises:
             OSError: the disk is full.
@@ -156,8 +162,8 @@ class Capturer:
         for path in own & listing.directories.keys():
             entries[path] = Entry(path=path, modified_ns=listing.directories[path].modified_ns)
         ledger.settled = {
-            path: one
-            for path, one in ledger.settled.items()
+            path: stamp
+            for path, stamp in ledger.settled.items()
             if path in listing.files or changes.skips(path)
         }
         for path in files:
@@ -172,7 +178,10 @@ class Capturer:
         return entries
 
     def _leave_out_crowded(self, changes: Changes) -> bool:
-        """If there are too many files, stop keeping the directory that has most of them, such as an unpacked dataset."""
+        """If there are too many files, stop backing up the directory with the most; return whether that happened.
+
+        A typical cause is an unpacked dataset.
+        """
         ledger = self._ledger
         paths = {*ledger.entries, *changes.files, *changes.made} - changes.deleted.keys()
         if len(paths) <= MAX_FILES:
@@ -191,13 +200,13 @@ class Capturer:
             "Leave out with 'keep' what the script can make again, together with whatever marks it as done.",
         )
         last = ledger.versions[-1]
-        left = {path: one for path, one in last.entries.items() if not is_within(path, crowded)}
+        left = {path: entry for path, entry in last.entries.items() if not is_within(path, crowded)}
         ledger.versions[-1] = Version(last.moment, left)
         return True
 
 
 def _await_next_tick(changed_ns: int) -> None:
-    """A later write within the same tick of the clock would leave the stamp as it is."""
+    """Wait until the file system clock passes ``changed_ns``, so that any later write changes the stamp."""
     for _ in range(MAX_TICKS):
         if file_time_ns() > changed_ns:
             return

@@ -1,7 +1,8 @@
-"""The agent's queue of commits that have failed or take long.
+"""The agent's retry queue for working directory commits that failed or are slow.
 
-The newest commit of each job is kept on disk and retried, also after its worker has gone, the agent has restarted or the job has
-ended. ``Job.unstored`` tells the cluster about it, so that the job does not complete and the store's collector leaves the upload alone.
+Each job's newest commit is stored on disk and retried, even after its worker has exited, the agent has restarted or the
+job has finished. ``Job.unstored`` reports it to the cluster, so that the job does not complete and the store's garbage
+collector leaves the upload alone.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ from distroml.model.levels import Feature
 from distroml.runtime.control.messages import KeepFolder
 
 SLOW_S = 2.0
-"""A script's last commit is queued after this long, which is before its failure can end the job."""
+"""Time after which a script's unfinished final commit is queued, before its failure can end the job."""
 HAND_OVER_S = 10.0
-"""The same for a script that has succeeded. Its worker then need not wait any longer."""
+"""Time after which a successful script's unfinished final commit is queued, releasing its worker."""
 MIN_RETRY_S, MAX_RETRY_S, RETRY_SHARE = 2.0, 300.0, 0.05
 """The pause between two attempts is a share of the time since the first failure, within these limits."""
 COPY_WAIT_S = 300.0
-"""How long final files wait for another node to take a copy. Then they are committed with one, and repair adds the rest."""
+"""How long final files wait for a second copy before they are committed with one and left to repair."""
 
 Propose = Callable[[CommitFolder | NoteUnstored | PinImage], Awaitable[Outcome]]
 
@@ -54,11 +55,11 @@ _T = TypeVar("_T")
 
 
 class Attempt(NamedTuple):
-    """What has become of a commit. With the defaults it is in the log, or the run has moved on without it."""
+    """The outcome of a commit attempt. The defaults mean that it was committed or is no longer needed."""
 
     problem: str = ""
     is_queued: bool = False
-    """The log says that this agent retries it."""
+    """Whether the log records that this agent is retrying the commit."""
 
 
 _UNDER_WAY = Attempt("they are still being copied", is_queued=True)
@@ -72,12 +73,12 @@ class _Queued:
 
 
 class CommitQueue:
-    """Makes the commits of this node's workers, and keeps those that do not succeed at once.
+    """Performs the working directory commits of this node's workers, and retries those that fail.
 
     Args:
-        directory: has a file for each queued commit, named by its job's id.
-        deliver: makes a commit's trees durable, insisting on a second copy if told to, and proposes it. Returns False if only
-            the end of the job was in its way.
+        directory: holds one file per queued commit, named by job id.
+        deliver: makes a commit's trees durable and proposes it; its second argument requires a second copy. Returns
+            False if the commit was rejected only because the job has finished.
     """
 
     def __init__(
@@ -119,7 +120,7 @@ class CommitQueue:
                 self._start(self._attempt(queued.request, is_retry=True))
 
     async def note(self, note: NoteUnstored) -> bool:
-        """Record a note, however long the cluster has no leader. Returns False if the log cannot take it."""
+        """Propose a ``NoteUnstored``, retrying while there is no leader; return whether the log accepted it."""
         note = msgspec.structs.replace(note, problem=shortened(note.problem, MAX_PROBLEM_BYTES))
         while self._job_of(note) is not None:
             with contextlib.suppress(Unavailable, TooManyRequests):
@@ -158,7 +159,7 @@ class CommitQueue:
             self._under_way -= Counter([job_id])
 
     async def _enqueue(self, request: KeepFolder, problem: str) -> bool:
-        """Keep a commit for later attempts, and return whether the log knows of that."""
+        """Queue a commit for retry, and return whether the log records that it is queued."""
         commit, now_s = request.commit, time.monotonic()
         if (job := self._job_of(commit)) is None:
             return False
@@ -170,9 +171,10 @@ class CommitQueue:
         self._queued[job.job_id] = _Queued(request, since_s, now_s + pause_s)
         if before is None or before.request is not request:
             await self._write(job.job_id)
-        # A running script fails with a new commit each second, and one note stands for them all.
+        # A running script produces a new failing commit every second; one note covers them all.
         noted = next(
-            (one for one in job.unstored if one.node == self._node and one.is_queued), None
+            (record for record in job.unstored if record.node == self._node and record.is_queued),
+            None,
         )
         if noted is not None:
             is_covered = not request.is_final or noted.sequence >= request.commit.part.sequence
@@ -203,7 +205,7 @@ class CommitQueue:
                 _log.warning("job %s: its queued commit cannot be written: %s", job_id, error)
 
     async def _load(self) -> None:
-        """Take over the queue of an earlier agent, and report the commits that the log expects in vain."""
+        """Load the previous agent's queue, and report as lost any commit that the log expects but is missing."""
         for request in await asyncio.to_thread(_read_requests, self._directory):
             self._queued.setdefault(request.commit.job_id, _Queued(request, time.monotonic()))
         lost = [
@@ -214,12 +216,12 @@ class CommitQueue:
                 kind=UnstoredKind.LOST,
                 problem="the node came back without its queued commit",
                 since=job.folder.since if job.folder else 0,
-                sequence=one.sequence,
+                sequence=record.sequence,
             )
             for job in self._state().jobs.values()
-            for one in job.unstored
-            if one.node == self._node and one.is_queued
-            if not self._has(job.job_id, one.sequence)
+            for record in job.unstored
+            if record.node == self._node and record.is_queued
+            if not self._has(job.job_id, record.sequence)
         ]
         for note in lost:
             await self.note(note)
@@ -260,10 +262,10 @@ def _write_request(path: Path, request: KeepFolder | None) -> None:
 
 
 def _read_requests(directory: Path) -> list[KeepFolder]:
-    found = []
+    requests = []
     for path in directory.glob("[!.]*"):  # drafts begin with a dot
         try:
-            found.append(msgspec.json.decode(path.read_bytes(), type=KeepFolder))
+            requests.append(msgspec.json.decode(path.read_bytes(), type=KeepFolder))
         except (OSError, *UNDECODABLE) as error:
             _log.warning("the queued commit %s cannot be read: %s", path, error)
-    return found
+    return requests

@@ -1,4 +1,4 @@
-"""Scans a working directory, and keeps it as a new version at moments at which no save is under way."""
+"""Scans a working directory and takes directory snapshots at times when no save is in progress."""
 
 from __future__ import annotations
 
@@ -28,22 +28,27 @@ from distroml.runtime.workspace.workdir.detection.writers import Writers, runs
 from distroml.runtime.workspace.workdir.merge import Entries
 
 EVERY_S, BYTES_PER_S = 1.0, 1024**2
-"""Without a save, logs and maps are kept this often. They are copied as a whole, so large ones less often."""
+"""The minimum interval and maximum rate at which logs and memory-mapped files are copied between saves."""
 SAVE_PARTS, ONGOING_PARTS = 10, 100
-"""Ranks that were held are not held again for so many times as long: for a save, and without one."""
+"""Minimum time between holds of the ranks, as a multiple of the last hold: with a save, and without one."""
 SLOW_BYTES_PER_S = 20e6
 STILL_S = 0.02
-"""Where nothing holds the scripts: a line that is appended just before a file is rewritten belongs to that."""
+"""Delay before validating a capture of unpaused scripts, since an appended line may precede a rewrite."""
 RETRY_S = 5.0
 START_S, START_SAVES = 600.0, 2
-"""Without steps, a script has got past its start after this long, or so many saves: the first may be its settings."""
+"""The time, or number of saves, after which a script without steps counts as started.
+
+One save is not enough, because it may be just the script's settings.
+"""
 
 
 class Copier:
-    """Brings a ledger up to date; storing it is up to the caller.
+    """Decides when to snapshot a working directory, and records the snapshots in a ledger.
+
+    The caller is responsible for writing the ledger to disk.
 
     Args:
-        pinned: files whose changes are never kept.
+        pinned: files whose changes are never backed up.
     """
 
     def __init__(
@@ -66,27 +71,27 @@ class Copier:
         self._every_s = EVERY_S
         self._kept_checkpoints = 0
         self._skipped: frozenset[str] = frozenset()
-        """What the ranks had finished when the newest version was taken, and the directories that it passed over."""
+        """The directories of unfinished distributed checkpoints that the last snapshot of a save skipped."""
         self.has_unkept_save = False
         self.settled_ns = 0
-        """The saves that ranks had ended by this time are in the newest version, or will not get there."""
+        """The time up to which every completed save is either in the newest snapshot or will not be captured."""
         self.is_waiting = False
-        """Whether it expects to keep something soon."""
+        """Whether a recent save is expected to be captured soon."""
         self.problem: OSError | None = None
-        """Why the last attempt to keep something failed."""
+        """The error of the last capture, if it failed."""
 
     def look(self) -> None:
-        """While the scripts run."""
-        # Before the scan: later steps would say nothing about files that the scan missed.
+        """Scan once while the scripts run; if a snapshot is due, take it or request a hold at a step boundary."""
+        # Read the ranks before scanning: later steps prove nothing about files that the scan missed.
         ranks, now_s = self._living_ranks(), time.monotonic()
-        asks = False
+        needs_hold = False
         try:
             changes = self.finder.find(self._to_skip(ranks))
             self.finder.probe(changes, ranks, self._writers)
             self._note(changes, ranks, now_s)
             if self._is_due(changes, ranks, now_s) and not self._keep(changes, ranks, now_s):
                 may_hold = bool(ranks.training) and not ranks.are_held and now_s >= self._hold_due_s
-                asks = may_hold and not self._is_written_elsewhere(changes, ranks, now_s)
+                needs_hold = may_hold and not self._is_written_elsewhere(changes, ranks, now_s)
             if (
                 not self.has_unkept_save
                 or self.problem
@@ -94,18 +99,20 @@ class Copier:
             ):
                 self.settled_ns = ranks.saved_ns
         finally:
-            if not asks:
+            if not needs_hold:
                 self._boundaries.release(ranks)
-        if asks and (ranks.declares or not all(one.hold_at > one.steps for one in ranks.training)):
+        if needs_hold and (
+            ranks.declares or not all(process.hold_at > process.steps for process in ranks.training)
+        ):
             self._boundaries.release(ranks)
             self._boundaries.ask(self._boundaries.read(), self._stride(changes, now_s))
 
     def assess(self) -> Left:
-        """Once they have ended: whether that was in the middle of a save."""
+        """Determine whether the scripts, which have stopped, were in the middle of a save."""
         return evidence.assess(self._ledger, self.finder, self._boundaries.read(), self._writers)
 
     def keep_left(self, left: Left, *, is_final: bool = True) -> bool:
-        """Make what the scripts have left the newest version; False where that cannot be done.
+        """Snapshot the files that the stopped scripts left behind; return whether that succeeded.
 
         Args:
             is_final: all scripts of the node have ended.
@@ -125,18 +132,21 @@ class Copier:
 
     def _living_ranks(self) -> Ranks:
         began_s, ranks = time.monotonic(), self._boundaries.gather()
-        if any(one.waits_at for one in ranks.processes) and not ranks.are_held:
+        if any(process.waits_at for process in ranks.processes) and not ranks.are_held:
             self._hold_due_s = time.monotonic() + SAVE_PARTS * (time.monotonic() - began_s)
-        ended = [one for one in ranks.processes if not runs(one.pid)]
+        ended = [process for process in ranks.processes if not runs(process.pid)]
         if ended and self._writers.are_healthy():  # such as the first program of a shell script
             self._boundaries.forget(ended)
             return ranks._replace(
-                processes=tuple(one for one in ranks.processes if one not in ended)
+                processes=tuple(process for process in ranks.processes if process not in ended)
             )
         return ranks
 
     def _to_skip(self, ranks: Ranks) -> frozenset[str]:
-        """Return the unfinished checkpoints, if one before them is to be kept. With saves that overlap, there is always one."""
+        """Return the directories of unfinished checkpoints to skip, so that an earlier one can be captured.
+
+        If saves overlap, some checkpoint is always unfinished.
+        """
         unfinished = frozenset(
             found.path if (found := names.numbered(path)) else path for path in ranks.checkpointing
         )
@@ -144,7 +154,10 @@ class Copier:
         return unfinished if is_due and "." not in unfinished else frozenset()
 
     def _awaits_checkpoint(self, changes: Changes, ranks: Ranks) -> bool:
-        """Whether the changes may be the first half of a distributed checkpoint, such as the deletion of the one before."""
+        """Return whether the changes may belong to an unfinished distributed checkpoint.
+
+        An example is the deletion of the previous checkpoint.
+        """
         if not (ranks.checkpointing and changes.has_save):
             return False
         return not changes.skipped or ranks.checkpoints <= self._kept_checkpoints
@@ -153,7 +166,7 @@ class Copier:
         self.has_unkept_save = changes.has_save
         self.is_waiting = changes.has_save and changes.quiet_s <= QUIET_S
         if changes.has_save:
-            # A stall in a file that is rewritten all the time promises no pause between two saves.
+            # A stall in a constantly rewritten file is no evidence of a pause between saves.
             is_stall = bool(changes.open) and changes.open <= self._ledger.closed.keys()
             self._pauses.see(now_s, 0.0 if is_stall else changes.pause_s, changes.saved_ns)
         else:
@@ -181,7 +194,7 @@ class Copier:
         return self._pauses.waited_s(now_s) >= SAVE_TIMEOUT_S
 
     def _is_written_elsewhere(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
-        """Whether another thread or process seems to be saving, so that steps say nothing."""
+        """Return whether another thread or process appears to be saving, so step boundaries prove nothing."""
         if self._is_overdue(now_s):
             return False
         if changes.is_being_saved(ranks):
@@ -189,14 +202,14 @@ class Copier:
         is_over = changes.saved_ns < ranks.saved_ns
         return not is_over and bool(evidence.unfilled_directory(self._ledger, changes))
 
-    # --- whether this is a moment ---
+    # --- deciding when to take a snapshot ---
 
     def _keep(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
-        """Keep the directory as it is, if this is a moment for that."""
+        """Take a directory snapshot if no save appears to be in progress; return whether one was taken."""
         ledger = self._ledger
         if ranks.declares:
             return ranks.have_all_declared and self._take(changes, Basis.DECLARATION, ranks, now_s)
-        # A map changes without its time.
+        # A memory-mapped file can change without its timestamp changing.
         changed_ns = changes.changed_ns if ledger.in_place.isdisjoint(changes.ongoing) else math.inf
         if changed_ns < ledger.accepted_ns:
             return self._take(changes, ledger.accepted, ranks, now_s)
@@ -211,7 +224,7 @@ class Copier:
 
     def _keep_at_boundary(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
         basis = Basis.PAUSE if changes.is_being_saved(ranks) else Basis.STEP
-        # Something that no step holds may write all the time, as loaders that fill a cache do.
+        # Writers that are not held at step boundaries, such as loaders filling a cache, may never pause.
         is_busy = ranks.are_held and self._pauses.waited_s(now_s) >= QUIET_S
         if is_busy and all(age_s(self._ledger.opened[path]) < MIN_PAUSE_S for path in changes.open):
             return self._take(changes, basis, ranks, now_s, is_busy=True)
@@ -240,12 +253,19 @@ class Copier:
         return self._take(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, ranks, now_s)
 
     def _never_closes_all(self, changes: Changes) -> bool:
-        """Such a directory has no moment between two saves, and hours of work would go back with its last one."""
+        """Return whether the script writes a stream of result files, so that some new file is always open.
+
+        Such a directory is never between two saves, and a rollback to its last snapshot could lose hours of work.
+        """
         are_new = bool(changes.open) and changes.open.isdisjoint(self._ledger.entries)
         return are_new and saves.are_results(changes.open, changes.written.keys() - changes.open)
 
     def _stride(self, changes: Changes, now_s: float) -> int:
-        """Nodes that rewrite files in each step must keep the same steps. Powers of two give that without a word between them."""
+        """Return the interval in steps at which ranks are held for a snapshot.
+
+        Nodes that rewrite files in every step must snapshot the same steps. Powers of two achieve that without
+        coordination.
+        """
         ledger = self._ledger
         if self.recorder.shares_maps(changes) and not changes.has_save:
             steps_per_s = self._boundaries.read().steps / max(now_s - ledger.began_s, MIN_PAUSE_S)
@@ -258,12 +278,15 @@ class Copier:
         steps = self._boundaries.read().steps - last.first_step
         return 1 << int(math.log2(max(1.0, steps / max(elapsed_s, MIN_PAUSE_S) * EVERY_S)))
 
-    # --- keeping it ---
+    # --- taking a snapshot ---
 
     def _take(
         self, changes: Changes, basis: Basis, ranks: Ranks, now_s: float, *, is_busy: bool = False
     ) -> bool:
-        """With ``is_busy``, files are caught between two writes."""
+        """Capture and record a directory snapshot; return whether that succeeded.
+
+        With ``is_busy``, files that are constantly rewritten are captured between two writes.
+        """
         is_held, is_overdue = ranks.are_held, self._is_overdue(now_s)
         if is_held:
             maps_bytes = _size_bytes(changes, self._ledger.in_place)
@@ -304,9 +327,11 @@ class Copier:
         if before.are_held:
             ranks = self._boundaries.read()
             return ranks.are_held and (basis is Basis.PAUSE or not changes.is_being_saved(ranks))
-        # The copy of a map must not have a later step in it than its moment says.
+        # The copy of a memory-mapped file must not contain a later step than its snapshot records.
         is_dated = basis is not Basis.DECLARATION and self.recorder.shares_maps(changes)
-        if is_dated and any(one.steps != before.steps for one in self._boundaries.read().training):
+        if is_dated and any(
+            process.steps != before.steps for process in self._boundaries.read().training
+        ):
             return False
         if basis in (Basis.PAUSE, Basis.PATTERN) and changes.ongoing:
             time.sleep(STILL_S)

@@ -1,7 +1,7 @@
-"""What a node knows of a working directory. It is on disk, so that any worker resumes where another one died.
+"""A node's record of a working directory's state, stored on disk so that any worker can take over.
 
-Neither it nor the files that it describes are synced. So it counts only until the machine restarts, and not in a copy of the data
-directory; then the node starts from what was committed.
+Neither the ledger nor the files that it describes are fsynced. It is therefore invalid after a reboot or in a copy of
+the data directory, and the node then starts from the committed files.
 """
 
 from __future__ import annotations
@@ -21,75 +21,79 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Version(Struct, frozen=True):
-    """A moment, whose tree has no name yet, with all that scripts had written by then."""
+    """A local directory snapshot: its metadata, without a tree name yet, and all that scripts had written."""
 
     moment: Moment = Moment()
     entries: Entries = {}
 
 
 class Ledger(Struct, kw_only=True):
-    """Changed only while holding the directory's lock. Entries are replaced, never changed: another thread may be committing them."""
+    """The directory snapshots of one node's working directory, and the known state of its files.
+
+    Modify it only while holding the directory's lock. Replace ``Entries`` rather than mutating them, because another
+    thread may be committing them.
+    """
 
     home: str
     generation: int = 0
     """The generation whose scripts work in the directory."""
     began_s: float = 0.0
-    """When (monotonic) its ranks had met."""
+    """The monotonic time at which the generation's ranks left their starting barrier."""
     scripts: int = 0
-    """Number of those scripts; 0 once the files that they left have been assessed."""
+    """The number of the generation's scripts on this node; 0 once their remaining files were assessed."""
     since: int = 0
-    """This and the next five are as in ``KeptFolder`` and its part."""
+    """Mirrors ``KeptFolder.since``. The next five fields also mirror ``KeptFolder`` and ``FolderPart``."""
     node_count: int = 1
     node_rank: int = 0
     logs: set[str] = set()
     saves: list[Pattern] = []
     inherited_ns: int = 0
     ranks: list[int] = []
-    """Of this node."""
+    """The ranks on this node."""
     base: Entries = {}
-    """What all nodes began with."""
+    """The files that all nodes started from."""
     lacks_shards: bool = False
     """Whether this node has not fetched the shards of other nodes' ranks that ``base`` has."""
     versions: list[Version] = field(default_factory=lambda: [Version()])
-    """The oldest first."""
+    """The retained directory snapshots, oldest first."""
     fallback: Entries | None = None
-    """As in ``FolderPart``."""
+    """The files to roll back to if scripts fail to start from a presumed save; see ``FolderPart.fallback``."""
     set_aside: Entries = {}
-    """Until they are committed."""
+    """Displaced files that are not yet committed."""
     exports: frozenset[str] = frozenset()
-    """Those paths of ``set_aside`` for which ``SetAside.is_export`` holds."""
+    """The paths in ``set_aside`` that are exports; see ``SetAside.is_export``."""
     revision: int = 0
-    """Grows whenever there is something to commit."""
+    """A counter that is incremented whenever there is something new to commit."""
     committed: int = -1
-    """The last revision that was."""
+    """The last committed revision."""
     settled: Stamps = {}
-    """The files on disk that are those of the newest version, or shipped code."""
+    """Stamps of the files on disk that match the newest snapshot or the submitted code."""
     directories: set[str] = set()
-    """Those that were on disk with them."""
+    """The directories that existed when ``settled`` was recorded."""
     left_out: set[str] = set()
     """Directories with too many files to keep."""
     closed: Stamps = {}
-    """Newer files that a script has finished."""
+    """Stamps of the files that a script has written and closed since the newest snapshot."""
     opened: dict[str, int] = {}
-    """Files that were being written when they were last seen, and when (by the clock of files) that was first so."""
+    """Files that were last seen open for writing, with the file system time when that was first noticed."""
     openers: dict[str, list[int]] = {}
-    """The processes that had them open."""
+    """The ids of the processes that had each file in ``opened`` open."""
     standing: Stamps = {}
-    """Those that stay open beside saves, such as logs and maps, as they were when that was found."""
+    """Files that stay open across saves, such as logs and mapped files, with their stamps when first noticed."""
     in_place: set[str] = set()
-    """Those of them that may change anywhere, not only at their ends."""
+    """The files in ``standing`` that may be modified anywhere, rather than only appended to."""
     accepted_ns: int = 0
-    """The generation began with what was on disk at this time, which may not have been copied yet."""
+    """The time of the on-disk state that the generation started from, which may not have been copied yet."""
     accepted: Basis = Basis.START
-    """Why."""
+    """The evidence that the state at ``accepted_ns`` was complete."""
     unfinished: str = ""
-    """Why what differs from the newest version is no save, until the ranks have repeated the step that a failure cut short."""
+    """Why the changes since the newest snapshot are an incomplete save, until the interrupted step is repeated."""
     declared_ns: int = 0
-    """When the last call of ``distroml.saved`` was made that a version stands for; 0: this generation has none."""
+    """The time of the last ``distroml.saved`` call that a snapshot covers; 0 if none in this generation."""
     own: list[str] = []
     """The files that earlier scripts of this job had left when the generation began."""
     saved: bool = False
-    """Whether there is something to resume from among them."""
+    """Whether the files in ``own`` include a save to resume from."""
 
     @property
     def entries(self) -> Entries:
@@ -101,7 +105,7 @@ class Ledger(Struct, kw_only=True):
 
     @property
     def set_aside_trees(self) -> dict[bool, Entries]:
-        """``set_aside`` as it is committed, by ``SetAside.is_export``."""
+        """The displaced files, split by ``SetAside.is_export`` into the trees that are committed."""
         trees: dict[bool, Entries] = {}
         for path, entry in self.set_aside.items():
             trees.setdefault(path in self.exports, {})[path] = entry
@@ -109,8 +113,12 @@ class Ledger(Struct, kw_only=True):
 
     @property
     def blobs(self) -> set[str]:
-        """All that it may have to put back or commit."""
-        every = [self.fallback or {}, self.set_aside, *(one.entries for one in self.versions)]
+        """The names of all blobs that may have to be restored or committed."""
+        every = [
+            self.fallback or {},
+            self.set_aside,
+            *(version.entries for version in self.versions),
+        ]
         return {entry.blob for entries in every for entry in entries.values()}
 
 
@@ -132,6 +140,6 @@ def store(run: RunDirectory, ledger: Ledger) -> None:
     """Replace the ledger atomically."""
     data, following = msgspec.msgpack.encode(ledger), run.ledger.with_suffix(".next")
     with replacing(run.ledger, following), following.open("wb") as file:
-        # Or else ext4 writes the contents out before it renames.
+        # Without preallocation, ext4 flushes the contents before the rename.
         os.posix_fallocate(file.fileno(), 0, len(data))
         file.write(data)

@@ -1,4 +1,4 @@
-"""What the job's log says about its files."""
+"""Messages about a job's files, written to the job's log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Notices:
 
 
 def log_paths(paths: Collection[str], what: str) -> None:
-    """Say what has become of some files, if there are any."""
+    """Log ``what`` followed by up to ``MAX_NAMED`` of ``paths``. Does nothing if there are no paths."""
     if paths:
         more = f" and {len(paths) - MAX_NAMED:,} more" if len(paths) > MAX_NAMED else ""
         say(f"distroml: {what}: {', '.join(sorted(paths)[:MAX_NAMED])}{more}")

@@ -1,4 +1,4 @@
-"""Has the agent make a node's versions durable, and commit them."""
+"""Sends a node's directory snapshots to the agent, which makes them durable and commits them."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ MAX_PATHS_BYTES = 4096
 
 @dataclass(frozen=True)
 class Offer:
-    """What a ledger says at one time, for another thread to commit."""
+    """A point-in-time copy of a ledger, handed to another thread to commit."""
 
     ledger: Ledger
     sequence: int = field(default_factory=time.monotonic_ns)
-    """A ledger does not survive a reboot, so the monotonic clock orders all its offers."""
+    """A monotonic timestamp that orders the offers, which is safe because no ledger survives a reboot."""
 
 
 def offer_of(ledger: Ledger) -> Offer:
@@ -47,16 +47,16 @@ def offer_of(ledger: Ledger) -> Offer:
 
 
 class Publisher:
-    """One commit at a time."""
+    """Commits a ledger's directory snapshots through the agent, one commit at a time."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink, versions: Versions) -> None:
         self._plan, self._link, self._versions = plan, link, versions
         self._named: list[tuple[Entries, str]] = []
         """The trees of the last commit."""
         self.failed = False
-        """Whether the last commit did."""
+        """Whether the last commit failed."""
         self.committed = KeptFolder()
-        """As last received."""
+        """The job's committed folder, as last received from the agent."""
         self.damaged: set[str] = set()
         """Blobs whose files are to be copied again."""
 
@@ -69,10 +69,12 @@ class Publisher:
         is_final: bool = False,
         is_result: bool = False,
     ) -> bool:
-        """Return when it is committed; False: the run has continued without it. The flags are those of ``KeepFolder``.
+        """Commit an offer and wait; return False if the run has continued without it.
+
+        See ``KeepFolder`` for the flags.
 
         Raises:
-            DistroMLError, OSError: it cannot be made durable now.
+            DistroMLError, OSError: the files cannot be made durable now.
         """
         try:
             request = KeepFolder(
@@ -87,19 +89,19 @@ class Publisher:
         return own is not None and own.sequence >= offer.sequence
 
     def listen(self, check: Check) -> None:
-        """Hear what the other nodes have committed."""
+        """Refresh ``committed`` to include the other nodes' commits."""
         self.committed = self._link.supply.files(
             NeedFolder(index=0, with_blobs=False), check
         ).folder
 
     def awaits_base(self, ledger: Ledger, check: Check) -> bool:
-        """Whether the node of rank 0 has yet to commit the base, for which this node would have to fetch all shards."""
+        """Return whether to wait for rank 0's node to commit the base, rather than fetch all shards to do so."""
         if ledger.lacks_shards and self.committed.since < ledger.since:
             self.listen(check)
         return ledger.lacks_shards and self.committed.since < ledger.since
 
     def awaited(self) -> object:
-        """Stands for the newest moments while not all nodes have agreed on them; None once they have."""
+        """Return a token that identifies the nodes' newest snapshots, or None if they form a consistent cut."""
         histories = agreement.histories_of(self.committed)
         if not has_moments(self.committed) or agreement.agreed(histories) == agreement.newest(
             histories
@@ -108,7 +110,10 @@ class Publisher:
         return [history[-1].since_s for history in histories if history]
 
     def agreed_entries(self) -> Entries | None:
-        """This node's committed files that a restart would begin with after its loss; None if the last commit lacks them."""
+        """Return this node's committed files that a restart would use if the node were lost.
+
+        Returns None if there is no consistent cut, or if its files are not in the last commit.
+        """
         folder, own = self.committed, self._own_part()
         histories = agreement.histories_of(folder)
         choice = agreement.agreed(histories)
@@ -120,7 +125,7 @@ class Publisher:
         return next((entries for entries, name in self._named if name == tree), None)
 
     def needed(self, ledger: Ledger) -> list[Version]:
-        """The versions that a restart may still go back to."""
+        """Return the directory snapshots that a restart may still roll back to."""
         moments, own = ledger.moments, self._own_part()
         agreed_at = len(moments) - 1
         if ledger.node_count > 1 and (own is None or own.moments):
@@ -129,12 +134,12 @@ class Publisher:
             if own and choice and folder.since == ledger.since:
                 since_s = own.moments[choice[folder.parts.index(own)]].since_s
                 agreed_at = next(
-                    (at for at, one in enumerate(moments) if one.since_s == since_s), 0
+                    (at for at, moment in enumerate(moments) if moment.since_s == since_s), 0
                 )
         return [ledger.versions[at] for at in agreement.needed(moments, agreed_at)]
 
     def _own_part(self) -> FolderPart | None:
-        return next((one for one in self.committed.parts if one.node == self._plan.node), None)
+        return next((part for part in self.committed.parts if part.node == self._plan.node), None)
 
     def _commit_of(self, offer: Offer, generation: int) -> CommitFolder:
         ledger, before, named = offer.ledger, self._named, []
@@ -146,7 +151,9 @@ class Publisher:
             named.append((entries, name))
             return name
 
-        moments = tuple(replace(one.moment, tree=put(one.entries)) for one in ledger.versions)
+        moments = tuple(
+            replace(version.moment, tree=put(version.entries)) for version in ledger.versions
+        )
         has_base = ledger.node_count > 1 and ledger.base and self.committed.since != ledger.since
         written = ledger.entries.keys() - ledger.base.keys()
         commit = CommitFolder(
@@ -185,7 +192,7 @@ class Publisher:
 
 def _newest_directories(paths: Iterable[str]) -> Iterable[str]:
     own = set(map(checkpoint_of, paths))
-    return {one.series: one.path for one in sorted(filter(None, own))}.values()
+    return {save.series: save.path for save in sorted(filter(None, own))}.values()
 
 
 def _bounded(paths: Iterable[str]) -> tuple[str, ...]:
@@ -197,7 +204,7 @@ def _bounded(paths: Iterable[str]) -> tuple[str, ...]:
 
 
 def _bounded_patterns(patterns: list[Pattern]) -> tuple[Pattern, ...]:
-    """The newest that fit."""
+    """Return the newest save patterns that fit in ``MAX_PATHS_BYTES``."""
     while len(repr(patterns).encode()) > MAX_PATHS_BYTES:
         patterns = patterns[1:]
     return tuple(patterns)

@@ -1,4 +1,4 @@
-"""The versions in a ledger: when each began, how long it has lasted, and why it is complete."""
+"""Bookkeeping for directory snapshots: when each started, how long it stayed current, and why it is complete."""
 
 from __future__ import annotations
 
@@ -17,22 +17,25 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Recorder:
-    """Times are monotonic, and those of the scan that found the changes."""
+    """Adds directory snapshots to a ledger and updates their metadata.
+
+    ``now_s`` is always the monotonic time of the scan that found the changes.
+    """
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._saved_ns = ledger.accepted_ns
         self.save_count = 0
-        """Of what this generation has written."""
+        """The number of this generation's saves that were captured."""
 
     def record(
         self, changes: Changes, entries: Entries, basis: Basis, ranks: Ranks, now_s: float
     ) -> None:
-        """The directory was captured with these changes."""
+        """Record a capture as a new directory snapshot, or update the newest one if nothing was saved."""
         ledger, last = self._ledger, self._ledger.versions[-1].moment
         ledger.revision += 1
         ledger.declared_ns = max(ledger.declared_ns, ranks.declared_ns)
-        # Unlike a log, a map does not have its earlier contents in it.
+        # Unlike a log, a memory-mapped file does not retain its earlier contents.
         has_new_map = self.shares_maps(changes) and any(
             path not in ledger.entries or entries[path].blob != ledger.entries[path].blob
             for path in ledger.in_place & entries.keys()
@@ -60,11 +63,14 @@ class Recorder:
         self._confirm(basis, ranks)
 
     def shares_maps(self, changes: Changes) -> bool:
-        """Whether there are maps, which have to be of the same step as the files of other nodes."""
+        """Return whether memory-mapped files changed that must be from the same step as other nodes' files."""
         return self._ledger.node_count > 1 and not self._ledger.in_place.isdisjoint(changes.ongoing)
 
     def prolong(self, ranks: Ranks, now_s: float, *, lasts: bool = True) -> None:
-        """No save has followed the newest version. With ``lasts``, it still holds."""
+        """Record that no save has followed the newest snapshot, and confirm it if a step has passed since.
+
+        With ``lasts``, the period in which the snapshot is current is extended to ``now_s``.
+        """
         moment, until_s = self._ledger.versions[-1].moment, now_s - self._ledger.began_s
         if lasts:
             self._change(until_s=until_s, last_step=ranks.steps)
@@ -76,12 +82,12 @@ class Recorder:
             self._confirm(Basis.STEP, ranks)
 
     def end(self, *, in_order: bool, is_final: bool) -> None:
-        """The newest version is what the scripts have left."""
+        """Mark the newest snapshot as the state in which the scripts stopped; ``in_order`` means a clean exit."""
         self._change(is_final=is_final, **({"basis": Basis.END} if in_order else {}))
         self._ledger.revision += 1
 
     def withdraw_presumed(self, cut_short: Changes) -> None:
-        """Go back behind a version that no step has followed, if it looks like the first half of this save."""
+        """Discard a presumed snapshot if it looks like the first half of the interrupted save ``cut_short``."""
         ledger, newest = self._ledger, self._ledger.versions[-1]
         before = fallback_in(ledger.moments, len(ledger.versions) - 1)
         presumed = self._save_between(ledger.versions[before].entries, newest.entries)
@@ -100,14 +106,16 @@ class Recorder:
             self._ledger.revision += 1
 
     def _confirm(self, basis: Basis, ranks: Ranks) -> None:
-        """Record why the newest version is complete, and learn from it how the scripts save."""
+        """Record why the newest snapshot is complete, and remember which files such a save writes."""
         ledger = self._ledger
         *earlier, newest = ledger.versions
         if not earlier:
             return
         # Where steps are the signal, a presumed version may have been the first half of this save.
         whole = [
-            one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
+            version
+            for version in earlier
+            if version.moment.basis is not Basis.PAUSE or not ranks.training
         ]
         pattern = saves.pattern_of(
             self._save_between((whole or earlier)[-1].entries, newest.entries)
@@ -127,8 +135,8 @@ class Recorder:
     def _save_between(self, before: Entries, after: Entries) -> list[Written]:
         ongoing = self._ledger.logs | self._ledger.in_place
         return [
-            Written(f"{path}/") if one.is_directory else Written(path, one.modified_ns)
-            for path, one in after.items()
+            Written(f"{path}/") if entry.is_directory else Written(path, entry.modified_ns)
+            for path, entry in after.items()
             if path not in ongoing
-            and (path not in before if one.is_directory else one != before.get(path))
+            and (path not in before if entry.is_directory else entry != before.get(path))
         ]

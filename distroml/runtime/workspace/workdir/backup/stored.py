@@ -1,6 +1,7 @@
-"""Tells all workers of a node which of its files a restart would find even if the node were lost.
+"""Shares with a node's workers which of its files would survive the loss of the node.
 
-One worker commits the directory, but only the one whose script wrote a save knows its step. So the first leaves a note for the others.
+One worker commits the directory, but only the worker whose script wrote a save knows its step. The committing worker
+therefore lists the durable files on disk for the others.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from distroml.runtime.workspace.workdir.layout import RunDirectory
 from distroml.runtime.workspace.workdir.merge import Entries
 
 MAX_FILES = 32
-"""The note has this many of the newest files that are named like a save, and as many of the others."""
+"""Number of newest files to list, separately for files that are named like a save and for the rest."""
 
 
 class StoredFile(NamedTuple):
@@ -31,22 +32,22 @@ class StoredFile(NamedTuple):
 
 
 def note_stored(run: RunDirectory, ledger: Ledger, entries: Entries) -> None:
-    """Replace the note with the newest of these files. On a full disk the older one stays."""
+    """Record the newest of the durable ``entries`` for other workers. On a full disk, the old list remains."""
     files = [
-        StoredFile(one.modified_ns, names.suggests_state(path))
-        for path, one in entries.items()
-        if one.size_bytes and one.modified_ns > ledger.inherited_ns
+        StoredFile(entry.modified_ns, names.suggests_state(path))
+        for path, entry in entries.items()
+        if entry.size_bytes and entry.modified_ns > ledger.inherited_ns
         if path not in ledger.logs and names.may_be_save(path)
     ]
-    saves = heapq.nlargest(MAX_FILES, (one for one in files if one.is_named_like_a_save))
-    others = heapq.nlargest(MAX_FILES, (one for one in files if not one.is_named_like_a_save))
+    saves = heapq.nlargest(MAX_FILES, (file for file in files if file.is_named_like_a_save))
+    others = heapq.nlargest(MAX_FILES, (file for file in files if not file.is_named_like_a_save))
     following = run.stored.with_suffix(f".{os.getpid()}")
     with contextlib.suppress(OSError), replacing(run.stored, following):
         following.write_bytes(msgspec.json.encode(sorted(saves + others, reverse=True)))
 
 
 def stored_files(run: RunDirectory) -> list[StoredFile]:
-    """Read the note, which has the newest file first."""
+    """Return the durable files recorded by ``note_stored``, newest first."""
     try:
         return msgspec.json.decode(run.stored.read_bytes(), type=list[StoredFile])
     except (OSError, *UNDECODABLE):

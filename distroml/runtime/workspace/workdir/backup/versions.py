@@ -1,7 +1,7 @@
-"""Copies of the files of a working directory at its last moments, to go back to.
+"""Local copies of the files in a working directory's recent snapshots, for rollback.
 
-Most are replaced before they are ever committed. So they are the run's own and not synced, and
-become blobs of the node, by a hard link, only when they are about to be committed.
+Most copies are superseded before they are committed, so they are private to the run and not fsynced. They are
+hard-linked into the node's blobs only when about to be committed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ first."""
 
 
 class Versions:
-    """Methods raise ``OSError`` where the disk fails."""
+    """A run's private, content-addressed store of file copies. Methods raise ``OSError`` if the disk fails."""
 
     def __init__(self, directory: Path, blobs: BlobDirectory) -> None:
         self._own, self.blobs = BlobDirectory(directory), blobs
@@ -65,12 +65,11 @@ class Versions:
         )
 
     def holder_of(self, entry: Entry) -> BlobDirectory:
-        """Where to read the contents of an entry."""
+        """Return the blob directory to read an entry from: the run's own if it has the blob, else the node's."""
         return self._own if entry.blob and self._own.has(entry.blob) else self.blobs
 
     def hand_over(self, sizes: Mapping[str, int], *, verify: bool) -> set[str]:
-        """Turn these into durable blobs of the node, and return the names of those that are
-        missing."""
+        """Add the copies named in ``sizes`` durably to the node's blobs; return those that are missing."""
         missing = set()
         for name in self.blobs.claim(sizes):
             path = self._own.path(name)
@@ -83,7 +82,7 @@ class Versions:
         return missing
 
     def retain(self, names: Collection[str]) -> None:
-        """Remove all others."""
+        """Delete all copies except those in ``names``."""
         for path in self._own.root.iterdir():
             if path.name not in names:
                 path.unlink(missing_ok=True)

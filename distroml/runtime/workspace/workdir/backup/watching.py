@@ -1,7 +1,7 @@
-"""Keeps a working directory in the background while scripts run.
+"""Backs up a working directory in the background while scripts run.
 
-The worker that gets the lock scans the directory for all of its node, and commits in another thread, so that a slow network
-does not make it miss versions.
+The worker that acquires the lock scans the directory on behalf of its whole node. It commits in a separate thread, so
+that a slow network does not make it miss snapshots.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ REST_PARTS, MAX_REST_S = 15, 10.0
 """The pause after a scan, as a multiple of the CPU time that it took, and the longest pause."""
 COMMIT_EVERY_S = 0.25
 PER_NODE_S = 0.05
-"""Each save makes all nodes commit. So with many nodes, each commits less often."""
+"""Pause between commits per node of the job. Each save makes all nodes commit, so large jobs commit less often."""
 CONFIRMATION = Backoff(first_s=COMMIT_EVERY_S, limit_s=8.0)
-"""While the nodes have not agreed on their newest moments, each reports again how long its own has lasted, ever more rarely."""
+"""Backoff for re-reporting that a snapshot is still current, while the nodes' newest ones do not agree."""
 RETRY_S = 1.0
 PATIENCE_S = 15.0
-"""How long commits may fail before ranks that wait for one go on; the log has said by then what is at risk."""
+"""How long commits may fail before waiting ranks continue anyway. The job's log has a warning by then."""
 
 
 class _Stopped(Exception):
-    """Ends a thread wherever it waits."""
+    """Raised to unwind a background thread after ``stop``."""
 
 
 class Watch:
-    """The threads of one worker in one generation."""
+    """The scanning and committing threads with which one worker backs up the directory in one generation."""
 
     def __init__(self, site: Site, generation: int, writer: OwnWriter) -> None:
         self._site, self._generation, self.writer = site, generation, writer
@@ -52,7 +52,7 @@ class Watch:
         self._stored: object = None
         self._noted: object = None
         self._due: tuple[int, int] | None = None
-        """A time until which ranks have ended saves, and the revision that has those."""
+        """The end time of the saves that ranks are waiting on, and the ledger revision that contains them."""
         self._kept_ns, self._worked_s = 0, time.monotonic()
         self._agree_by_s: float | None = None
         self._awaited: object = None
@@ -63,7 +63,7 @@ class Watch:
             ).start()
 
     def stop(self) -> None:
-        """Does not wait: the lock is free once the ledger has all that was seen."""
+        """Signal the threads to stop, without waiting. The lock is released once the ledger is written."""
         for event in (self._stopped, self._news, self._call):
             event.set()
         with self._offered:
@@ -144,7 +144,10 @@ class Watch:
             ledger.revision += 1
 
     def _release_savers(self, copier: Copier, ledger: Ledger) -> None:
-        """Ranks that recover in place wait until their save is committed: no survivor of their node's loss would write it again."""
+        """Release the ranks that wait for their save to be committed, once it is or commits keep failing.
+
+        Ranks that recover in place must wait, because no survivor would write the save again if their node were lost.
+        """
         if not self._site.publisher.failed:
             self._worked_s = time.monotonic()
         if self._due is None and ledger.node_count > 1 and copier.settled_ns > self._kept_ns:
@@ -155,7 +158,8 @@ class Watch:
                 self._site.run.mark_kept(until_ns)
                 self._due, self._kept_ns = None, until_ns
                 self._agree_by_s = time.monotonic() + PATIENCE_S
-        # Ranks that restart from memory wait until then: a restart goes back to the moment that all nodes share.
+        # Ranks that restart from memory wait for agreement, since a restart rolls back to the snapshot that all nodes
+        # share.
         if self._agree_by_s is not None and (
             self._site.publisher.awaited() is None or time.monotonic() >= self._agree_by_s
         ):
@@ -176,8 +180,8 @@ class Watch:
         is_late = (offer.sequence - under_way.sequence) / 1e9 >= PATIENCE_S
         is_only_here = not has_all or site.publisher.failed or is_late
         # How long a version has lasted is not worth a write.
-        told = (ledger.revision, ledger.committed, ledger.declared_ns, has_all, is_only_here)
-        state = (*told, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
+        summary = (ledger.revision, ledger.committed, ledger.declared_ns, has_all, is_only_here)
+        state = (*summary, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
         if state != self._stored:
             if is_only_here:
                 site.mark_only_copy(until=offer if has_all else None)

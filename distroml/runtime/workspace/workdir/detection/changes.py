@@ -1,4 +1,4 @@
-"""How a working directory differs from its newest version, and which of its files are being written."""
+"""Finds how a working directory differs from its newest snapshot, and which files are being written."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from distroml.runtime.workspace.workdir.detection.scanning import Listing, Scann
 from distroml.runtime.workspace.workdir.detection.writers import Writers, runs
 
 COMPARED_BYTES = 4096
-"""A file was appended to if it has this much of the beginning and of the end of its last version."""
+"""Bytes compared at each end of a file's last version to decide whether the file was only appended to."""
 MARKER_BYTES = 64
-"""Scripts write so little at once."""
+"""Maximum size of a marker file, which a script is assumed to write in a single call."""
 CLOCK_SLACK_S = 0.05
 """The times of files lag behind the wall clock by less than this."""
 
@@ -41,19 +41,19 @@ def age_s(changed_ns: int) -> float:
 
 @dataclass
 class Changes:
-    """As of one scan."""
+    """The differences between one scan of a working directory and its newest directory snapshot."""
 
     listing: Listing
     written: Stamps = field(default_factory=dict)
     """Files and links that are new or rewritten."""
     ongoing: Stamps = field(default_factory=dict)
-    """Files that were appended to, or stay open. They make no new moment."""
+    """Files that were appended to or stay open, such as logs. They do not count as a save."""
     made: Stamps = field(default_factory=dict)
-    """Directories."""
+    """Newly created directories."""
     deleted: dict[str, int] = field(default_factory=dict)
-    """Files and directories, with a time by which they were gone."""
+    """Deleted files and directories, each with a time by which it was gone."""
     open: set[str] = field(default_factory=set)
-    """Those of ``written`` that a process has not closed yet."""
+    """The files in ``written`` that are still open for writing."""
     saved_s: float = -math.inf
     """``saved_ns`` by the monotonic clock."""
     scanned_s: float = field(default_factory=time.monotonic)
@@ -74,7 +74,7 @@ class Changes:
 
     @property
     def saved_ns(self) -> int:
-        """When the last of them was made that is not ongoing."""
+        """The time of the latest change, ignoring ``ongoing`` files."""
         stamps = (*self.written.values(), *self.made.values())
         return max([0, *self.deleted.values(), *(stamp.changed_ns for stamp in stamps)])
 
@@ -88,15 +88,15 @@ class Changes:
 
     @property
     def pause_s(self) -> float:
-        """For how long nothing is known to have been written: the scan says nothing of the time since."""
+        """The time between the last write and the start of the scan, in which nothing is known to have changed."""
         return max(0.0, self.quiet_s - (time.monotonic() - self.scanned_s))
 
     def is_being_saved(self, ranks: Ranks) -> bool:
-        """Whether a thread that has made some of them has more to write."""
+        """Return whether a thread that made some of these changes is still saving."""
         return any(path in self.written or path in self.made for path in ranks.saving)
 
     def skips(self, path: str) -> bool:
-        return any(trees.is_within(path, one) for one in self.skipped)
+        return any(trees.is_within(path, directory) for directory in self.skipped)
 
     def omit_open(self) -> None:
         for path in self.open:
@@ -104,19 +104,21 @@ class Changes:
         self.open = set()
 
     def save_since(self, at_ns: int) -> list[Written]:
-        made = [Written(f"{path}/") for path, one in self.made.items() if one.changed_ns >= at_ns]
+        made = [
+            Written(f"{path}/") for path, stamp in self.made.items() if stamp.changed_ns >= at_ns
+        ]
         return made + [
-            Written(path, one.modified_ns, one.size_bytes)
-            for path, one in self.written.items()
-            if one.changed_ns >= at_ns
+            Written(path, stamp.modified_ns, stamp.size_bytes)
+            for path, stamp in self.written.items()
+            if stamp.changed_ns >= at_ns
         ]
 
 
 class Finder:
-    """Notes in the ledger what it learns of open files.
+    """Finds the changes in a working directory, and tracks its open files in the ledger.
 
     Args:
-        pinned: files whose changes are never kept.
+        pinned: files whose changes are never backed up.
     """
 
     def __init__(
@@ -130,16 +132,16 @@ class Finder:
         self._ledger, self._scanner, self._versions = ledger, scanner, versions
         self._pinned, self._notices = pinned, notices
         self.has_skipped = False
-        """Whether the last scan met something that cannot be kept, because it is unreadable or for its name."""
+        """Whether the last scan skipped a path that is unreadable or has an unsupported name."""
         self._early: set[str] = set()
         """Open files that were seen before the first step."""
         self._before_s = self._scanned_s = ledger.began_s + ledger.versions[-1].moment.until_s
-        """When the scan before the last one began, and the last one. All these times are monotonic."""
+        """The monotonic start times of the second to last scan and of the last one."""
         self._opened_s: dict[str, float] = {}
         self._saved_ns, self._saved_s = ledger.accepted_ns, -math.inf
 
     def find(self, skipped: frozenset[str] = frozenset()) -> Changes:
-        """Scan the directory. Whatever has happened in ``skipped`` counts as no change."""
+        """Scan the directory and return its changes, treating the directories in ``skipped`` as unchanged."""
         self._before_s, self._scanned_s = self._scanned_s, time.monotonic()
         ledger, listing = self._ledger, self._scanner.scan(skipped=skipped)
         changes = Changes(listing, scanned_s=self._scanned_s, skipped=skipped)
@@ -158,13 +160,15 @@ class Finder:
         for path in ledger.entries.keys() - listing.files.keys() - listing.directories.keys():
             if changes.skips(path):
                 continue
-            parent = next(one for one in (*parents_of(path), "") if one in listing.directories)
+            parent = next(
+                ancestor for ancestor in (*parents_of(path), "") if ancestor in listing.directories
+            )
             changes.deleted[path] = listing.directories[parent].changed_ns
         ledger.closed = {
-            path: one for path, one in ledger.closed.items() if path in changes.written
+            path: stamp for path, stamp in ledger.closed.items() if path in changes.written
         }
         ledger.opened = {
-            path: one for path, one in ledger.opened.items() if path in changes.written
+            path: at_ns for path, at_ns in ledger.opened.items() if path in changes.written
         }
         ledger.openers = {
             path: pids for path, pids in ledger.openers.items() if path in ledger.opened
@@ -176,12 +180,12 @@ class Finder:
         return changes
 
     def probe(self, changes: Changes, ranks: Ranks, writers: Writers) -> None:
-        """While the scripts run: find out which files are open, and which of those belong to no save."""
+        """Classify the written files of running scripts as closed, being saved, or permanently open like logs."""
         ledger, closed = self._ledger, {}
         for path in list(ledger.standing):
             if (
                 self._is_closed(path) and writers.are_healthy()
-            ):  # a map that a death closed stays one
+            ):  # a file closed by its writer's death still counts as permanently open
                 del ledger.standing[path]
                 ledger.in_place.discard(path)
         for path, stamp in list(changes.written.items()):
@@ -207,8 +211,8 @@ class Finder:
             ledger.opened = {path: at for path, at in ledger.opened.items() if path not in closed}
 
     def torn(self, changes: Changes, since_ns: int) -> list[str]:
-        """The files written since then that are cut short, or may have been closed by the death of their writer."""
-        ledger, found = self._ledger, []
+        """Return the files written since ``since_ns`` that are truncated or whose writer may have died."""
+        ledger, paths = self._ledger, []
         for path, stamp in changes.written.items():
             if stamp.is_link or stamp.changed_ns < since_ns:
                 continue
@@ -216,11 +220,11 @@ class Finder:
             is_new = path not in ledger.settled and path not in ledger.opened
             is_marker = is_new and stamp.size_bytes <= MARKER_BYTES
             if complete is False or not (complete or is_marker or ledger.closed.get(path) == stamp):
-                found.append(path)
-        return found
+                paths.append(path)
+        return paths
 
     def is_abandoned(self, path: str) -> bool:
-        """Whether nobody has a file open, and it is cut short or was last seen open in a process that may have died."""
+        """Return whether a file has no writer and is truncated, or was last open in a process that may have died."""
         complete, pids = self.is_complete(path), self._ledger.openers.get(path)
         may_be_cut = path in self._ledger.opened and not (pids and all(map(runs, pids)))
         with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
@@ -228,16 +232,16 @@ class Finder:
         return False
 
     def is_complete(self, path: str) -> bool | None:
-        """As far as its format shows."""
+        """Return whether a file is complete according to its format, or None if that cannot be determined."""
         with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
             return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
         return None
 
     def _dated(self, changed_ns: int) -> float:
-        """When a change was made that the last scan was the first to find: not before the scan before it.
+        """Convert the timestamp of a newly found change to a monotonic time no earlier than the previous scan.
 
-        The wall clock may jump, or differ from a file server's. A save that seemed older than it is would be taken for
-        finished, and be put beside an earlier save of other nodes.
+        The wall clock may jump, or differ from a file server's. A save that appeared older than it is would be mistaken
+        for finished, and be paired with an earlier save of other nodes.
         """
         now_s = time.monotonic()
         by_clock_s = now_s - age_s(changed_ns)
@@ -259,7 +263,7 @@ class Finder:
         return was is not None and was.inode == stamp.inode
 
     def _is_closed(self, path: str) -> bool:
-        """Whether a file that stood open is closed or replaced."""
+        """Return whether a permanently open file has been closed or replaced."""
         with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
             return not self._stands(path, file.stamp) or file.freeze()
         return True
@@ -267,15 +271,16 @@ class Finder:
     def _begins_to_stand(
         self, path: str, file: Held, holders: list[Holder], changes: Changes, ranks: Ranks
     ) -> bool:
+        """Return whether an open file now counts as permanently open rather than as part of a save."""
         ledger = self._ledger
-        ledger.openers[path] = [one.pid for one in holders]
+        ledger.openers[path] = [holder.pid for holder in holders]
         if path not in ledger.opened and not ranks.training:
             self._early.add(path)
         ledger.opened.setdefault(path, file.stamp.changed_ns)
         stands = self._open_for_s(path) >= TORN_FILE_TIMEOUT_S or (
             bool(holders)
             and (
-                any(one.appends or one.maps for one in holders)
+                any(holder.appends or holder.maps for holder in holders)
                 or self._has_passed_a_boundary(path, file, holders, ranks)
                 or self._has_outlasted_a_save(path, file, holders, changes)
             )
@@ -284,33 +289,38 @@ class Finder:
             return False
         del ledger.opened[path]
         self._early.discard(path)
-        is_in_place = any(one.reads and not one.appends for one in holders)
+        is_in_place = any(holder.reads and not holder.appends for holder in holders)
         (ledger.in_place if is_in_place else ledger.logs).add(path)
         return True
 
     def _has_passed_a_boundary(
         self, path: str, file: Held, holders: list[Holder], ranks: Ranks
     ) -> bool:
-        """Whether a process that is known to be between two saves has it open, or it was opened before the training."""
-        opened_ns, said = self._ledger.opened[path], {one.pid for one in ranks.processes}
+        """Return whether a file stayed open across a boundary, in a training process or since before training."""
+        opened_ns, idle_pids = (
+            self._ledger.opened[path],
+            {process.pid for process in ranks.processes},
+        )
         if ranks.declares:
-            said = {one.pid for one in ranks.processes if one.declared > one.answered}
+            idle_pids = {
+                process.pid for process in ranks.processes if process.declared > process.answered
+            }
         elif path in ranks.saving or not (ranks.are_held or opened_ns < ranks.passed_ns):
             return False
-        if not (path in self._early or any(one.pid in said for one in holders)):
+        if not (path in self._early or any(holder.pid in idle_pids for holder in holders)):
             return False
-        # Native threads are not seen to save.
+        # Saves by native threads are not reported, so check the file's format too.
         is_cut = is_complete(path, file.descriptor, file.stamp.size_bytes) is False
         return not is_cut or self._open_for_s(path) >= SAVE_TIMEOUT_S
 
     def _has_outlasted_a_save(
         self, path: str, file: Held, holders: list[Holder], changes: Changes
     ) -> bool:
-        """Whether it has been open for so long, and is so unlike a part of a save, that saves cannot wait for it."""
+        """Return whether a file has been open so long, and is so unlike a save, that snapshots cannot wait for it."""
         ledger, opened_ns = self._ledger, self._ledger.opened[path]
-        shape = shape_of(path)  # those of its own kind are written beside it
+        shape = shape_of(path)  # ignore similar files, which belong to the same save
         others = (
-            one.changed_ns for name, one in changes.written.items() if shape_of(name) != shape
+            stamp.changed_ns for name, stamp in changes.written.items() if shape_of(name) != shape
         )
         outlasted_s = (max(others, default=0) - opened_ns) / 1e9
         is_old = self._open_for_s(path) >= SAVE_TIMEOUT_S
@@ -321,7 +331,7 @@ class Finder:
         was_saved = (path in ledger.entries and path not in ledger.logs) or any(
             shape_of(path) in dict(pattern) for pattern in ledger.saves
         )
-        is_database = any(one.reads for one in holders)
+        is_database = any(holder.reads for holder in holders)
         return (is_database or not was_saved) and (outlasted_s >= QUIET_S or is_old)
 
     def _was_appended_to(self, path: str, stamp: Stamp) -> bool:

@@ -1,4 +1,4 @@
-"""The evidence that a directory is in the middle of a save. Without any, it is taken to be between two."""
+"""Finds evidence that a directory is in the middle of a save. Without any, it is assumed not to be."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from distroml.runtime.workspace.workdir.detection.writers import Scripts, Writer
 
 
 class Left(NamedTuple):
-    """What the scripts have left in the directory."""
+    """An assessment of the files that stopped scripts left in the working directory."""
 
     changes: Changes
     basis: Basis
     doubt: str = ""
-    """Why it is in the middle of a save, as a clause; empty if nothing says so."""
+    """A clause that says why a save appears to be incomplete, or "" if nothing suggests that."""
     torn: Collection[str] = ()
 
 
 def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Left:
-    """For scripts that have ended."""
+    """Determine whether the stopped scripts left a complete save, and on what evidence."""
     changes, scripts = finder.find(), writers.ending()
     if scripts is Scripts.DONE:
         return Left(changes, Basis.END)
@@ -47,7 +47,7 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
     save, torn = changes.save_since(since_ns), finder.torn(changes, since_ns)
     if scripts is Scripts.STOPPED:
         torn = [path for path in torn if finder.is_complete(path) is False]
-        first_ns = min((one.modified_ns for one in save if one.modified_ns), default=0)
+        first_ns = min((file.modified_ns for file in save if file.modified_ns), default=0)
         # A save in response to a stop may be unlike all before.
         if not torn and writers.chose_to_write(first_ns):
             return Left(changes, Basis.END)
@@ -60,9 +60,10 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
 
 
 def exports(ledger: Ledger, finder: Finder, left: Left, *, was_killed: bool) -> list[str]:
-    """Return the files of a failed script that are results, although they are no save to resume from.
+    """Return the files of a failed script that count as results, although they are no save to resume from.
 
-    These are all outside of numbered checkpoints that are not cut short. Beside a file that is, none replaces a kept file.
+    These are the changed files outside numbered checkpoints that are not truncated. In a directory with a truncated
+    file, only new files count.
     """
     cut = {
         path
@@ -79,29 +80,37 @@ def exports(ledger: Ledger, finder: Finder, left: Left, *, was_killed: bool) -> 
 
 
 def unfinished(ledger: Ledger, changes: Changes, ranks: Ranks) -> str:
-    """As in the ledger. The first step proves nothing: it may be the repeated one, whose save follows its optimizer's step."""
+    """Return ``ledger.unfinished`` until the interrupted step has been repeated, and "" afterwards.
+
+    The first step proves nothing: it may be the repeated step, whose save comes after its optimizer step.
+    """
     is_repeated = ranks.steps > 1 or ranks.saved_ns or ranks.declared_ns
     return "" if is_repeated or changes.saved_ns < ledger.accepted_ns else ledger.unfinished
 
 
 def awaits_declaration(ledger: Ledger, ranks: Ranks) -> bool:
-    """Whether the scripts declare their saves, and have declared none that is not kept yet."""
+    """Return whether the scripts use ``distroml.saved`` and every declared save is already in a snapshot."""
     return 0 < ledger.declared_ns >= ranks.declared_ns
 
 
 def unfilled_directory(ledger: Ledger, changes: Changes) -> str:
-    """What is missing from a new numbered directory, compared with earlier ones. Another process may be filling it while steps continue."""
+    """Return a path pattern that earlier numbered directories had and a new one is missing, or "".
+
+    Another process may be filling the directory while training continues.
+    """
     save = changes.save_since(0)
     if not (directory := saves.numbered_directory(save)):
         return ""
     series = saves.shape_of(f"{directory}/")
-    inside = [one for one in save if saves.shape_of(one.path).startswith(series)]
-    known = [tuple(one for one in pattern if one[0].startswith(series)) for pattern in ledger.saves]
+    inside = [file for file in save if saves.shape_of(file.path).startswith(series)]
+    known = [
+        tuple(item for item in pattern if item[0].startswith(series)) for pattern in ledger.saves
+    ]
     return saves.awaited(inside, known, in_order=False)
 
 
 def unlike_before(ledger: Ledger, changes: Changes, since_ns: int) -> str:
-    """How the changes since then fall short of earlier saves, as a clause; empty if they do not."""
+    """Return a clause that says how the changes since ``since_ns`` fall short of earlier saves, or ""."""
     save = changes.save_since(since_ns)
     if path := saves.awaited(save, ledger.saves) or unfilled_directory(ledger, changes):
         return f"{path.replace('#', '*')} was still missing, judging by earlier saves"

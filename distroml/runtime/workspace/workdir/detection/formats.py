@@ -1,4 +1,4 @@
-"""Whether a file is complete, as far as its format shows. Little is read, and nothing in it is ever run."""
+"""Detects truncated files from their format, reading little of them and never executing their contents."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NEVER_EMPTY: Final = (".pt", ".pth", ".ckpt", ".safetensors", ".json", ".pkl", 
 
 
 def is_complete(path: str, descriptor: int, size_bytes: int) -> bool | None:
-    """Whether the file is complete; None if its format does not show that."""
+    """Return whether a file is complete, or None if its format does not show that."""
     head = os.pread(descriptor, HEAD_BYTES, 0)
     try:
         if not head:
@@ -52,13 +52,13 @@ def is_complete(path: str, descriptor: int, size_bytes: int) -> bool | None:
 
 
 def is_lines(descriptor: int) -> bool:
-    """Whether a file begins with lines of text."""
+    """Return whether a file starts with lines of text, as a log does."""
     head = os.pread(descriptor, HEAD_BYTES, 0)
     return b"\n" in head and b"\0" not in head and not head.startswith((b"{\n", b"[\n"))
 
 
 def _zip(descriptor: int, size_bytes: int) -> bool | None:
-    """What ``torch.save`` and ``numpy.savez`` write ends with its table of contents."""
+    """Check that a zip file, as written by ``torch.save`` or ``numpy.savez``, ends with its central directory."""
     length = min(size_bytes, _ZIP_END_BYTES + _ZIP_COMMENT_BYTES)
     tail = os.pread(descriptor, length, size_bytes - length)
     at = tail.rfind(_ZIP_END)
@@ -72,6 +72,6 @@ def _safetensors(descriptor: int, size_bytes: int, header_bytes: int) -> bool | 
     if header_bytes > MAX_PARSED_BYTES:
         return None
     header = json.loads(os.pread(descriptor, header_bytes, 8))
-    ends = [int(one["data_offsets"][1]) for name, one in header.items() if name != "__metadata__"]
+    ends = [int(info["data_offsets"][1]) for name, info in header.items() if name != "__metadata__"]
     # Some versions give the file its full size first, so that proves nothing.
     return False if size_bytes < 8 + header_bytes + max(ends, default=0) else None

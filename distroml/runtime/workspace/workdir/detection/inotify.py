@@ -34,11 +34,13 @@ _libc = ctypes.CDLL(None)
 
 
 class FileWatcher:
-    """Sets ``news`` whenever something has happened in the directory, and ``call`` too when somebody waits for a reply.
+    """Watches a working directory with inotify, and collects the files that scripts finish writing.
 
     Args:
-        calls: a directory in which processes touch a file for that.
-        is_ongoing: whether a file is one whose changes are not urgent.
+        news: set whenever something changes in the directory.
+        call: set along with ``news`` when a process is waiting for a response.
+        calls: the directory in which a process touches a file to request a response.
+        is_ongoing: returns whether a file's changes can be ignored until the next scan.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class FileWatcher:
             threading.Thread(target=self._live, name="folder-witness", daemon=True).start()
 
     def take(self) -> Stamps:
-        """The files that a script has finished since the last call."""
+        """Return the files that scripts have finished writing since the last call."""
         with self._lock:
             self._read()
             taken, self._closed = self._closed, {}

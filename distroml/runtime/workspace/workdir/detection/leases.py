@@ -34,15 +34,15 @@ class Holder(NamedTuple):
 
 
 def file_time_ns() -> int:
-    """No file that is changed from now on gets an earlier time."""
+    """Return the coarse clock used for file timestamps; later changes never get an earlier time."""
     return time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
 
 
 class Held:
-    """A file that is open for reading, or a link; a context manager.
+    """A context manager that holds a file or symlink open for reading and can lock out writers.
 
     Raises:
-        OSError: it is gone, or cannot be read.
+        OSError: the file is gone, or cannot be read.
     """
 
     def __init__(self, path: Path) -> None:
@@ -64,8 +64,7 @@ class Held:
         os.close(descriptor)
 
     def freeze(self, timeout_s: float = 0.0) -> bool:
-        """Keep writers out from now on; False if one has the file open for longer than
-        ``timeout_s``."""
+        """Block new writers with a read lease; return False if a writer still has the file after ``timeout_s``."""
         ends_s = time.monotonic() + timeout_s
         while not self.link and not self._lease():
             if time.monotonic() >= ends_s:
@@ -74,22 +73,22 @@ class Held:
         return True
 
     def restamp(self) -> Stamp:
-        """Its stamp by now. The kernel breaks a lease that blocks a writer for too long."""
+        """Refresh and return the stamp. It may have changed, since the kernel breaks leases held for too long."""
         self.stamp = self._stamp()
         return self.stamp
 
     def holders(self) -> list[Holder]:
-        """Takes milliseconds."""
+        """Return the processes that have the file open or mapped for writing. Scans ``/proc``, taking milliseconds."""
         status = os.fstat(self.descriptor)
-        found = [
+        writers = [
             Holder(pid, bool(flags & os.O_APPEND), bool(flags & os.O_RDWR))
             for pid, flags in _open_flags(self._path.name, status)
             if flags & os.O_ACCMODE
         ]
         # A map outlasts the descriptor that it was made from.
-        pids = [one.pid for one in found if one.reads] if found else _pids()
+        pids = [holder.pid for holder in writers if holder.reads] if writers else _pids()
         mapping = (pid for pid in pids if _maps(pid, self._path.name, status.st_ino))
-        return found + [Holder(pid, reads=True, maps=True) for pid in mapping]
+        return writers + [Holder(pid, reads=True, maps=True) for pid in mapping]
 
     def _lease(self) -> bool:
         try:
@@ -109,7 +108,10 @@ class Held:
         return True
 
     def portable_link(self, path: str) -> str:
-        """The link's target, relative if it lies in the folder in which this is ``path``: another node has that elsewhere."""
+        """Return the symlink's target, made relative if it is inside the working directory.
+
+        Other nodes have that directory at a different location. ``path`` is the link's own path within it.
+        """
         root = self._path.parents[path.count("/")]
         for known_as in (root.absolute(), root.resolve(), mount_point_of(os.geteuid()) / root.name):
             if Path(self.link).is_relative_to(known_as):
@@ -122,8 +124,7 @@ class Held:
 
 @functools.cache
 def _is_remote(device: int) -> bool:
-    """Whether it is on a network file system, which refuses leases with the same error as for an
-    active writer."""
+    """Return whether a device is a network file system, where a refused lease does not imply a writer."""
     number = f" {os.major(device)}:{os.minor(device)} "
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     return any(
@@ -137,23 +138,25 @@ def _pids() -> list[int]:
 
 
 def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
-    """Each process that has a file open, and how it has opened it."""
+    """Yield the pid and open flags of every descriptor that refers to the file ``wanted``."""
     for pid in _pids():
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
-            for one in descriptors:
+            for entry in descriptors:
                 with contextlib.suppress(OSError):
                     # Scripts have it at another path. The name avoids accessing files that may be remote.
-                    is_named_so = os.path.basename(os.readlink(one.path)) == name
-                    if is_named_so and os.path.samestat(one.stat(), wanted):
-                        fdinfo = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
+                    is_named_so = os.path.basename(os.readlink(entry.path)) == name
+                    if is_named_so and os.path.samestat(entry.stat(), wanted):
+                        fdinfo = Path(f"/proc/{pid}/fdinfo/{entry.name}").read_text()
                         yield pid, int(fdinfo.partition("flags:")[2].split()[0], 8)
 
 
 def _maps(pid: int, name: str, inode: int) -> bool:
-    """Whether a process can write to a file through its memory."""
+    """Return whether a process has a shared, writable memory mapping of a file."""
     try:
         maps = Path(f"/proc/{pid}/maps").read_bytes()
     except OSError:
         return False
     lines = maps.splitlines() if os.fsencode(name) in maps else ()
-    return any(one[1] == b"rw-s" and int(one[4]) == inode for one in map(bytes.split, lines))
+    return any(
+        fields[1] == b"rw-s" and int(fields[4]) == inode for fields in map(bytes.split, lines)
+    )

@@ -1,4 +1,4 @@
-"""What the names of files suggest. Nothing is taken back for a name, except in ``older_parts``. Pure."""
+"""Heuristics that classify files by name. Only ``older_parts`` rolls files back based on a name."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
 
 CACHES: Final = frozenset({"__pycache__", ".ipynb_checkpoints", ".venv"})
-"""Directories that are never kept."""
+"""Names of directories that are never backed up."""
 
 _STATE = "checkpoint|ckpt|chkpt|snapshot|save|state|model|weights"
 _NUMBERED: Final = re.compile(
@@ -33,32 +33,32 @@ _DIGITS: Final = re.compile(r"\d+")
 
 
 class Numbered(NamedTuple):
-    """A checkpoint directory such as ``out/checkpoint-40``. Those of a series sort by age."""
+    """A numbered checkpoint directory, such as ``out/checkpoint-40``. Within a series, older ones sort first."""
 
     series: str
-    """``out/checkpoint-``"""
+    """The path up to the number, such as ``out/checkpoint-``."""
     numbers: tuple[int, ...]
     path: str
 
 
 @functools.lru_cache(CACHED_PATHS)
 def numbered(directory: str) -> Numbered | None:
-    """The innermost checkpoint directory that a directory is, or is in."""
+    """Return the innermost numbered checkpoint directory at or above ``directory``, or None."""
     if not directory:
         return None
     parent, slash, name = directory.rpartition("/")
-    found = _NUMBERED.fullmatch(name)
+    match = _NUMBERED.fullmatch(name)
     # A bare number may as well be a class of a dataset.
-    if found is None or not (found[1] or (name.isdigit() and _STATE_DIRECTORY.search(parent))):
+    if match is None or not (match[1] or (name.isdigit() and _STATE_DIRECTORY.search(parent))):
         return numbered(parent)
     # A rank's own directory in a checkpoint, or DeepSpeed's inside a Trainer checkpoint.
-    if (outer := numbered(parent)) and (not found[1] or found[1] == "global_step"):
+    if (outer := numbered(parent)) and (not match[1] or match[1] == "global_step"):
         return outer
-    return Numbered(parent + slash + found[1], tuple(map(int, _DIGITS.findall(name))), directory)
+    return Numbered(parent + slash + match[1], tuple(map(int, _DIGITS.findall(name))), directory)
 
 
 def checkpoint_of(path: str) -> Numbered | None:
-    """The checkpoint directory that a file is in."""
+    """Return the numbered checkpoint directory that contains a file, or None."""
     return numbered(path.rpartition("/")[0])
 
 
@@ -67,12 +67,12 @@ def is_log(path: str) -> bool:
 
 
 def may_be_save(path: str) -> bool:
-    """False for logs, and for the settings that scripts write long before there is anything to resume from."""
+    """Return whether a file could be part of a save, meaning that it is not named like a log or settings."""
     return not (is_log(path) or _SETTINGS.search(path))
 
 
 def suggests_state(path: str) -> bool:
-    """Whether a file is named like a part of a save, unlike a sample or a plot."""
+    """Return whether a file is named like part of a save, as opposed to a sample or a plot."""
     return bool(_STATE_FILE.search(path) or checkpoint_of(path)) and not _NO_STATE.search(path)
 
 

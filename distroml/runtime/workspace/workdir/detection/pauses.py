@@ -1,6 +1,7 @@
-"""How long a script must have written nothing for its save to be presumed over. Pure: the time is given.
+"""Decides how long a script must stop writing before its save is presumed complete.
 
-Pauses between saves are longer than those within one. So a script that never pauses for long is measured by its own longest pause.
+Pauses between saves are longer than pauses within one, so a script that never pauses for long is judged by its own
+longest pause. Callers pass in the time.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ REMEMBERED_S = 10.0
 MIN_PAUSE_S = 0.1
 """Shorter pauses are not waited for: scans would miss them."""
 HABIT = 3
-"""After this many pauses, a save that is unlike the earlier ones counts as the script's new way of saving."""
+"""Number of pauses after which a save that differs from earlier ones counts as the script's new way of saving."""
 
 
 class Pauses:
-    """Of one working directory."""
+    """Tracks recent pauses between the writes to one working directory."""
 
     def __init__(self) -> None:
         self._longest: deque[tuple[float, float]] = deque()
@@ -30,7 +31,7 @@ class Pauses:
         return self._count >= HABIT
 
     def see(self, now_s: float, quiet_s: float, changed_ns: int) -> None:
-        """A scan has found changes that are not kept yet, the last of which is so old."""
+        """Record that a scan found uncaptured changes, the latest of which is ``quiet_s`` old."""
         if self._began_s is None:
             self._began_s = now_s - quiet_s
         while self._longest and self._longest[-1][1] <= quiet_s:
@@ -42,15 +43,16 @@ class Pauses:
             self._counted_ns, self._count = changed_ns, self._count + 1
 
     def waited_s(self, now_s: float) -> float:
-        """Since the first change that is not kept."""
+        """Return the time since the first change that is not yet in a snapshot."""
         return 0.0 if self._began_s is None else now_s - self._began_s
 
     def needed_s(self, now_s: float) -> float:
+        """Return how long writing must pause for a save to count as complete; 0 if the script never pauses."""
         if self.waited_s(now_s) < QUIET_S:
             return QUIET_S
         longest_s = self._longest[0][1]
         return 0.0 if longest_s < MIN_PAUSE_S else min(QUIET_S, longest_s / 2)
 
     def settle(self) -> None:
-        """All changes are kept."""
+        """Reset the wait after all changes were captured."""
         self._began_s, self._count = None, 0

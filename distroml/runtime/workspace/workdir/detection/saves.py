@@ -1,7 +1,7 @@
-"""Whether a script is in the middle of a save, where neither a step nor a declaration shows it. Pure.
+"""Heuristics that detect an incomplete save when neither a step boundary nor ``distroml.saved`` can.
 
-The evidence is how this script has saved before, not what files are called. It only ever chooses between two states that the
-directory really had: the present one, and the last one that was kept.
+They compare against the script's earlier saves rather than relying on well-known file names. They only ever choose
+between two states that the directory really had: the current one and the last directory snapshot.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from distroml.model.trees import Entry
 QUIET_S = 2.0
 """A save is presumed to be over after a pause of this length."""
 SAVE_TIMEOUT_S = 60.0
-"""After this long, what speaks against that no longer counts."""
+"""Length of a pause after which a save counts as complete despite evidence to the contrary."""
 TORN_FILE_TIMEOUT_S = 1800.0
-"""A file that looks like half a save is waited for this long. It is longer than a script may hang."""
+"""How long to wait for a file that looks like half a save; longer than a script is allowed to hang."""
 MAX_PATTERNS, MAX_SHAPES = 4, 32
 MANY = 16
 SHRUNK = 0.9
@@ -42,24 +42,30 @@ class Written(NamedTuple):
 
 @functools.lru_cache(CACHED_PATHS)
 def shape_of(path: str) -> str:
-    """A key that is equal for paths that differ only in numbers, such as those of step and rank."""
+    """Return a path's shape: the path with numbers, such as step and rank, replaced by ``#``."""
     return _DIGITS.sub("#", path)
 
 
 def pattern_of(save: Collection[Written]) -> Pattern:
-    """Of several saves into numbered directories, the newest counts."""
-    files = [one for one in save if not one.path.endswith("/")]
-    counts = Counter((shape_of(one.path), dirname(one.path)) for one in files)
-    found: dict[str, int] = {}
-    for one in sorted(save, key=lambda one: (one.modified_ns, one.path)):
-        shape = shape_of(one.path)
-        found.pop(shape, None)
-        found[shape] = counts[shape, dirname(one.path)]
-    return tuple(found.items())[-MAX_SHAPES:]
+    """Summarize a save as its path shapes in write order, each with a file count.
+
+    If it spans several numbered directories, the counts are those of the newest.
+    """
+    files = [file for file in save if not file.path.endswith("/")]
+    counts = Counter((shape_of(file.path), dirname(file.path)) for file in files)
+    shapes: dict[str, int] = {}
+    for file in sorted(save, key=lambda file: (file.modified_ns, file.path)):
+        shape = shape_of(file.path)
+        shapes.pop(shape, None)
+        shapes[shape] = counts[shape, dirname(file.path)]
+    return tuple(shapes.items())[-MAX_SHAPES:]
 
 
 def without_batch(pattern: Pattern, ranks: int) -> Pattern:
-    """More files of one kind than there are ranks, and nothing else, are separate results that came at the same time."""
+    """Reduce a pattern to one file if it only has more same-shaped files than there are ranks.
+
+    Such files are independent results that happened to be written together.
+    """
     files = [(shape, count) for shape, count in pattern if count]
     if len(files) == 1 and files[0][1] > ranks and "#" not in dirname(files[0][0]):
         return ((files[0][0], 1),)
@@ -67,7 +73,7 @@ def without_batch(pattern: Pattern, ranks: int) -> Pattern:
 
 
 def are_results(begun: Collection[str], finished: Collection[str]) -> bool:
-    """Whether new files that are being written are just the next of many of their kind, as from a pool of processes."""
+    """Return whether every file in ``begun`` has the shape of many finished ones, as a process pool's output does."""
     counts = Counter(map(shape_of, finished))
     return all(counts[shape_of(path)] >= MANY for path in begun)
 
@@ -77,78 +83,90 @@ def checksum(pattern: Pattern) -> int:
 
 
 def with_pattern(known: Sequence[Pattern], new: Pattern) -> list[Pattern]:
-    """The most recent ones, each once."""
+    """Return the ``MAX_PATTERNS`` most recent distinct patterns after adding ``new``, unless it has no files."""
     if not any(count for _, count in new):
         return list(known)
-    return [*(one for one in known if sorted(one) != sorted(new)), new][-MAX_PATTERNS:]
+    return [*(pattern for pattern in known if sorted(pattern) != sorted(new)), new][-MAX_PATTERNS:]
 
 
 def awaited(save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True) -> str:
-    """A file that has followed these in an earlier save, and has not yet in this one; empty: none.
+    """Return the shape of a file that earlier saves suggest is still to come in ``save``, or "".
 
     Args:
         in_order: the last file of that save must be the last of this one too.
     """
     lacks = _lacks(save, known, in_order=in_order)
     explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
-    open_ended = {shape_of(one.path) for one in save} - explained
-    return next((lack for one, lack in lacks.items() if lack and open_ended & dict(one).keys()), "")
+    open_ended = {shape_of(file.path) for file in save} - explained
+    return next(
+        (lack for pattern, lack in lacks.items() if lack and open_ended & dict(pattern).keys()), ""
+    )
 
 
 def is_repeated(save: Collection[Written], known: Sequence[Pattern]) -> bool:
-    """Whether earlier saves had just these files."""
+    """Return whether every file in ``save`` belongs to a known pattern that ``save`` has completed."""
     lacks = _lacks(save, known)
     explained = {shape for pattern, lack in lacks.items() if not lack for shape, _ in pattern}
-    return bool(save) and all(shape_of(one.path) in explained for one in save)
+    return bool(save) and all(shape_of(file.path) in explained for file in save)
 
 
 def shrunk(save: Collection[Written], before: Mapping[str, Entry]) -> str:
-    """A file that is much smaller than its last version. When an exception ends it, torch.save still closes its archive."""
-    shapes = {shape_of(one.path) for one in save}
-    alike = (one for one in before.values() if one.blob and shape_of(one.path) in shapes)
+    """Return a file in ``save`` that is much smaller than its previous version, or "".
+
+    The format does not reveal this, because ``torch.save`` closes its archive even after an exception.
+    """
+    shapes = {shape_of(file.path) for file in save}
+    similar = (entry for entry in before.values() if entry.blob and shape_of(entry.path) in shapes)
     smallest: dict[str, int] = {}
-    for entry in alike:
+    for entry in similar:
         shape = shape_of(entry.path)
         smallest[shape] = min(entry.size_bytes, smallest.get(shape, entry.size_bytes))
-    for one in save:
-        was = (
-            before[one.path].size_bytes
-            if one.path in before
-            else smallest.get(shape_of(one.path), 0)
+    for file in save:
+        old_bytes = (
+            before[file.path].size_bytes
+            if file.path in before
+            else smallest.get(shape_of(file.path), 0)
         )
-        if one.size_bytes == 0 < was or (was >= STEADY_BYTES and one.size_bytes < SHRUNK * was):
-            return one.path
+        if file.size_bytes == 0 < old_bytes or (
+            old_bytes >= STEADY_BYTES and file.size_bytes < SHRUNK * old_bytes
+        ):
+            return file.path
     return ""
 
 
 def unreplaced(deleted: Collection[str], present: Collection[str]) -> str:
-    """A deleted file of whose kind none is left: a script may delete its last save before it writes the next."""
+    """Return a deleted path whose shape no remaining path has, or "".
+
+    A script may delete its last save before it writes the next one.
+    """
     left = {shape_of(path) for path in present} if deleted else set()
     return next((path for path in sorted(deleted) if shape_of(path) not in left), "")
 
 
 def numbered_directory(save: Collection[Written]) -> str:
-    """A new directory that is one of a series, which scripts fill file by file."""
-    made = (one.path.rstrip("/") for one in save if one.path.endswith("/"))
+    """Return a directory created by ``save`` that has a number in its name, or ""."""
+    made = (file.path.rstrip("/") for file in save if file.path.endswith("/"))
     return next((path for path in made if _DIGITS.search(path.rpartition("/")[2])), "")
 
 
 def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
-    """Whether a save looks like the second half of what was presumed complete: it is in its new directory, or of its type."""
+    """Return whether ``save`` looks like the rest of ``presumed``, by sharing its new directory or a file type."""
     directory = numbered_directory(presumed)
-    types = {splitext(one.path)[1] for one in presumed if not one.path.endswith("/")}
+    types = {splitext(file.path)[1] for file in presumed if not file.path.endswith("/")}
     return any(
-        (directory and one.path.startswith(f"{directory}/")) or splitext(one.path)[1] in types
-        for one in save
+        (directory and file.path.startswith(f"{directory}/")) or splitext(file.path)[1] in types
+        for file in save
     )
 
 
 def _lacks(
     save: Collection[Written], known: Sequence[Pattern], *, in_order: bool = True
 ) -> dict[Pattern, str]:
-    """For each known save that has some of these files: the first of its others that is still to come."""
+    """Map each known pattern that overlaps ``save`` to its first shape that is still to come, or ""."""
     counts = dict(pattern_of(save))
-    times = {shape_of(one.path): one.modified_ns for one in sorted(save, key=lambda one: one[1])}
+    times = {
+        shape_of(file.path): file.modified_ns for file in sorted(save, key=lambda file: file[1])
+    }
     lacks = {}
     for pattern in known:
         begun = next((at for at, (shape, _) in enumerate(pattern) if shape in counts), None)

@@ -1,4 +1,4 @@
-"""Lists the files of a working directory that are to be kept."""
+"""Lists the files of a working directory that are selected for backup."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _READ_BY_ALL = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
 
 
 class Stamp(NamedTuple):
-    """What distinguishes one version of a file from another without reading it."""
+    """The file metadata that distinguishes versions of a file without reading it."""
 
     inode: int
     size_bytes: int
     modified_ns: int
     changed_ns: int
-    """Unlike the time of modification, a script cannot set it, and a rename moves it."""
+    """The file's ctime. Unlike the modification time, a script cannot set it, and a rename updates it."""
     mode: int
 
     @property
@@ -36,15 +36,15 @@ class Stamp(NamedTuple):
 
 
 Stamps = dict[str, Stamp]
-"""By path."""
+"""File stamps by relative path."""
 
 
 class Listing(NamedTuple):
-    """By relative paths."""
+    """The files and directories that a scan found, by relative path."""
 
     files: Stamps
     directories: Stamps
-    """Parents first, beginning with the one that was scanned."""
+    """The scanned directories, starting with the top one and with parents before children."""
 
 
 class Scanner:
@@ -58,7 +58,7 @@ class Scanner:
     def __init__(self, root: Path, keep: Sequence[str]) -> None:
         self.root = root
         self.left_out: set[str] = set()
-        """Further directories that are not entered."""
+        """Additional directories that scans skip."""
         self.unreadable: set[str] = set()
         """Files, links and directories that the last scan has passed over, since they cannot be copied."""
         lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
@@ -69,7 +69,7 @@ class Scanner:
         self.keeps = functools.lru_cache(CACHED_PATHS)(self._patterns.match_file)
 
     def enters(self, directory: str) -> bool:
-        """Whether something in a directory may be kept."""
+        """Return whether a directory must be scanned because it may contain files to back up."""
         if directory.rpartition("/")[2] in CACHES or directory in self.left_out:
             return False
         for pattern in reversed(self._patterns.patterns):
@@ -79,7 +79,7 @@ class Scanner:
 
     def scan(self, below: str = "", skipped: Collection[str] = ()) -> Listing:
         """List files and links, but not the directories ``skipped``. No link is followed, and what vanishes is left out."""
-        found, entered = Listing({}, {}), [below]
+        listing, entered = Listing({}, {}), [below]
         self.unreadable.clear()
         for directory in entered:
             prefix = f"{directory}/" if directory else ""
@@ -97,11 +97,11 @@ class Scanner:
                         and self.keeps(path)
                         and (stamp := self.stamp(path))
                     ):
-                        self._add(found, path, stamp)
+                        self._add(listing, path, stamp)
                 # After the listing, so that its time covers each deletion that the listing shows.
                 if stamp := self.stamp(directory):
-                    found.directories[directory] = stamp
-        return found
+                    listing.directories[directory] = stamp
+        return listing
 
     @contextlib.contextmanager
     def _unless_unreadable(self, directory: str) -> Iterator[None]:
@@ -127,7 +127,7 @@ class Scanner:
         listing.files[path] = stamp
 
     def stamp(self, path: str) -> Stamp | None:
-        """A path's stamp; None if it does not exist."""
+        """Return a path's stamp, or None if it does not exist."""
         try:
             return stamp_of(os.lstat(f"{self.root}/{path}"))
         except (FileNotFoundError, NotADirectoryError):

@@ -1,4 +1,4 @@
-"""Decides which shards of torch's distributed checkpoints count, and which a node needs. Pure.
+"""Decides which shards of torch's distributed checkpoints count, and which a node needs.
 
 The node of rank 0 has each such checkpoint whole. Another node has only copies of its own ranks' shards.
 """
@@ -21,22 +21,24 @@ def is_shard(path: str) -> bool:
 
 
 def of_other_ranks(trees: Iterable[Tree], ranks: Collection[int]) -> set[str]:
-    """Return the shards that a node with these ranks does without: those that lie beside a shard of its own."""
+    """Return the shards that a node with ``ranks`` need not fetch: other ranks' shards beside its own."""
     paths = {entry.path for tree in trees for entry in tree.entries}
-    writers = {path: int(found[1]) for path in paths if (found := _SHARD.search(path))}
+    writers = {path: int(match[1]) for path in paths if (match := _SHARD.search(path))}
     joint = {dirname(path) for path, rank in writers.items() if rank in ranks} - {""}
     return {path for path, rank in writers.items() if rank not in ranks and dirname(path) in joint}
 
 
 def without_dropped(written: Mapping[str, Entry], first: Collection[str]) -> dict[str, Entry]:
-    """Leave out of what a node has written the checkpoints that rank 0 has renamed or deleted.
+    """Filter a node's written files to exclude the checkpoints that rank 0 has renamed or deleted.
 
     Args:
         first: the paths on the node of rank 0.
     """
     own = {dirname(path) for path in written if _METADATA.search(path)}
     joint = {dirname(path) for path in written if is_shard(path)} - own - {""}
-    dropped = {one for path in joint for one in (path, *parents_of(path)) if one not in first}
+    dropped = {
+        parent for path in joint for parent in (path, *parents_of(path)) if parent not in first
+    }
     return {
         path: entry
         for path, entry in written.items()

@@ -1,7 +1,8 @@
-"""The scripts that write in one working directory: whether they all live, and how they have ended.
+"""Tracks whether the scripts that write to a working directory are alive, and how they exited.
 
-A process that is killed closes its files like one that is done with them. So a closed file counts only if all scripts of the node
-are seen to live *afterwards*. Each worker keeps a record of its own script, which the others read.
+A killed process closes its files just like one that finished writing them. A closed file therefore counts as complete
+only if all scripts on the node are seen alive *afterwards*. Each worker maintains a status record of its own script,
+which the others read.
 """
 
 from __future__ import annotations
@@ -30,36 +31,36 @@ class Status(IntEnum):
     RUNNING = 0
     INTERRUPTED = 1
     FAILED = 2
-    """It ended with an error of its own."""
+    """The script exited with an error of its own."""
     TERMINATED = 3
-    """It was asked to end, and a signal ended it."""
+    """The script was asked to stop, and was killed by a signal."""
     STOPPED = 4
-    """It was asked to end, and did so by itself."""
+    """The script was asked to stop, and exited by itself."""
     DONE = 5
 
 
 class Scripts(Enum):
-    """What has become of all scripts of a node."""
+    """The combined outcome of all scripts on a node."""
 
     KILLED = auto()
     FAILED = auto()
-    """One of them ended with an error of its own."""
+    """One or more scripts exited with an error of their own."""
     STOPPED = auto()
-    """They stopped on request, and some had time to save."""
+    """All scripts stopped on request, and at least one had time to save."""
     DONE = auto()
 
 
 class Record(NamedTuple):
-    """What a worker says of its script."""
+    """The status record that a worker publishes for its script."""
 
     pid: int
     status: int = Status.RUNNING
     asked_ns: int = 0
-    """When it was asked to stop, if it then ended without an error."""
+    """The time of the stop request, if the script then exited without an error."""
 
 
 class OwnWriter:
-    """This worker's script; thread-safe."""
+    """Publishes the status of this worker's script to the node's other workers. Thread-safe."""
 
     def __init__(self, directory: Path, join: Join, pid: int) -> None:
         self._path = directory / f"{join.generation}.{join.rank}"
@@ -80,47 +81,52 @@ class OwnWriter:
 
 
 class Writers:
-    """All ``count`` scripts of one generation on this node."""
+    """Reads the status of all ``count`` scripts of one generation on this node."""
 
     def __init__(self, directory: Path, generation: int, count: int) -> None:
         self._directory, self._generation, self._count = directory, generation, count
 
     def records(self) -> list[Record]:
-        found = []
+        records = []
         for path in self._directory.glob(f"{self._generation}.*"):
             with contextlib.suppress(OSError, struct.error):
-                found.append(Record(*_RECORD.unpack(path.read_bytes())))
-        return found
+                records.append(Record(*_RECORD.unpack(path.read_bytes())))
+        return records
 
     def are_healthy(self) -> bool:
-        """Whether each one runs or has done its work, so that none has left a file half written."""
+        """Return whether every script is running or has succeeded, so that none left a file half written."""
         return self._all(
-            lambda one: (
-                one.status == Status.DONE or (one.status == Status.RUNNING and runs(one.pid))
+            lambda record: (
+                record.status == Status.DONE
+                or (record.status == Status.RUNNING and runs(record.pid))
             )
         )
 
     def have_reached(self, status: Status) -> bool:
-        return self._all(lambda one: one.status >= status)
+        return self._all(lambda record: record.status >= status)
 
     def ending(self) -> Scripts:
-        """How they ended."""
+        """Return the combined outcome of the scripts."""
         if self.have_reached(Status.DONE):
             return Scripts.DONE
-        statuses = {one.status for one in self.records()}
+        statuses = {record.status for record in self.records()}
         if Status.STOPPED in statuses and self.have_reached(Status.TERMINATED):
             return Scripts.STOPPED
         return Scripts.FAILED if Status.FAILED in statuses else Scripts.KILLED
 
     def chose_to_write(self, modified_ns: int) -> bool:
-        """Whether all had been asked to stop by then and ended cleanly, so that no signal cut this write short."""
-        return self._all(lambda one: 0 < one.asked_ns < modified_ns)
+        """Return whether all scripts were asked to stop before ``modified_ns`` and then exited cleanly.
+
+        In that case, no signal interrupted the write.
+        """
+        return self._all(lambda record: 0 < record.asked_ns < modified_ns)
 
     def _all(self, holds: Callable[[Record], bool]) -> bool:
         return sum(map(holds, self.records())) >= self._count
 
 
 def runs(pid: int) -> bool:
+    """Return whether a process is alive and not stopped or exiting; for a wrapper, its children too."""
     stat = stat_of(pid)
     if stat is None or stat.state in "ZXT" or stat.flags & _PF_EXITING:
         return False
