@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from distroml.runtime.training.batches.data_generators import read_seeded
+from distroml.runtime.training.batches.indexed import Dataset
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.modules import modes
@@ -28,13 +29,29 @@ from distroml.runtime.training.step.weighting.shares import (
     share_of,
 )
 from distroml.runtime.training.step.weighting.weights import judge_together
+from distroml.spec import JobSpec
 
-if TYPE_CHECKING:
-    from distroml.runtime.training.adapter.base import FrameworkAdapter
+
+class Evaluable(Protocol):
+    """The part of ``FrameworkAdapter`` that the default evaluation uses."""
+
+    spec: JobSpec
+    evaluation_batch: int
+
+    @property
+    def holdout(self) -> Dataset | None: ...
+
+    def forward(self, module: nn.Module, batch: Any) -> Any: ...
+
+    def loss(self, outputs: Any, batch: Any) -> Tensor: ...
+
+    def loss_count(self, batch: Any) -> Tensor | float | None: ...
+
+    def measure(self, outputs: Any, batch: Any) -> dict[str, Tensor]: ...
 
 
 def evaluate(
-    adapter: FrameworkAdapter, state: TrainState, dist: Dist, *, has_own_measure: bool
+    adapter: Evaluable, state: TrainState, dist: Dist, *, has_own_measure: bool
 ) -> dict[str, float]:
     """Mean "eval_loss" and ``adapter.measure`` over ``adapter.build_holdout``; {} where there is none.
 
@@ -73,9 +90,7 @@ def evaluate(
     return _combine(names, _of_all_chunks(rows, chunks, dist))
 
 
-def _loss_of(
-    adapter: FrameworkAdapter, outputs: Any, batch: Any, samples: int
-) -> tuple[Any, Share]:
+def _loss_of(adapter: Evaluable, outputs: Any, batch: Any, samples: int) -> tuple[Any, Share]:
     """A chunk's loss, and what that is a mean over."""
     if not arithmetic_flags.weights_loss_by_count():
         return adapter.loss(outputs, batch), by_samples(samples)
@@ -88,7 +103,7 @@ def _loss_of(
     return loss.detach(), share_of(loss, count, samples, batch) if is_known else by_samples(samples)
 
 
-def _traced_loss(adapter: FrameworkAdapter, outputs: Tensor, batch: Any) -> Any:
+def _traced_loss(adapter: Evaluable, outputs: Tensor, batch: Any) -> Any:
     """Compute the loss with a graph to read its count from, without a copy of the outputs."""
     try:
         with torch.enable_grad():

@@ -5,24 +5,22 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import guesses
+from distroml.runtime.training.state.adapter_state import Carried
 from distroml.runtime.training.state.initialization.derived import derived_from, kept_by
+from distroml.runtime.training.state.initialization.initial_weights import FirstWeights
 from distroml.runtime.training.state.initialization.origins import descendants, is_followed
+from distroml.runtime.training.state.initialization.protocols import ModelBuilder
 from distroml.runtime.training.state.modules.as_built import fingerprint, tensors_of
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.state.values.memory_layout import once
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.adapter.base import FrameworkAdapter
-    from distroml.runtime.training.state.adapter_state import Carried
-    from distroml.runtime.training.state.initialization.initial_weights import FirstWeights
 
 ATTRIBUTE = "_distroml_derived"
 """Of the adapter, and so the name of ``_Saved`` in checkpoints."""
@@ -63,7 +61,7 @@ class DerivedState:
     """What was derived while ``state`` was built becomes a part of it, unless each worker makes the same by itself."""
 
     def __init__(
-        self, adapter: FrameworkAdapter, first: FirstWeights, carried: Carried, state: TrainState
+        self, adapter: ModelBuilder, first: FirstWeights, carried: Carried, state: TrainState
     ) -> None:
         self._adapter, self._first, self._carried, self._state = adapter, first, carried, state
         self._from_set_up: set[str] = set()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -38,6 +38,7 @@ from distroml.runtime.training.state.initialization.origins import (
     descendants,
     is_followed,
 )
+from distroml.runtime.training.state.initialization.protocols import DerivedStateHooks, ModelBuilder
 from distroml.runtime.training.state.initialization.weights_file import (
     load_weights,
     untie,
@@ -48,15 +49,11 @@ from distroml.runtime.training.state.modules.meta_parameters import fill, hollow
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
-if TYPE_CHECKING:
-    from distroml.runtime.training.adapter.base import FrameworkAdapter
-    from distroml.runtime.training.state.initialization.derived_state import DerivedState
-
 CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
 OURS = "_distroml_"
 """What the runtime's attributes of an adapter begin with."""
-OnBuilt = Callable[["FrameworkAdapter", nn.Module], None]
+OnBuilt = Callable[[ModelBuilder, nn.Module], None]
 """Is shown a new model before it is moved to its device, and before tensors of the meta device get memory."""
 OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
 """Gives weights for a model by the names in its ``state_dict``, each read when it is asked for."""
@@ -71,12 +68,12 @@ class FirstWeights:
         "has_missed", "model", "of_job", "on_built", "origins", "used",
     )  # fmt: skip
 
-    def __init__(self, adapter: FrameworkAdapter) -> None:
+    def __init__(self, adapter: ModelBuilder) -> None:
         self._adapter = adapter
         self.of_job: OtherWeights | None = None
         """Those of ``init_from.weights_only``, while the run is to begin with them."""
         self.on_built: OnBuilt | None = None
-        self.derived: DerivedState | None = None
+        self.derived: DerivedStateHooks | None = None
         """Of the state that the process has built for the run, if ``FrameworkAdapter.new_state`` did that."""
         self._forget(nn.Module())
 
@@ -408,7 +405,7 @@ class FirstWeights:
         return {one for one in entries if isinstance(one, Tensor)}
 
 
-def first_weights_of(adapter: FrameworkAdapter) -> FirstWeights:
+def first_weights_of(adapter: ModelBuilder) -> FirstWeights:
     """The one that belongs to an adapter."""
     name = f"{OURS}first_weights"
     found: FirstWeights = vars(adapter).get(name) or FirstWeights(adapter)
@@ -417,7 +414,7 @@ def first_weights_of(adapter: FrameworkAdapter) -> FirstWeights:
 
 
 def first_weights(
-    adapter: FrameworkAdapter, model: nn.Module, wanted: Collection[nn.Parameter] | None = None
+    adapter: ModelBuilder, model: nn.Module, wanted: Collection[nn.Parameter] | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """The ``wanted`` parameters of a new model (None: all) with their values. Copy what is needed before the next one."""
     parameters = list(model.parameters() if wanted is None else wanted)

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +22,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side import start_progress
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.initialization import library_init
+from distroml.runtime.training.state.initialization.protocols import ModelBuilder
 from distroml.runtime.training.state.modules.as_built import tensors_of
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.seeding import seed_all
@@ -31,9 +32,6 @@ from distroml.runtime.training.torch_compat import (
     parameter_table,
     version_of,
 )
-
-if TYPE_CHECKING:
-    from distroml.runtime.training.adapter.base import FrameworkAdapter
 
 _CONSTANT = "_distroml_constant"
 """Attribute of a tensor that is being initialized: what a constructor had filled it with."""
@@ -62,7 +60,7 @@ class Initializer:
     """
 
     def __init__(
-        self, adapter: FrameworkAdapter, model: nn.Module, constants: Mapping[Tensor, Any]
+        self, adapter: ModelBuilder, model: nn.Module, constants: Mapping[Tensor, Any]
     ) -> None:
         self._adapter, self._model, self._constants = adapter, model, constants
         self._on_meta: dict[Tensor, Tensor] = {}
