@@ -142,6 +142,7 @@ async def test_a_voter_on_macos_leads_a_job_on_linux_and_keeps_it_over_a_crash(t
     ("system", "advice"),
     [("darwin", "Give --slots 0"), ("win32", "in WSL or in a Linux container")],
 )
+@pytest.mark.integration("darwin-Give --slots 0")
 def test_a_node_that_cannot_run_there_says_what_to_do_instead(tmp_path, system, advice):
     words = ("-m", imitation.__name__, "--data-dir", "data")
     done = run(*words, cwd=tmp_path, **{imitation.VARIABLE: system})

@@ -29,7 +29,7 @@ MAX_OUTPUT_BYTES = 4 * 1024 * 1024
 MAX_ERROR_CHARS = 600
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 1, 36, 37
 
-_prctl = ctypes.CDLL(None).prctl
+_libc = ctypes.CDLL(None)  # prctl is looked up on use: voters import this module on macOS too
 
 
 class PodmanError(Exception):
@@ -102,7 +102,7 @@ class Podman(NamedTuple):
         def detach() -> None:
             limits.leave(map(Path, self.cgroups))
             if is_pull:
-                _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+                _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
         # Files instead of pipes: Podman's daemons may keep them open.
         with (
@@ -171,12 +171,12 @@ def _not_adopting() -> Iterator[None]:
     Otherwise a script's worker would adopt Podman's daemons and kill them along with its script.
     """
     adopts = ctypes.c_int()
-    _prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(adopts), 0, 0, 0)
-    _prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+    _libc.prctl(PR_GET_CHILD_SUBREAPER, ctypes.byref(adopts), 0, 0, 0)
+    _libc.prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
     try:
         yield
     finally:
-        _prctl(PR_SET_CHILD_SUBREAPER, adopts.value, 0, 0, 0)
+        _libc.prctl(PR_SET_CHILD_SUBREAPER, adopts.value, 0, 0, 0)
 
 
 def _read(file: IO[bytes], offset: int = 0) -> bytes:
