@@ -1,6 +1,6 @@
-"""What a worker computes.
+"""The training code that runs inside a worker.
 
-``loop`` takes each ``step`` of an ``adapter`` on ``batches``, in the way of one of the ``strategies``. ``gradients``
-travel over ``communication``. The ``state`` survives failures by ``checkpointing`` and ``recovery``. The process
-itself and its place among the ranks belong to ``worker``.
+``loop`` runs each ``step`` of an ``adapter`` on ``batches``, using one of the ``strategies``. ``gradients`` are
+exchanged through ``communication``. ``checkpointing`` and ``recovery`` preserve the ``state`` across failures. The
+process itself and its rank assignment are handled by ``distroml.runtime.worker``.
 """

@@ -1,7 +1,8 @@
-"""Which version of the arithmetic this worker computes in.
+"""The arithmetic version of this worker, which selects behavior that affects exact results.
 
-A job keeps the version with which it began, so an upgrade neither changes its result nor refuses what it did until then. Code that
-would change such a job's exact results checks one of ``state.arithmetic_flags``. ``docs/upgrades.md`` lists what differs.
+A job keeps the version that it started with, so an upgrade neither changes its result nor rejects code that used to
+run. Code that would change such a job's results checks a flag in ``state.arithmetic_flags``. ``docs/upgrades.md`` lists
+the differences.
 """
 
 from __future__ import annotations
@@ -12,6 +13,6 @@ _version = NEWEST_ARITHMETIC
 
 
 def use(version: int) -> None:
-    """Compute in this version from now on; a process belongs to one job."""
+    """Set the arithmetic version for the whole process, which serves a single job."""
     global _version
     _version = version

@@ -1,4 +1,4 @@
-"""The names of torch that are private or differ between its releases, and the probe that looks for them in the installed torch.
+"""Access to PyTorch's private and version-dependent APIs, and a probe that checks that they exist.
 
 A name gets here only through ``_object``, ``_late``, ``_method`` or ``_attribute``, which also enter it for the probe, or through
 ``_optional`` if there is a fallback; a test refuses any other spelling of a private name, here and elsewhere. Most of what is
@@ -40,11 +40,11 @@ NEWEST: Final = (2, 14)
 """The oldest and the newest release that the tests run with. A newer one is judged by the probe alone."""
 _TESTED: Final = "DistroML is tested with torch {}.{} to {}.{}".format(*OLDEST, *NEWEST)
 MAX_NAMED: Final = 8
-"""Names in one message, which is in every report of the node."""
+"""The maximum number of missing names in one message, which every report of the node includes."""
 
 
 class Part(Enum):
-    """A feature that cannot do without a name. The value is what messages call it."""
+    """A feature that depends on private PyTorch APIs. The value is its name in messages."""
 
     TRAINING = "adapters"
     SHARDING = "sharded strategies"
@@ -55,7 +55,7 @@ class Part(Enum):
     GPUS = "exchanges between GPUs"
     FSDP1 = "snapshots of scripts with FSDP1"
     IN_PLACE = "recovery in place"
-    """Without these, scripts restart."""
+    """In-place recovery. If its APIs are missing, scripts restart instead."""
     SCRIPTS = "some hooks of standby processes"
     """Scripts run without these, but a standby process waits in fewer places."""
 
@@ -64,7 +64,7 @@ class _Private(NamedTuple):
     name: str
     part: Part
     find: Callable[[], object]
-    """Raises if the name is missing."""
+    """A lookup that raises if the name is missing."""
 
 
 _PRIVATE: list[_Private] = []
@@ -75,15 +75,17 @@ _PRIVATE: list[_Private] = []
 
 @cache
 def missing(part: Part) -> tuple[str, ...]:
-    """The names of a part that are missing from the installed torch.
+    """Return the private APIs that a feature needs and the installed PyTorch does not have.
 
     It is safe before a fork: it starts no thread, touches no GPU and draws no random number.
     """
-    return tuple(one.name for one in _PRIVATE if one.part is part and not _is_there(one))
+    return tuple(
+        private.name for private in _PRIVATE if private.part is part and not _is_there(private)
+    )
 
 
 def probe(*parts: Part) -> str:
-    """Say what the installed torch is missing for these parts, or for all, and which of them need it; empty if nothing."""
+    """Return a message about the APIs missing for ``parts`` (default: all), or '' if none are missing."""
     affected = [part for part in parts or Part if missing(part)]
     names = [name for part in affected for name in missing(part)]
     return _missing_message(names, affected) if names else ""
@@ -131,13 +133,16 @@ def _optional(path: str) -> Any:
 
 
 def _late(part: Part, path: str) -> Callable[[], Any]:
-    """A function that gives the object at ``module:name``, for modules that ``import torch`` does not load."""
+    """Register ``module:name`` for the probe and return a lazy getter, for modules that torch loads on demand."""
     _PRIVATE.append(_Private(path.replace(":", ".").rstrip("."), part, partial(resolve_name, path)))
     return _PRIVATE[-1].find
 
 
 def _object(part: Part, path: str) -> Any:
-    """The object at ``module:name``. If it is missing: a class, since some are base classes, that raises when it is called."""
+    """Register and return the object at ``module:name``.
+
+    If it is missing, return a stub that raises when called. The stub is a class, since some are used as base classes.
+    """
     find, private = _late(part, path), _PRIVATE[-1]
     if _is_there(private):
         return find()
@@ -156,7 +161,7 @@ def _method(part: Part, path: str) -> Callable[..., Any]:
 
 
 def _attribute(part: Part, path: str, example: Callable[[], object]) -> str:
-    """The name in ``Class.name``, an attribute that ``example()`` must have."""
+    """Register the attribute ``Class.name``, which the probe looks up on ``example()``, and return ``name``."""
     name = path.rpartition(".")[2]
     _PRIVATE.append(_Private(path, part, lambda: getattr(example(), name)))
     return name
@@ -189,13 +194,13 @@ _plugins = _object(Part.GPUS, "torch.distributed:Backend._plugins")
 
 
 def backend_plugin(name: str) -> Callable[..., c10d.ProcessGroup] | None:
-    """What makes a group of a backend that a plugin has registered; None for torch's own."""
+    """Return the process group factory of a plugin backend, or None for a built-in backend."""
     plugin = _plugins.get(name.upper())
     return plugin and plugin.creator_fn
 
 
 def gloo_options(host: str, timeout_s: float, threads: int) -> Any:
-    """For a ``ProcessGroupGloo`` that listens at ``host``; its public constructor chooses an address by itself."""
+    """Return ``ProcessGroupGloo`` options that bind to ``host``, which the public constructor cannot do."""
     options = _GlooOptions()
     setattr(options, _DEVICES, [c10d.ProcessGroupGloo.create_device(hostname=host)])
     setattr(options, _TIMEOUT, timedelta(seconds=timeout_s))
@@ -204,7 +209,7 @@ def gloo_options(host: str, timeout_s: float, threads: int) -> Any:
 
 
 def backend_options(kind: Any, timeout_s: float) -> Any:
-    """For a backend of class ``kind``, such as ``ProcessGroupNCCL``."""
+    """Return options with the given timeout for a backend class such as ``ProcessGroupNCCL``."""
     options = kind.Options()
     setattr(options, _TIMEOUT, timedelta(seconds=timeout_s))
     return options
@@ -219,7 +224,7 @@ def set_backend(group: c10d.ProcessGroup, device: torch.device, kind: Any, backe
 # --- modules -------------------------------------------------------------------------------------------------------
 
 _Table = Callable[[nn.Module], dict[str, Any]]
-"""Gives a module's own table, without those of inner modules and with entries that are None. It may be changed."""
+"""A getter for a module's mutable dict of direct members, including entries that are None."""
 
 parameter_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._parameters", nn.Module))
 buffer_table: _Table = attrgetter(_attribute(Part.TRAINING, "Module._buffers", nn.Module))
@@ -252,45 +257,45 @@ NormBase: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_
 RESET_PARAMETERS: Final = _attribute(
     Part.SHARDING, "MultiheadAttention._reset_parameters", lambda: nn.MultiheadAttention
 )
-"""What some of torch's layers call ``reset_parameters``."""
+"""The private name that some PyTorch layers use instead of ``reset_parameters``."""
 
 import_compiler = _late(Part.TRAINING, "torch._dynamo:")
-"""The first optimizer of a process would do that, and it takes seconds."""
+"""Imports Dynamo, which takes seconds and otherwise happens when the first optimizer is created."""
 
 
 def _compiled_module() -> object:
-    """Has the attributes that the wrapper's constructor names. A real one would have the compiler patch torch's classes."""
+    """Return a stub with the attributes of ``OptimizedModule``. A real one would make Dynamo patch PyTorch."""
     names = import_compiler().OptimizedModule.__init__.__code__.co_names
     return SimpleNamespace(**dict.fromkeys(names))
 
 
 COMPILED: Final = _attribute(Part.TRAINING, "OptimizedModule._orig_mod", _compiled_module) + "."
-"""What ``torch.compile`` puts into the names of a model's parts."""
+"""The name component that ``torch.compile`` adds to parameter and module names."""
 _activation_wrapper = _late(
     Part.TRAINING, "torch.distributed.algorithms._checkpoint.checkpoint_wrapper:ActivationWrapper"
 )
 
 
 def _wrapped_module() -> object:
-    """Has the attributes that the constructor names; the class is abstract."""
+    """Return a stub with the attributes of ``ActivationWrapper``, which is abstract."""
     return SimpleNamespace(**dict.fromkeys(_activation_wrapper().__init__.__code__.co_names))
 
 
 CHECKPOINTED: Final = (
     _attribute(Part.TRAINING, "ActivationWrapper._checkpoint_wrapped_module", _wrapped_module) + "."
 )
-"""What ``checkpoint_wrapper`` and ``offload_wrapper`` put into them, except in a ``state_dict``."""
+"""The name component that ``checkpoint_wrapper`` and ``offload_wrapper`` add, except in a ``state_dict``."""
 
 
 # --- tensors and their memory --------------------------------------------------------------------------------------
 
 VERSION: Final = _attribute(Part.TRAINING, "Tensor._version", lambda: Tensor)
 version_of: Callable[[Tensor], int] = attrgetter(VERSION)
-"""Counts changes in place."""
+"""Returns a tensor's count of in-place modifications."""
 base_of: Callable[[Tensor], Tensor | None] = attrgetter(
     _attribute(Part.TRAINING, "Tensor._base", lambda: Tensor)
 )
-"""The tensor that it is a view of."""
+"""Returns the tensor that a view is based on, or None."""
 TENSOR_HOOKS: Final = (
     _attribute(Part.TRAINING, "Tensor._backward_hooks", lambda: Tensor),
     _attribute(Part.TRAINING, "Tensor._post_accumulate_grad_hooks", lambda: Tensor),
@@ -301,12 +306,12 @@ accumulation_hooks: Callable[[Tensor], dict[int, Any] | None] = attrgetter(TENSO
 lazy_clone: Callable[[Tensor], Tensor] = _object(Part.TRAINING, "torch:_lazy_clone")
 """A copy that shares the memory until one of the two is written to."""
 is_lazy_copy: Callable[[Tensor], bool] = _object(Part.TRAINING, "torch._C:_is_cow_tensor")
-"""False once it has been written to."""
+"""Returns whether a tensor is copy-on-write, which ends with its first write."""
 storage_id: Callable[[UntypedStorage], int] = attrgetter(
     _attribute(Part.TRAINING, "UntypedStorage._cdata", lambda: UntypedStorage)
 )
 storage_use_count: Callable[[int], int] = _object(Part.TRAINING, "torch._C:_storage_Use_Count")
-"""Takes a ``storage_id``."""
+"""Returns the reference count of the storage with the given ``storage_id``."""
 has_storage: Callable[[Tensor], bool] = _object(Part.TRAINING, "torch._C:_has_storage")
 swap_memory: Callable[[UntypedStorage, UntypedStorage], None] | None = _optional(
     "torch:UntypedStorage._swap_data_ptr_"
@@ -314,7 +319,7 @@ swap_memory: Callable[[UntypedStorage, UntypedStorage], None] | None = _optional
 swap_contents: Callable[[Tensor, Tensor], None] = _object(
     Part.TRAINING, "torch._C:_swap_tensor_impl"
 )
-"""``torch.utils.swap_tensors`` for all but class and attributes, which also takes tensors that something else refers to."""
+"""Swaps the contents of two tensors, but not their classes or attributes, even if they have other references."""
 foreach_copy: Callable[[Sequence[Tensor], Sequence[Tensor]], object] = _object(
     Part.SHARDING, "torch:_foreach_copy_"
 )
@@ -323,7 +328,7 @@ FOR_MANY_TENSORS: Final = (
     _attribute(Part.SHARDING, "torch._foreach_add_", lambda: torch).removesuffix("add_"),
     _attribute(Part.SHARDING, "torch._fused_sgd_", lambda: torch).removesuffix("sgd_"),
 )
-"""How the names of functions begin that do the same to each tensor of a list."""
+"""The name prefixes of functions that apply one operation to a list of tensors."""
 
 
 # --- subclasses of Tensor, and modes -------------------------------------------------------------------------------
@@ -361,7 +366,7 @@ _PACKED = _attribute(Part.TRAINING, "Node._raw_saved_other", _node).removesuffix
 
 
 def saved_by(node: Node, name: str) -> Any:
-    """What a node keeps for the backward pass; None if it has no such thing, or if unpacking it may repeat a forward pass."""
+    """Return a value saved by an autograd node, or None if it is absent or unpacking may rerun a forward pass."""
     packed = getattr(node, _PACKED + name, None)
     is_hooked = getattr(packed, "unpack_hook", None) is not None
     return None if is_hooked else getattr(node, _SAVED + name, None)
@@ -369,13 +374,13 @@ def saved_by(node: Node, name: str) -> Any:
 
 node_number: Callable[[Node], int] = methodcaller(_attribute(Part.FSDP, "Node._sequence_nr", _node))
 next_node_number: Callable[[], int] = _object(Part.FSDP, "torch.autograd:_get_sequence_nr")
-"""That of the next node that this thread makes."""
+"""Returns the sequence number of the next autograd node that this thread creates."""
 current_backward_id: Callable[[], int] = _object(Part.TRAINING, "torch._C:_current_graph_task_id")
-"""-1 unless this thread is within a backward pass."""
+"""Returns the ID of this thread's running backward pass, or -1 outside of one."""
 after_backward: Callable[[Callable[[], None]], None] = _object(
     Part.CALLBACKS, "torch.autograd:Variable._execution_engine.queue_callback"
 )
-"""Has a function called when the present backward pass ends."""
+"""Queues a callback to run when the current backward pass finishes."""
 _RUN_BACKWARD = _attribute(Part.FSDP, "torch.autograd._engine_run_backward", lambda: torch.autograd)
 _before_grad: ContextVar[Callable[[Sequence[Any]], None]] = ContextVar("before_grad")
 
@@ -408,7 +413,7 @@ def _wrap_backward() -> None:
 
 def _optimizer() -> Optimizer:
     class Example(Optimizer):
-        """Of its own class, since the constructor patches ``step`` in the class."""
+        """A throwaway subclass, because the constructor patches ``step`` on the class."""
 
     return Example([torch.zeros((), device="cpu")], {"lr": 1.0})
 
@@ -419,7 +424,7 @@ def _scheduler() -> LambdaLR:
 
 STEP_PRE_HOOKS: Final = _attribute(Part.SHARDING, "Optimizer._optimizer_step_pre_hooks", _optimizer)
 HOOKS_SUFFIX: Final = STEP_PRE_HOOKS[STEP_PRE_HOOKS.rindex("_") :]
-"""How the names of all tables of hooks in an optimizer end."""
+"""The name suffix of the attributes that hold hooks."""
 step_pre_hooks: Callable[[Optimizer], OrderedDict[int, Any]] = attrgetter(STEP_PRE_HOOKS)
 _HOOKED = _attribute(Part.SHARDING, "Optimizer.step.hooked", lambda: type(_optimizer()).step)
 _STATE_DICT_HOOKS = _attribute(
@@ -428,12 +433,12 @@ _STATE_DICT_HOOKS = _attribute(
 
 
 def is_constructed(optimizer: object) -> bool:
-    """Whether the constructor of ``Optimizer`` has run for it. Many wrappers leave that out."""
+    """Return whether ``Optimizer.__init__`` has run for this object. Many wrappers skip it."""
     return _STATE_DICT_HOOKS in vars(optimizer)
 
 
 def runs_hooks(optimizer: object) -> bool:
-    """Whether its ``step`` calls hooks."""
+    """Return whether an optimizer's ``step`` runs step hooks."""
     step = getattr(type(optimizer), "step", None)
     return isinstance(vars(optimizer).get(STEP_PRE_HOOKS), OrderedDict) and hasattr(step, _HOOKED)
 
@@ -450,7 +455,7 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
         Part.TRAINING, "GradScaler._per_optimizer_states", lambda: torch.amp.GradScaler("cpu")
     )
 )
-"""What each optimizer has done since the last ``update``."""
+"""Returns a scaler's record of what each optimizer has done since the last ``update``."""
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """Holds the processes of a loader with ``persistent_workers``."""
 LoaderIterator: type = _object(Part.CALLBACKS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
@@ -473,30 +478,30 @@ _weights_half = _late(Part.PIPELINE, f"{_PIPELINING}._backward:stage_backward_we
 def backward_to_inputs(
     outputs: list[Tensor], gradients: list[Tensor], inputs: list[Tensor], weights: Iterable[Any]
 ) -> list[dict[str, Any]]:
-    """The first half of a backward pass; it detaches ``outputs``. Returns what the second half begins with."""
+    """Compute the input gradients and detach ``outputs``. Return the groups for ``backward_to_weights``."""
     return _inputs_half()(outputs, gradients, inputs, iter(weights))[1]
 
 
 def backward_to_weights(weights: Iterable[Any], groups: list[dict[str, Any]]) -> None:
-    """The second half."""
+    """Compute the weight gradients, completing a backward pass that ``backward_to_inputs`` started."""
     _weights_half()(iter(weights), groups)
 
 
 def check_halves() -> None:
-    """Raises unless the two halves still do what is expected of them.
+    """Raise unless a backward pass split into input and weight halves produces correct gradients.
 
     It is no part of ``probe``: a process that has run a backward pass cannot fork workers that use GPUs.
     """
     inputs, weight = (torch.tensor([value], requires_grad=True) for value in (2.0, 3.0))
     groups = backward_to_inputs([(inputs * weight).clone()], [torch.ones(1)], [inputs], [weight])
-    is_first_right = inputs.grad == weight and all("intermediates" in one for one in groups)
+    is_first_right = inputs.grad == weight and all("intermediates" in group for group in groups)
     backward_to_weights([weight], groups)
     if not (is_first_right and weight.grad == inputs):
         raise ValueError("a backward pass in two halves gives wrong gradients")
 
 
 def _schedule(name: str, stages_each: int, positions: int, micro_batches: int) -> Any:
-    """Torch's schedule of that name, for stages that are only an outline."""
+    """Instantiate the named PyTorch pipeline schedule with stub stages."""
     stage = SimpleNamespace(
         num_stages=positions * stages_each, group_size=positions, group_rank=0, submod=None
     )
@@ -527,13 +532,13 @@ _PASSES: Final = {
 def schedule_orders(
     name: str, stages_each: int, positions: int, micro_batches: int
 ) -> list[list[tuple[str, int]]]:
-    """What each position computes under one of torch's schedules, in order: the letter of a pass, and its stage."""
+    """Return each pipeline rank's ordered (pass letter, stage) actions under the named PyTorch schedule."""
     table = _order_of(_schedule(name, stages_each, positions, micro_batches))
     return [
         [
-            (letter, _stage_of(one))
-            for one in table[position]
-            if one and (letter := _PASSES.get(_kind_of(one).name))
+            (letter, _stage_of(action))
+            for action in table[position]
+            if action and (letter := _PASSES.get(_kind_of(action).name))
         ]
         for position in range(positions)
     ]
@@ -541,7 +546,7 @@ def schedule_orders(
 
 @contextmanager
 def trying_pipelining(schedule: str) -> Iterator[None]:
-    """Around the first use of a schedule: raises ``DistroMLError`` for whatever goes wrong in it."""
+    """Wrap the first use of a pipeline schedule, turning any failure into a ``DistroMLError``."""
     try:
         yield
     except Exception as error:
@@ -559,7 +564,7 @@ _DDP = torch.nn.parallel.DistributedDataParallel
 NEW_GROUP: Final = _attribute(
     Part.IN_PLACE, "distributed_c10d._new_process_group_helper", lambda: resolve_name(_C10D)
 )
-"""Makes each group of ``init_process_group`` and ``new_group``."""
+"""The name of the function that creates the groups for ``init_process_group`` and ``new_group``."""
 known_groups = _object(Part.IN_PLACE, f"{_C10D}:_world")
 register_group = _object(Part.IN_PLACE, f"{_C10D}:_register_process_group")
 unregister_group = _object(Part.IN_PLACE, f"{_C10D}:_unregister_process_group")
@@ -579,7 +584,7 @@ MAKE_REDUCER: Final = _attribute(Part.IN_PLACE, "DDP._ddp_init_helper", lambda: 
 BUILTIN_HOOK: Final = _attribute(Part.IN_PLACE, "DDP._register_builtin_comm_hook", lambda: _DDP)
 STATIC_GRAPH: Final = _attribute(Part.IN_PLACE, "DDP._set_static_graph", lambda: _DDP)
 assume_order = _method(Part.IN_PLACE, "torch.distributed:Reducer._push_all_rebuilt_params")
-"""Have DDP's reducer take the order of its parameters for that in which their gradients come."""
+"""Makes DDP's reducer assume that gradients arrive in parameter order."""
 rebuild_buckets = _method(Part.IN_PLACE, "torch.distributed:Reducer._rebuild_buckets")
 
 
@@ -620,9 +625,9 @@ def is_flattened(parameter: Tensor) -> bool:
     )
 
 
-def _is_of_class(thing: object, name: str) -> bool:
-    """Ask about a class of FSDP1 without importing it."""
-    return isinstance(thing, getattr(sys.modules.get(_FSDP1), name, ()))
+def _is_of_class(value: object, name: str) -> bool:
+    """Return whether an object is an instance of the named FSDP1 class, without importing FSDP."""
+    return isinstance(value, getattr(sys.modules.get(_FSDP1), name, ()))
 
 
 # --- in a script's own interpreter ---------------------------------------------------------------------------------

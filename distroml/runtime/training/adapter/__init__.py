@@ -2,7 +2,7 @@
 
 
 def __getattr__(name: str) -> type:
-    """Pickles name the class by this module; see ``distroml._moved``."""
+    """Resolve ``FrameworkAdapter`` for pickles that refer to this module; see ``distroml._moved``."""
     if name != "FrameworkAdapter":
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
     from distroml.runtime.training.adapter.base import FrameworkAdapter

@@ -1,25 +1,26 @@
 """``FrameworkAdapter``: the parts of a training run that a user may override.
 
-A user's class needs ``build_model``, and ``build_dataset`` unless the job names a registered dataset; everything else has a
-default. The worker creates the adapter, sets ``spec``, and calls, in this order::
+A subclass must define ``build_model``, and also ``build_dataset`` unless the job names a registered dataset. Everything
+else has a default. The worker creates the adapter, sets ``spec``, and calls these methods in order::
 
-    init_distributed(plan)                      once, before the ranks meet
-    build_dataset(spec), build_holdout(spec)    or build_dataloader(spec, shard, shards); collate joins samples
+    init_distributed(plan)                      once, before the rendezvous
+    build_dataset(spec), build_holdout(spec)    or build_dataloader(spec, shard, shards); collate batches samples
     build_model(spec), build_optimizer(…), build_scheduler(…)    once per process
     set_up(dist)                                in each generation, on all of its ranks, before any data is read
-    restore_state(state, blob)                  with a checkpoint, or to catch up with another rank
-    train_step(state, batch, dist)              each step and logical shard; uses forward and loss
-    evaluate(state, dist)                       at the end of each epoch, or every so many steps; uses forward, loss and measure
+    restore_state(state, blob)                  to load a checkpoint, or to catch up with another rank
+    train_step(state, batch, dist)              for each step and logical shard; uses forward and loss
+    evaluate(state, dist)                       after each epoch, or every N steps; uses forward, loss and measure
     serialize_state(state)                      for each checkpoint, for new ranks and for the final digest
 
-Each batch is cut into ``spec.resources.workers`` logical shards. With as many ranks each computes one; with fewer
-(elastic jobs) some compute several, and ``train_step`` runs for each of them up to ``dist.backward``.
+Each global batch is split into ``spec.resources.workers`` logical shards, normally one per rank. When an elastic job
+has fewer ranks, some ranks compute several shards, and ``train_step`` runs up to ``dist.backward`` for each of them.
 
-Before each of these calls all random generators are seeded from the job's seed and the place in the run: a step does the
-same after a resume, or on another rank, as it would have done undisturbed, and no generator state has to be saved.
+Before each of these calls, all random generators are seeded from the job's seed and the position in the run. A step
+therefore computes the same result after a resume or on another rank, and no generator state has to be saved.
 
-Attributes of the adapter that have ``state_dict`` and ``load_state_dict``, such as a ``GradScaler`` or an average of the weights,
-are part of the training state. Make them in ``init_distributed`` or ``build_model``, so that each worker has them.
+Adapter attributes that have ``state_dict`` and ``load_state_dict``, such as a ``GradScaler`` or a moving average of the
+weights, are part of the training state. Create them in ``init_distributed`` or ``build_model``, so that every worker
+has them.
 """
 
 from __future__ import annotations
@@ -51,126 +52,158 @@ from distroml.spec import JobSpec
 
 
 class FrameworkAdapter:
-    """Base of all adapters; see the module for when each method is called."""
+    """Base class that defines the model, data and training step of a PyTorch job.
+
+    Override ``build_model``, and ``build_dataset`` unless the job names a registered dataset. All other methods have
+    defaults. The runtime owns the training loop, and handles gradient exchange, checkpoints and recovery. The module's
+    documentation lists the order in which the methods are called.
+    """
 
     spec: JobSpec
     """The job's specification, set before anything else is called."""
     device: torch.device = CPU
-    """Where the worker computes, set like ``spec``. Models are put there and batches come from there."""
+    """The device that this worker trains on. The runtime sets it, and moves the model and batches to it."""
     find_unused_parameters = False
-    """Has no effect any more: parameters that a step leaves without gradient are detected
-    automatically."""
+    """An obsolete setting with no effect. Parameters that get no gradient are detected automatically."""
     evaluation_batch = 64
     """Samples per forward pass of the default ``evaluate``."""
     steps_scheduler = False
-    """Set it if the adapter's code steps its scheduler in a helper, under a decorator or by another name, where that is not seen."""
+    """Whether the adapter calls ``scheduler.step()`` itself, so that the runtime must not.
+
+    A direct call is detected automatically. Set this if the call is in a helper, under a decorator or through an alias.
+    """
     state_rules: Mapping[str, str] = {}
-    """How the workers' values of a buffer or an attribute become one, where its code does not show that:
-    ``{"blocks.*.router.load": "sum", "self.hidden": "local"}``. The rules are once, sum, mean, max, min and local."""
+    """Rules for merging the workers' values of buffers and attributes, keyed by name pattern.
+
+    A rule is needed only if the runtime cannot infer it from the code. The rules are ``once``, ``sum``, ``mean``,
+    ``max``, ``min`` and ``local``. Example: ``{"blocks.*.router.load": "sum", "self.hidden": "local"}``.
+    """
 
     # --- what to train -----------------------------------------------------------------------------------------
 
     def build_model(self, spec: JobSpec) -> nn.Module:
-        """A new model. Called with seeded generators; rank 0's initial weights reach all ranks.
+        """Create and return the model. Subclasses must override this method.
 
-        One that is too large for a process is built ``with torch.device("meta")``; see ``init_module``. Copies of it that are
-        made here get its initial weights; compute anything else from them in ``build_optimizer``.
+        Random generators are seeded before the call, and all ranks receive rank 0's initial weights. If the model is
+        too large for one process, build it under ``with torch.device("meta")``; see ``init_module``.
+
+        Copies of the model that are created here also receive its initial weights. Compute anything else that depends
+        on those weights in ``build_optimizer``.
         """
         raise NotImplementedError(_missing(self, "build_model(self, spec)"))
 
     def build_dataset(self, spec: JobSpec) -> Dataset | Sequence[Any]:
-        """The training samples: anything with ``__len__`` and ``__getitem__`` (or ``batch``), or an iterable without a length.
+        """Return the training dataset.
 
-        The runtime orders the samples and shards them over the ranks. Each rank reads the whole of
-        an iterable and collates its own samples; if reading is slow, give a stream for each shard
-        in ``build_dataloader``. A ``distroml.dataset(...)`` is read as if the job had named it.
+        The dataset is any object with ``__len__`` and ``__getitem__`` (or ``batch``), or an iterable without a length.
+        A ``distroml.dataset(...)`` is read as if the job had named it.
+
+        The runtime orders the samples and shards them across the ranks. With an iterable, every rank reads all samples
+        and collates only its own. If that is too slow, return one stream per shard from ``build_dataloader``.
         """
         raise NotImplementedError(
             _missing(self, "build_dataset(self, spec)", "build_dataloader(self, spec, rank, world)")
         )
 
     def build_dataloader(self, spec: JobSpec, shard: int, shards: int) -> Iterable[Any] | None:
-        """One logical shard's batches of one epoch, for data that has no index; None (default): ``build_dataset``.
+        """Return one logical shard's batches for an epoch, or None (default) to use ``build_dataset``.
 
-        It is iterated once per epoch, after seeding from (seed, epoch, shard), and must then yield the same
-        batches again: a resume skips those already consumed. An epoch ends when all shards are at their end.
+        Override this for data that cannot be indexed. The result is iterated once per epoch, after seeding from (seed,
+        epoch, shard). It must be deterministic, because a resumed job skips the batches that were already consumed. An
+        epoch ends when all shards are exhausted.
         """
         return None
 
     def collate(self, samples: list[Any]) -> Any:
-        """One batch of single samples, for datasets without a ``batch`` method; by default as torch's DataLoader does."""
+        """Combine samples into a batch, by default with PyTorch's ``default_collate``.
+
+        This is not called for datasets that have a ``batch`` method.
+        """
         return default_collate(samples)
 
     def slice_batch(self, batch: Any, begin: int, end: int) -> Any:
-        """The samples ``begin`` to ``end`` of a batch, for ``accumulate`` with a loader that is no DataLoader of torch.
+        """Return the samples ``[begin, end)`` of a batch, or None (default) to slice each tensor by row.
 
-        None (default): each tensor of the batch has one row for each sample.
+        The runtime uses this to split batches for ``accumulate`` when the loader is not a PyTorch ``DataLoader``.
         """
         return None
 
     def build_holdout(self, spec: JobSpec) -> Dataset | Sequence[Any] | None:
-        """Samples for ``evaluate``, never trained on; None (default): no evaluation."""
+        """Return the held-out dataset for ``evaluate``, or None (default) if the adapter has none."""
         return None
 
     def build_optimizer(self, spec: JobSpec, model: nn.Module) -> Any:
-        """The optimizer named by ``spec.hyperparameters``; an override may return a list, tuple or dict of several."""
-        knobs = spec.hyperparameters
-        common: dict[str, Any] = {"lr": knobs.lr, "weight_decay": knobs.weight_decay, "fused": True}
-        if knobs.optimizer == "sgd":
-            return torch.optim.SGD(model.parameters(), momentum=knobs.momentum, **common)
-        kind = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}[knobs.optimizer]
-        return kind(model.parameters(), **common)
+        """Create the optimizer, by default the one that ``spec.hyperparameters`` names.
+
+        An override may return a list, tuple or dict of optimizers.
+        """
+        hyperparameters = spec.hyperparameters
+        common: dict[str, Any] = {
+            "lr": hyperparameters.lr,
+            "weight_decay": hyperparameters.weight_decay,
+            "fused": True,
+        }
+        if hyperparameters.optimizer == "sgd":
+            return torch.optim.SGD(model.parameters(), momentum=hyperparameters.momentum, **common)
+        optimizer_class = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}[
+            hyperparameters.optimizer
+        ]
+        return optimizer_class(model.parameters(), **common)
 
     def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
-        """What changes the learning rates, one scheduler or several; None (default): nothing.
+        """Create one or several learning rate schedulers, or return None (default) for no scheduler.
 
-        The runtime steps it once after each step, a ``ReduceLROnPlateau`` by the mean loss that was
-        given to ``dist.backward``. If the adapter's code calls ``state.scheduler.step()``, in
-        ``train_step`` or in ``evaluate``, the runtime leaves it alone.
+        The runtime steps each scheduler once after every training step. A ``ReduceLROnPlateau`` receives the mean of
+        the loss passed to ``dist.backward``. If the adapter calls ``state.scheduler.step()`` in ``train_step`` or
+        ``evaluate``, the runtime does not step it.
         """
         return None
 
     def init_distributed(self, plan: WorkerPlan) -> None:
-        """Prepare the process (devices, libraries); its rank may change later, the process stays."""
+        """Set up devices and libraries, once per process. The process's rank may change afterwards."""
 
     def set_up(self, dist: Dist) -> None:
-        """Work of all ranks together, such as fetching a dataset once for all of them; nothing by default.
+        """Run setup that involves all ranks, such as downloading a dataset once. Does nothing by default.
 
-        Called on each rank at the start of each generation, so after each recovery too, when the
-        others are there and before the dataset is read: ``len`` and ``batch`` come later,
-        ``build_dataset`` has been called. It counts toward the time within which a generation must
-        start training (``start_timeout_ms``).
+        Every rank calls this at the start of each generation, including after a recovery. By then all ranks are
+        connected and ``build_dataset`` has returned, but the dataset's ``len`` and ``batch`` have not been called. The
+        time spent here counts toward ``start_timeout_ms``.
         """
 
     # --- models that do not fit one process --------------------------------------------------------------------
 
     def init_module(self, name: str, module: nn.Module) -> None:
-        """Give first values to a module that was built on the meta device; by default by its ``reset_parameters``.
+        """Initialize a module that was built on the meta device, by default with ``reset_parameters``.
 
-        What constructors drew at random is lost. One module at a time has memory; this is called for it, and then
-        for each module around it.
+        Random values that constructors drew on the meta device are lost. The runtime allocates one module at a time,
+        and calls this method for that module and then for each of its ancestors.
         """
         meta_init.reset(module)
 
     def fsdp_units(self, model: nn.Module) -> Iterable[nn.Module] | None:
-        """The modules whose parameters ``fsdp`` gathers when they are called and frees afterwards; all others are gathered
-        with the model. None (default): the members of its ``ModuleList`` and ``Sequential``."""
+        """Return the modules whose parameters ``fsdp`` gathers before each call and frees afterwards.
+
+        The remaining parameters are gathered with the root model. None (default) selects the children of the model's
+        ``ModuleList`` and ``Sequential`` containers.
+        """
         return None
 
     def pipeline_layers(self, model: nn.Module) -> Sequence[nn.Module] | None:
-        """Modules that, called one after the other, compute what ``model`` does; a pipeline groups them into stages.
+        """Return ``model`` as a sequence of layers that pipeline parallelism can group into stages.
 
-        The first takes the model's arguments, each other one what the one before it returned. By default those of an
-        ``nn.Sequential``.
+        Calling the layers in order must be equivalent to calling the model. The first layer receives the model's
+        arguments, and each later layer receives the previous output. The default returns the children of an
+        ``nn.Sequential``, and None for other models.
         """
         if isinstance(model, nn.Sequential) and type(model).forward is nn.Sequential.forward:
             return list(model)
         return None
 
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
-        """The layers that tensor parallelism cuts, such as ``{"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}``.
+        """Return the tensor-parallel sharding style of each layer, keyed by module name pattern.
 
-        The styles are colwise, colwise_gather and rowwise for ``nn.Linear``, and embedding.
+        The styles are ``colwise``, ``colwise_gather`` and ``rowwise`` for ``nn.Linear``, and ``embedding`` for
+        ``nn.Embedding``. Example: ``{"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}``.
         """
         return {}
 
@@ -181,20 +214,20 @@ class FrameworkAdapter:
     ) -> tuple[TrainState, dict[str, Any]]:
         """Train on one logical shard of one global batch.
 
-        Call ``dist.backward(loss)`` where a plain loop calls ``loss.backward()``, then let the optimizer step. As there,
-        gradients add up until an optimizer has used them or ``zero_grad`` was called, within a step and over several.
+        Call ``dist.backward(loss)`` instead of ``loss.backward()``, then step the optimizer. Gradients accumulate,
+        within a step and across steps, until an optimizer uses them or ``zero_grad`` is called.
 
-        ``batch`` may be a part of what this worker computes (``hyperparameters.accumulate``, or
-        fewer workers than the job asked for): then what follows ``dist.backward`` runs once, for
-        the last part, with the gradients of all. Nothing that follows may wait for other ranks.
-        ``batch`` is never empty: for an empty shard it is a stand-in that ``dist.backward`` gives
-        zero weight (``dist.samples`` is then 0).
+        With ``hyperparameters.accumulate``, or with fewer workers than the job requested, ``batch`` is only one part of
+        this worker's samples. The code after ``dist.backward`` then runs once, for the last part, and sees the
+        gradients of all parts. That code must not wait for other ranks.
+
+        ``batch`` is never empty. An empty shard gets a placeholder batch with zero weight, and ``dist.samples`` is 0.
 
         Returns:
-            The state and further means over the samples. A ``loss`` among them is the one that is shown; ``"stop": True`` ends
-            the run after this step. Means that are to be exact on any number of ranks are given to
-            ``dist.backward(loss, name=value)`` instead. A value is one number of any kind (Python, numpy, torch); of more than
-            60 names in all the first ones in name order are kept.
+            The state and a dict of additional metrics, each a Python, NumPy or PyTorch scalar that is a mean over
+            the samples. A ``loss`` entry replaces the displayed loss, and ``"stop": True`` ends the run after this
+            step. For a mean that is exact on any number of ranks, use ``dist.backward(loss, name=value)`` instead.
+            If there are more than 60 metrics in total, the first 60 in name order are kept.
         """
         optimizers = optimizers_of(state).values()
         for optimizer in optimizers:
@@ -206,54 +239,67 @@ class FrameworkAdapter:
         return state, {}
 
     def forward(self, module: nn.Module, batch: Any) -> Any:
-        """Outputs of the model; by default ``module(inputs)`` for a pair (inputs, targets)."""
+        """Run the model on a batch. The default calls ``module(inputs)`` for an ``(inputs, targets)`` pair."""
         return module(batch[0])
 
     def loss(self, outputs: Any, batch: Any) -> Tensor:
-        """Mean loss over the batch's samples or targets; by default the cross-entropy of class scores [..., classes]."""
+        """Return the mean loss over the batch's samples or targets.
+
+        The default is the cross-entropy between logits of shape ``[..., classes]`` and ``batch[1]``.
+        """
         targets = batch[1]
         return functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())
 
     def loss_count(self, batch: Any) -> Tensor | float | None:
-        """What the loss of ``batch`` is a mean over, such as its number of targets; it weights the parts of a global batch.
+        """Return the number of items, such as target tokens, that the loss of ``batch`` averages over.
 
-        None (default): it is read from the loss. ``dist.backward(loss, count=n)`` wins over it.
+        The count weights the parts of a global batch. With None (default), the runtime infers it from the loss.
+        ``dist.backward(loss, count=n)`` takes precedence.
         """
         return None
 
     def measure(self, outputs: Any, batch: Any) -> dict[str, Tensor]:
-        """Further means over a held-out batch; by default "accuracy" where targets are classes."""
+        """Return additional evaluation metrics, each a mean over one held-out batch.
+
+        The default returns ``accuracy`` if the targets are class indices.
+        """
         targets = batch[1] if isinstance(batch, (tuple, list)) and len(batch) == 2 else None
         if not isinstance(targets, Tensor) or targets.is_floating_point():
             return {}
         if not isinstance(outputs, Tensor) or outputs.shape[:-1] != targets.shape:
             return {}
-        right = outputs.argmax(-1) == targets
-        right = right[targets != IGNORED] if arithmetic_flags.weights_loss_by_count() else right
-        return {"accuracy": right.double().mean()}
+        correct = outputs.argmax(-1) == targets
+        correct = (
+            correct[targets != IGNORED] if arithmetic_flags.weights_loss_by_count() else correct
+        )
+        return {"accuracy": correct.double().mean()}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
-        """Metrics of the held-out samples, equal on all ranks and independent of their number.
+        """Evaluate the model on the held-out dataset and return the metrics.
 
-        By default "eval_loss" and what ``measure`` adds; nothing without ``build_holdout``. A value is one number of any
-        kind; of more than 64 names the first ones in name order are kept. ``"stop": True`` ends the run.
+        The metrics are the same on all ranks and do not depend on the number of ranks. The default returns
+        ``eval_loss`` and the metrics of ``measure``, or an empty dict without a held-out dataset. Each value is a
+        scalar. If there are more than 64 metrics, the first 64 in name order are kept. ``"stop": True`` ends the run.
 
-        Modes, gradients and running statistics are restored afterwards.
+        The runtime restores train/eval modes, gradients and running statistics afterwards.
         """
         return evaluate(self, state, dist, has_own_measure=overrides(type(self), "measure"))
 
     @cached_property
     def holdout(self) -> Dataset | None:
-        """What ``build_holdout`` made, built once."""
+        """The held-out dataset from ``build_holdout``, built on first access."""
         samples = self.build_holdout(self.spec)
         return None if samples is None else as_dataset(samples, self.collate)
 
     def trained_beside(self, state: TrainState) -> tuple[dict[str, nn.Module], list[Optimizer]]:
-        """Models and optimizers that the adapter keeps in attributes of its own and trains with ``state``."""
+        """Return the additional models and optimizers that the adapter trains and holds in its attributes."""
         return self._carried.trained(state)
 
     def keep_first_values(self, state: TrainState) -> None:
-        """For strategies that take a running process back to earlier steps; ``state`` is new."""
+        """Record the initial values of the adapter's stateful attributes, given a newly built ``state``.
+
+        Strategies that roll a running process back to an earlier step call this.
+        """
         self._carried.keep_first_values(state)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -262,45 +308,49 @@ class FrameworkAdapter:
 
     @cached_property
     def _carried(self) -> Carried:
-        """What the adapter keeps of the training state in attributes of its own."""
+        """The part of the training state that lives in the adapter's attributes."""
         return Carried(self)
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
     def new_state(self) -> TrainState:
-        """A state that has completed no step."""
-        first = first_weights_of(self)
-        model = first.build_model()
-        with first.readable(for_good=True):
+        """Build the model, optimizer and scheduler, and return the training state at step 0."""
+        initial_weights = first_weights_of(self)
+        model = initial_weights.build_model()
+        with initial_weights.readable(for_good=True):
             optimizer = self.build_optimizer(self.spec, model)
             scheduler = self.build_scheduler(self.spec, optimizer)
         if overrides(type(self), "new_state") and arithmetic_flags.tracks_derived_state():
-            first.ensure_loaded()  # what it does next is not watched
+            initial_weights.ensure_loaded()  # the override's later reads of the weights are not tracked
         self._carried.watch()
         scale = LossScale() if self.spec.precision == "fp16" else None
         state = TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)
-        first.derived = DerivedState(self, first, self._carried, state)
+        initial_weights.derived = DerivedState(self, initial_weights, self._carried, state)
         return self._carried.follow(state)
 
     def serialize_state(self, state: TrainState) -> StateBlob:
-        """Tensors ``model.<name>`` and ``optimizer.<parameter>.<slot>``; hyperparameters and scheduler as values."""
+        """Convert the training state into named tensors and plain values for a checkpoint or another rank.
+
+        Tensors are named ``model.<name>`` and ``optimizer.<parameter>.<slot>``. Optimizer hyperparameters and scheduler
+        state are stored as values.
+        """
         return serialization.dump(state, self._carried)
 
     def deserialize_state(self, blob: StateBlob) -> TrainState:
-        """Build a new state from a ``blob`` that ``serialize_state`` made.
+        """Build a new training state from the output of ``serialize_state``.
 
         Raises:
-            DistroMLError: the blob is of another model or optimizer; names what differs.
+            DistroMLError: the blob belongs to a different model or optimizer. The message names the mismatch.
         """
         return serialization.load(self.new_state(), blob, self._carried)
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
-        """Restore ``state`` from a ``blob`` that ``serialize_state`` made, in place if possible.
+        """Load the output of ``serialize_state`` into ``state``, in place if possible, and return the state.
 
-        An adapter that overrides ``deserialize_state`` gets that called instead.
+        If the adapter overrides ``deserialize_state``, that method is called instead.
 
         Raises:
-            DistroMLError: the blob is of another model or optimizer; names what differs.
+            DistroMLError: the blob belongs to a different model or optimizer. The message names the mismatch.
         """
         if type(self).deserialize_state is not FrameworkAdapter.deserialize_state:
             return self.deserialize_state(blob)
@@ -308,7 +358,7 @@ class FrameworkAdapter:
 
 
 def overrides(kind: type[FrameworkAdapter], *methods: str) -> bool:
-    """Whether a class has its own of any of these."""
+    """Return whether an adapter class overrides any of the named ``FrameworkAdapter`` methods."""
     return any(getattr(kind, name) is not getattr(FrameworkAdapter, name) for name in methods)
 
 

@@ -1,4 +1,4 @@
-"""Code from a DDP script that is left in an adapter. Torch advises to set up a process group, which is wrong here."""
+"""Error hints for DDP code left in an adapter, where PyTorch's advice to create a process group is wrong."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SIGNS = (
 
 @contextmanager
 def explaining_ddp_leftovers() -> Iterator[None]:
-    """Give errors about torch's default process group the advice that holds for adapters."""
+    """Replace errors about PyTorch's default process group with an explanation that applies to adapters."""
     try:
         yield
     except (ValueError, RuntimeError) as error:

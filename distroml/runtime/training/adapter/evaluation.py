@@ -53,7 +53,7 @@ class Evaluable(Protocol):
 def evaluate(
     adapter: Evaluable, state: TrainState, dist: Dist, *, has_own_measure: bool
 ) -> dict[str, float]:
-    """Mean "eval_loss" and ``adapter.measure`` over ``adapter.build_holdout``; {} where there is none.
+    """Return the mean ``eval_loss`` and ``measure`` metrics over the held-out data, or {} if there is none.
 
     Raises:
         CollectiveBroken: another rank is gone.
@@ -66,13 +66,13 @@ def evaluate(
     names: list[str] = []
     rows: list[list[float]] = []
     shares: list[Share] = []
-    # Not inference_mode: what a module makes there and keeps, such as a mask, could not be trained with.
+    # Avoid inference_mode: tensors that a module caches under it, such as a mask, could not be used in training.
     with modes.kept(state.model), torch.no_grad():
         state.model.eval()
         # A rank beyond the last chunk computes the first one for the metrics' names alone.
         for chunk in range(dist.rank, chunks, dist.world_size) or [0]:
             indices = np.arange(chunk * size, min(len(dataset), (chunk + 1) * size))
-            # A chunk draws the same on whichever rank it is.
+            # Seed by chunk, so that the result does not depend on which rank computes it.
             read = partial(dataset.batch, indices)
             batch = read_seeded(dataset, read, adapter.spec.seed, "evaluate", state.step, chunk)
             batch = moved(batch, dist.device)
@@ -83,7 +83,7 @@ def evaluate(
             weights = _weights(names, batch, len(indices), has_own_measure)
             weights["eval_loss"] = share.counted
             shares.append(share)
-            rows.append([one for name in names for one in (weights[name], float(means[name]))])
+            rows.append([value for name in names for value in (weights[name], float(means[name]))])
     if arithmetic_flags.compares_losses():
         for row, share in zip(rows, shares, strict=True):
             row += [share.samples, share.counted, share.factor, *share.divisors]
@@ -91,7 +91,7 @@ def evaluate(
 
 
 def _loss_of(adapter: Evaluable, outputs: Any, batch: Any, samples: int) -> tuple[Any, Share]:
-    """A chunk's loss, and what that is a mean over."""
+    """Return a chunk's mean loss and the count that it averages over."""
     if not arithmetic_flags.weights_loss_by_count():
         return adapter.loss(outputs, batch), by_samples(samples)
     count = declared_by(adapter, batch)
@@ -116,7 +116,7 @@ def _traced_loss(adapter: Evaluable, outputs: Tensor, batch: Any) -> Any:
 
 
 def _weights(names: list[str], batch: Any, samples: int, has_own_measure: bool) -> dict[str, float]:
-    """The user's own metrics are means over samples, and the default accuracy is one over targets."""
+    """Return each metric's weight: the number of samples, or of targets for the default accuracy."""
     weights = dict.fromkeys(names, float(samples))
     if "accuracy" in weights and not has_own_measure and arithmetic_flags.weights_loss_by_count():
         weights["accuracy"] = float((batch[1] != IGNORED).sum())

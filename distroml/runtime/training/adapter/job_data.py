@@ -1,4 +1,4 @@
-"""The registered datasets of a job with an adapter: opened through the node, and shaped as ``dataset_options`` specify."""
+"""Opens an adapter job's registered datasets through the node and applies ``dataset_options``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from distroml.spec.datasets import check_transform, held_out_of
 
 
 def pinned_dataset(plan: WorkerPlan) -> Dataset:
-    """What the job's ``dataset`` meant when it was submitted, with its labels numbered as the model knows them."""
+    """Open the dataset versions pinned at submission, with labels renumbered to match the model."""
     dataset, spec = _opened(plan, plan.datasets), plan.spec
     if dataset.classes and spec.init_from and spec.init_from.job:
         before = waits.with_retries(partial(_classes_before, NodeLink.of_plan(plan)))
@@ -34,18 +34,18 @@ def pinned_dataset(plan: WorkerPlan) -> Dataset:
 
 
 def _classes_before(link: NodeLink) -> list[labels.Classes]:
-    """Of each job in the lineage of the weights, the first one first."""
+    """Return the class names of each job that the initial weights descend from, oldest job first."""
     return [
-        labels.united(labels.classes_of(link.index(one).summary) for one in versions)
+        labels.united(labels.classes_of(link.index(version).summary) for version in versions)
         for versions in link.lineage()
     ]
 
 
 def held_out_dataset(plan: WorkerPlan) -> Dataset | None:
-    """What ``dataset_options.evaluate_on`` names.
+    """Open the dataset that ``dataset_options.evaluate_on`` names, or return None if it is unset.
 
     Raises:
-        InvalidSpec: it is not registered.
+        InvalidSpec: the dataset is not registered.
     """
     if not (reference := held_out_of(plan.spec)):
         return None
@@ -63,10 +63,10 @@ def _opened(plan: WorkerPlan, pinned: Sequence[PinnedDataset]) -> Dataset:
 
 
 def transformed(dataset: Dataset, spec: JobSpec) -> Dataset:
-    """With ``dataset_options.transform``, after any that it has.
+    """Return the dataset with ``dataset_options.transform`` appended to its transforms.
 
     Raises:
-        InvalidSpec: that function is not there.
+        InvalidSpec: the transform cannot be imported.
     """
     name = spec.dataset_options.get("transform")
     return dataset.with_transform(_transform(name)) if name else dataset
@@ -76,17 +76,21 @@ def _transform(name: object) -> Transform:
     field = "dataset_options.transform"
     check_transform(name, field)
     try:
-        found: Transform = pkgutil.resolve_name(str(name))
+        transform: Transform = pkgutil.resolve_name(str(name))
     except (ModuleNotFoundError, AttributeError) as error:
         raise InvalidSpec(
             f"{field} '{name}': {error}. Install it on every node, or upload it: distroml submit --code . JOB_FILE",
             field=field,
         ) from error
-    return found() if isinstance(found, type) else found
+    return transform() if isinstance(transform, type) else transform
 
 
 def shaped_for(adapter: FrameworkAdapter, dataset: Dataset) -> Registered:
-    """Samples keep their fields for an adapter that has its own way with a batch, unless the job names inputs or targets."""
+    """Wrap a registered dataset so that it yields batches in the format that the adapter expects.
+
+    Samples become (inputs, targets) pairs. They keep their fields instead if the adapter overrides ``forward``,
+    ``train_step`` or ``collate`` and the job names neither inputs nor targets.
+    """
     kind, spec = type(adapter), adapter.spec
     dataset = transformed(dataset, spec)
     pairing = Pairing.of(spec.dataset_options).settled_by(dataset)

@@ -1,4 +1,4 @@
-"""The labels of a job mean the same in its initial weights, in all that it trains on, and in what it is evaluated on."""
+"""Keeps class indices consistent across a job's initial weights, training data and evaluation data."""
 
 from __future__ import annotations
 
@@ -13,30 +13,34 @@ from distroml.spec import JobSpec
 
 
 def after(lineage: Sequence[Classes], dataset: Dataset, spec: JobSpec) -> Dataset:
-    """Numbered as in the jobs from which the weights come, where these had all of its classes."""
-    given = {}
+    """Renumber the dataset's classes to match the jobs that produced the initial weights, if compatible."""
+    numbering = {}
     for field, own in dataset.classes.items():
         known: Names = ()
-        for names in (one[field] for one in lineage if field in one):
+        for names in (classes[field] for classes in lineage if field in classes):
             known = known if _fits(names, known, spec) else names
         if _fits(own, known, spec):
-            given[field] = known
+            numbering[field] = known
         elif known and own[: len(known)] != known and known[: len(own)] != own:
             say(
                 f"distroml: The weights of init_from were trained on the classes {shown(known)}, and {field!r} of "
                 f"{dataset!r} has {shown(own)}. The model's outputs now mean these."
             )
-    return dataset.with_classes(given)
+    return dataset.with_classes(numbering)
 
 
 def _fits(own: Names, known: Names, spec: JobSpec) -> bool:
-    """An adapter may build a smaller head for fewer classes; a built-in model keeps that of its weights."""
+    """Return whether the dataset's classes ``own`` can use the numbering of the ``known`` classes.
+
+    A built-in model keeps the head of its initial weights, so a subset is enough. A user's adapter may build a smaller
+    head for fewer classes, so the sets must be equal.
+    """
     return set(own) <= set(known) if spec.entrypoint is None else set(own) == set(known)
 
 
 def settled(dataset: Dataset, spec: JobSpec) -> Dataset:
-    """The training data, after logging which labels differ from the stored ones."""
-    if not any(one.renumbering for one in dataset.members):
+    """Return the training dataset with its final class numbering, and log any renumbering."""
+    if not any(member.renumbering for member in dataset.members):
         return dataset
     if len(dataset.members) > 1 and _maps_labels(spec):
         say(
@@ -53,20 +57,22 @@ def _maps_labels(spec: JobSpec) -> bool:
 
 
 def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
-    """Numbered as the training data are. Where the two share no name, that is only logged.
+    """Renumber a held-out dataset's classes to match the training dataset.
+
+    If the datasets share no class name, this logs a message and keeps the labels.
 
     Raises:
-        InvalidDataset: it has a class for which a built-in model has no output.
+        InvalidDataset: the held-out data has a class for which a built-in model has no output.
     """
-    given = dict(dataset.classes)
-    for field in sorted(given.keys() & trained.classes.keys()):
-        own, known = given[field], trained.classes[field]
+    numbering = dict(dataset.classes)
+    for field in sorted(numbering.keys() & trained.classes.keys()):
+        own, known = numbering[field], trained.classes[field]
         unknown = sorted(set(own) - set(known))
         problem = f"{dataset!r} has classes in {field!r} that are missing from {trained!r}: {shown(unknown)}."
         if set(own).isdisjoint(known):
             say(f"distroml: {problem} The two share no name, so its labels are taken as they are.")
             continue
-        given[field] = known
+        numbering[field] = known
         if unknown and _has_only_outputs_for(field, spec):
             raise InvalidDataset(
                 f"{problem} Register it without them (--exclude), or give the model outputs for them: "
@@ -74,8 +80,8 @@ def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
             )
         if unknown:
             say(f"distroml: {problem} They get the labels from {len(known)} on.")
-    changed = dataset.with_classes(given)
-    if any(one.renumbering for one in changed.members):
+    changed = dataset.with_classes(numbering)
+    if any(member.renumbering for member in changed.members):
         say(f"distroml: {labels.told(repr(changed), changed.classes)}")
     return changed
 

@@ -1,4 +1,4 @@
-"""The adapter of a job, by its ``framework``."""
+"""Loads a job's adapter according to its ``framework``."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from distroml.spec import JobSpec
 from distroml.spec.frameworks.arrays import ADAPTERS
 
 _ENGINES: Final = {"jax": "JaxEngine", "tensorflow": "KerasEngine"}
-"""Each is in ``engine`` of the package of its framework."""
+"""The engine class of each framework, defined in that framework's ``engine`` module."""
 _HOOKS_FOR_TORCH: Final = (
     "build_dataloader", "build_optimizer", "build_scheduler", "evaluate", "init_distributed", "loss", "loss_count", "measure",
     "restore_state", "serialize_state", "set_up", "train_step",
 )  # fmt: skip
-"""Who defines one of these expects it to be called."""
+"""``FrameworkAdapter`` methods that trigger a warning on a JAX or Keras adapter that never calls them."""
 
 
 def adapter_of(plan: WorkerPlan) -> FrameworkAdapter:
-    """Import the framework and the user's code.
+    """Import the framework and the user's code, and create the job's adapter.
 
     Raises:
         InvalidSpec: a package, the class or a method of it is missing, or the class is for another framework.
@@ -52,16 +52,16 @@ def adapter_of(plan: WorkerPlan) -> FrameworkAdapter:
 
 
 def _note_user_code(kind: type, spec: JobSpec) -> None:
-    """Count the entrypoint's package as user code, and those of the adapters from which its class derives."""
-    bases = (one for one in kind.__mro__ if issubclass(one, ArrayAdapter | FrameworkAdapter))
+    """Register the packages of the entrypoint and of its adapter base classes as user code."""
+    bases = (base for base in kind.__mro__ if issubclass(base, ArrayAdapter | FrameworkAdapter))
     entry = [spec.entrypoint.partition(":")[0]] if spec.entrypoint else []
-    set_adapter_modules([*entry, *(one.__module__ for one in bases)])
+    set_adapter_modules([*entry, *(base.__module__ for base in bases)])
     forget_classes()
 
 
 def _bridged(spec: JobSpec, threads: int) -> Bridge:
     package = f"{__package__}.{spec.framework}"
-    # First of all: the user's module may compute, and a framework fixes its threads then.
+    # This comes first: importing the user's module may run a computation, which fixes the framework's thread count.
     resolve_name(f"{package}.process:configure")(threads)
     engine = resolve_name(f"{package}.engine:{_ENGINES[spec.framework]}")
     before, entrypoint = frozenset(sys.modules), str(spec.entrypoint)

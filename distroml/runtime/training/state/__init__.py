@@ -1,4 +1,4 @@
-"""Everything that a run must carry over a kill, a resume or a change of ranks, taken and given back exactly.
+"""Captures and restores, bit for bit, the state that must survive a failure, a resume or a resize.
 
-How it is written to a store belongs to ``runtime.checkpoint``.
+Writing that state to storage is the job of ``runtime.checkpoint``.
 """

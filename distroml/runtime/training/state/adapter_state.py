@@ -1,10 +1,10 @@
-"""What an adapter keeps beside ``TrainState``: ``self.scaler``, ``self.ema``, a second model with its optimizer.
+"""Saves and restores stateful adapter attributes, such as ``self.scaler``, ``self.ema`` or a second model.
 
-A step changes these too, so a worker that joins later needs them as they are by then. They are found by what they can do:
-whatever has ``state_dict`` and ``load_state_dict`` is saved and comes back.
+Steps change these objects too, so a worker that joins later needs their current state. Every attribute that has
+``state_dict`` and ``load_state_dict`` is included.
 
-Some are made when they are first needed: ``if self.average is None: self.average = AveragedModel(state.model)``. A worker that
-joins later has none yet. What was saved then waits until its own code makes one too.
+Some attributes are created lazily, as in ``if self.average is None: self.average = AveragedModel(state.model)``. On a
+worker that joins later, the saved state stays pending until the adapter creates the attribute.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from distroml.runtime.training.state.train_state import TrainState, optimizers_o
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 
 NOT_CARRIED = frozenset(("holdout",))
-"""Attributes that the runtime makes."""
+"""Adapter attributes that the runtime creates and that are not saved."""
 DATA = (DataLoader, Dataset, Sampler)
-"""The cursor in the data is the runtime's."""
+"""Types that are never saved, because the runtime tracks the position in the data."""
 LATE = "*"
 """Key, among the attribute states, of the names of lazily created attributes. It is not a valid
 attribute name."""
 WARN_AFTER_STEPS = 100
-"""For how long a state may wait for its attribute before that is logged."""
+"""The number of steps after which a saved state that is still pending is logged."""
 
 
 class Waiting(NamedTuple):
-    """A state whose attribute is not there yet."""
+    """The saved state of an attribute that this worker has not created yet."""
 
     plain: Any
     tensors: dict[str, Tensor]
@@ -64,37 +64,37 @@ class Waiting(NamedTuple):
 class Carried:
     """The attributes of an adapter that are part of its training state.
 
-    What has no plain form, or does not fit, is logged once and left as it is.
+    An attribute that cannot be serialized or loaded is logged once and left unchanged.
     """
 
     def __init__(self, adapter: object) -> None:
         self._adapter = adapter
         self._unmoved: dict[str, int] = {}
-        """Fingerprints of the models that no step has changed yet: each worker builds them alike."""
+        """Fingerprints of the models that no step has changed yet, which every worker builds identically."""
         self._attributes: dict[str, Attributes] = {}
         """Plain attributes of the models that existed before the first step."""
         self._first: dict[str, dict[str, Any]] | None = None
-        """What those models began with, in a process that may go back to earlier steps."""
+        """The initial state dicts of those models, stored only if this process may roll back."""
         self._watches = False
         self._made: dict[str, int] = {}
-        """Fingerprints of what was made after that, when it was new."""
+        """The initial fingerprints of attributes that were created after ``watch``."""
         self._replaced: set[str] = set()
-        """What was made more than once, such as a copy of the best model: it does not wait for anything."""
+        """Attributes assigned more than once, such as a copy of the best model. Their state is never pending."""
         self._waiting: dict[str, Waiting] = {}
         self._waits_for: tuple[TrainState, torch.device | None] | None = None
-        """What the states that wait were to be loaded with."""
+        """The training state and device with which pending states will be loaded."""
         self._waits_since_step: int | None = None
         self.places: Places | None = None
-        """What else steps change; None for the runtime's own models, and for jobs of the first arithmetic."""
+        """The other buffers and attributes that steps change. None for built-in adapters and arithmetic 1."""
         self.things: Callable[[], Mapping[str, Any]] = dict
-        """Gives the attributes that are carried, by name."""
+        """A callback that returns the stateful attributes by name."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy of the adapter, such as that of a loader's process, needs no model."""
+        """Omit references to the model when the adapter is pickled, such as for a data loader process."""
         return vars(self) | {"places": None, "things": dict}
 
     def follow(self, state: TrainState) -> TrainState:
-        """Find out what steps will change beside the weights of a new ``state``, which is returned."""
+        """Analyze which buffers and attributes the steps on a new ``state`` will change, and return ``state``."""
         is_builtin = type(self._adapter).__module__.startswith("distroml.")
         is_known = self.places is not None and self.places.model is state.model
         if not (is_builtin or is_known) and arithmetic_flags.merges_state_by_update():
@@ -103,7 +103,7 @@ class Carried:
         return state
 
     def remember(self) -> Callable[[], None]:
-        """Returns a function that deletes the attributes created from now on, for a step that is repeated."""
+        """Return a callback that rolls back the record of lazily created attributes, for repeating a step."""
         made, replaced, waiting = dict(self._made), set(self._replaced), dict(self._waiting)
         waits_for = self._waits_for
 
@@ -114,56 +114,58 @@ class Carried:
         return go_back
 
     def watch(self) -> None:
-        """Take note of the models that are there, before the first step.
+        """Fingerprint the adapter's models before the first step.
 
-        One that stays as it is, such as a teacher, is then not saved. Without this call all of them are.
+        A model that never changes, such as a teacher, is then not saved. Without this call, all models are saved.
         """
         self._watches = True
-        for name, thing in self._all():
-            if isinstance(thing, nn.Module) and _has_parameters(thing):
-                self._unmoved[name] = _contents(thing)
-                self._attributes.setdefault(name, attributes_of(thing, plain_names(thing)))
+        for name, component in self._all():
+            if isinstance(component, nn.Module) and _has_parameters(component):
+                self._unmoved[name] = _contents(component)
+                self._attributes.setdefault(name, attributes_of(component, plain_names(component)))
 
     def save_always(self, names: Iterable[str]) -> None:
-        """Each worker makes these before its first step, but maybe with other values."""
+        """Save these attributes even if unchanged, because workers may have built them with different values."""
         for name in names:
             self._unmoved.pop(name, None)
             self._made.pop(name, None)
 
     def keep_first_values(self, state: TrainState) -> None:
-        """Let ``load`` go back to a state in which a model had not changed yet, and which therefore leaves it out."""
+        """Copy the models' initial values, so that ``load`` can roll back to a state that omits them as unchanged."""
         self._first = {
-            name: copy.deepcopy(thing.state_dict())
-            for name, thing in self.beside(state).items()
+            name: copy.deepcopy(component.state_dict())
+            for name, component in self.beside(state).items()
             if name in self._unmoved
         }
 
     def assigned(self, name: str, thing: Any) -> None:
-        """Take note that the adapter's attribute ``name`` is ``thing`` from now on, and load the state that waits for it.
+        """Record an assignment to an adapter attribute, and load its pending state if there is one.
 
-        It must be loaded at once: the same step may change it later.
+        The state is loaded immediately, because the same step may modify the attribute.
         """
         if not self._watches or name in self._replaced or not _has_state(thing):
             return
         if name in self._waiting:
             self._end_waiting(name)
-            self._made[name] = 0  # it is no new one
+            self._made[name] = 0  # restored, so it counts as changed
         elif name in self._made:
             self._replaced.add(name)
         else:
             self._made[name] = _contents(thing) if isinstance(thing, nn.Module) else 0
 
     def dump(self, state: TrainState, aside: Aside) -> dict[str, Any]:
-        """Their states by the names of the attributes; those that ``state`` has are left out."""
-        found = self.beside(state)
+        """Serialize the stateful attributes by name, except for objects that ``state`` already contains."""
+        components = self.beside(state)
         saved = {}
-        for name, thing in found.items():
-            if name in self._unmoved and self._unmoved[name] == _contents(thing):
+        for name, component in components.items():
+            if name in self._unmoved and self._unmoved[name] == _contents(component):
                 continue
             self._unmoved.pop(name, None)
             own = Aside(f"{aside.prefix}carried/{name}/")
             try:
-                plain = _dump(thing, self._built(name, thing), _named(state, found), own)
+                plain = _dump(
+                    component, self._built(name, component), _named(state, components), own
+                )
             except Exception as error:
                 own.problems.append(str(error))
             if own.problems:
@@ -171,7 +173,7 @@ class Carried:
             elif plain:
                 saved[name] = plain
                 aside.tensors |= own.tensors
-        late = [name for name in saved if self._is_late(name, found[name])]
+        late = [name for name in saved if self._is_late(name, components[name])]
         for name, waiting in self._waiting.items():
             saved[name] = waiting.plain
             aside.tensors |= waiting.tensors
@@ -187,19 +189,21 @@ class Carried:
         aside: dict[str, Tensor],
         device: torch.device | None,
     ) -> None:
-        """Put back what ``dump`` took out of an adapter of the same class."""
-        found = self.beside(state)
-        self._go_back({name: one for name, one in found.items() if name not in saved})
+        """Restore the output of ``dump`` into an adapter of the same class."""
+        components = self.beside(state)
+        self._go_back(
+            {name: component for name, component in components.items() if name not in saved}
+        )
         late = saved.get(LATE, ())
         self._waiting, self._waits_for, self._waits_since_step = {}, (state, device), None
         for name, plain in saved.items():
             self._unmoved.pop(name, None)
-            if name in found:
-                self._load(name, plain, found, aside)
+            if name in components:
+                self._load(name, plain, components, aside)
             elif name in late:
                 self._check_may_wait(name)
                 inside = f"{VALUES_PREFIX}carried/{name}/"
-                own = {at: one.clone() for at, one in aside.items() if at.startswith(inside)}
+                own = {at: tensor.clone() for at, tensor in aside.items() if at.startswith(inside)}
                 self._waiting[name] = Waiting(plain, own)
             elif name != LATE:
                 _log_missing(name)
@@ -207,47 +211,49 @@ class Carried:
             self._waits_for = None
 
     def trained(self, state: TrainState) -> tuple[dict[str, nn.Module], list[Optimizer]]:
-        """The models that an optimizer trains, by name, and the optimizers: their gradients are
-        averaged over all workers."""
-        found = self.beside(self.follow(state))  # the adapter may have made a state of its own
-        optimizers = [one for one in found.values() if isinstance(one, Optimizer)]
+        """Return the adapter's additional trained models and its optimizers, whose gradients must be averaged."""
+        components = self.beside(self.follow(state))  # the adapter may have made a state of its own
+        optimizers = [
+            component for component in components.values() if isinstance(component, Optimizer)
+        ]
         moved = {
             id(parameter)
-            for one in (*optimizers, *optimizers_of(state).values())
-            for group in one.param_groups
+            for optimizer in (*optimizers, *optimizers_of(state).values())
+            for group in optimizer.param_groups
             for parameter in group["params"]
         }
         models = {
-            name: one
-            for name, one in found.items()
-            if isinstance(one, nn.Module) and any(id(p) in moved for p in one.parameters())
+            name: component
+            for name, component in components.items()
+            if isinstance(component, nn.Module)
+            and any(id(p) in moved for p in component.parameters())
         }
         return models, optimizers
 
     def _load(
-        self, name: str, plain: Any, found: dict[str, Any], tensors: dict[str, Tensor]
+        self, name: str, plain: Any, components: dict[str, Any], tensors: dict[str, Tensor]
     ) -> None:
         assert self._waits_for is not None
         state, device = self._waits_for
-        built = self._built(name, found[name])
+        built = self._built(name, components[name])
         try:
-            _load(found[name], plain, built, _named(state, found), tensors, device)
+            _load(components[name], plain, built, _named(state, components), tensors, device)
         except Exception as error:
             _log_once(f"self.{name} cannot load its saved state: {error}")
 
     def _go_back(self, unsaved: Mapping[str, Any]) -> None:
-        """Give what a state leaves out its first values.
+        """Reset the attributes that a loaded state omits to their initial values.
 
         Raises:
-            DistroMLError: something did not exist yet.
+            DistroMLError: an attribute did not exist yet at that step.
         """
         if self._first is None:
             return
-        for name, thing in unsaved.items():
+        for name, component in unsaved.items():
             if name in self._first:
-                thing.load_state_dict(self._first[name])
-                self._unmoved[name] = _contents(thing)
-            elif self._is_late(name, thing) and thing.state_dict():
+                component.load_state_dict(self._first[name])
+                self._unmoved[name] = _contents(component)
+            elif self._is_late(name, component) and component.state_dict():
                 raise DistroMLError(
                     f"self.{name} was made during training, and this worker must roll back to an earlier step. Create it in "
                     "build_model."
@@ -265,20 +271,19 @@ class Carried:
 
     def _end_waiting(self, name: str) -> None:
         assert self._waits_for is not None
-        waiting, found = self._waiting.pop(name), self.beside(self._waits_for[0])
-        if name in found:
-            self._load(name, waiting.plain, found, waiting.tensors)
+        waiting, components = self._waiting.pop(name), self.beside(self._waits_for[0])
+        if name in components:
+            self._load(name, waiting.plain, components, waiting.tensors)
         if not self._waiting:
             self._waits_for = None
 
-    def _is_late(self, name: str, thing: Any) -> bool:
-        """Whether it was made once, after the first step began, and evolves from its earlier state,
-        like an average rather than a copy."""
+    def _is_late(self, name: str, component: Any) -> bool:
+        """Return whether an attribute was created once during training and evolves, like a moving average."""
         if name not in self._made or name in self._replaced:
             return False
-        if isinstance(thing, nn.Module):
-            return _has_parameters(thing) and _contents(thing) != self._made[name]
-        return isinstance(thing, (Optimizer, LRScheduler, torch.amp.GradScaler))
+        if isinstance(component, nn.Module):
+            return _has_parameters(component) and _contents(component) != self._made[name]
+        return isinstance(component, (Optimizer, LRScheduler, torch.amp.GradScaler))
 
     def _tell_of_waiting(self, step: int) -> None:
         if self._waits_since_step is None:
@@ -287,15 +292,14 @@ class Carried:
             for name in self._waiting:
                 _log_missing(name)
 
-    def _built(self, name: str, thing: Any) -> AsBuilt | None:
-        """The model as it was before the first step, as far as is known; None if it is not
-        a model."""
-        if not isinstance(thing, nn.Module):
+    def _built(self, name: str, component: Any) -> AsBuilt | None:
+        """Return a module's initial structure as far as it is known, or None for any other object."""
+        if not isinstance(component, nn.Module):
             return None
-        return AsBuilt.usual(thing, self._attributes.get(name))
+        return AsBuilt.usual(component, self._attributes.get(name))
 
     def _all(self) -> Iterator[tuple[str, Any]]:
-        """The attributes that have a state, also those in a list, tuple or dict."""
+        """Yield the path and value of each stateful attribute, including members of lists, tuples and dicts."""
         for name, value in list(vars(self._adapter).items()):
             if name in NOT_CARRIED:
                 continue
@@ -306,43 +310,49 @@ class Carried:
                 inner = dict(enumerate(value))
             elif isinstance(value, dict):
                 inner = value
-            for path, thing in ((name, value), *((f"{name}/{k}", one) for k, one in inner.items())):
-                if _has_state(thing):
-                    yield path, thing
+            for path, component in (
+                (name, value),
+                *((f"{name}/{k}", member) for k, member in inner.items()),
+            ):
+                if _has_state(component):
+                    yield path, component
 
     def beside(self, state: TrainState) -> dict[str, Any]:
-        """Those that ``state`` does not have; one that has several names, by the first of them."""
+        """Return the stateful attributes that are not part of ``state``, each under its first name."""
         if next(self._all(), None) is None:
             return {}
         known = {
-            id(one) for one in (*optimizers_of(state).values(), *schedulers_of(state).values())
+            id(component)
+            for component in (*optimizers_of(state).values(), *schedulers_of(state).values())
         }
         for top in (state.model, state.module):
             if isinstance(top, nn.Module):  # a train step may as well call a function
-                known |= {id(one) for one in top.modules()}
+                known |= {id(module) for module in top.modules()}
         tensors = {id(tensor) for _, tensor in tensors_of(state.model)}
-        found = {}
-        for name, thing in self._all():
-            parts = tensors_of(thing) if isinstance(thing, nn.Module) else ()
+        components = {}
+        for name, component in self._all():
+            parts = tensors_of(component) if isinstance(component, nn.Module) else ()
             ids = {id(tensor) for _, tensor in parts}
-            if id(thing) not in known and not (ids and ids <= tensors):
-                known.add(id(thing))
-                found[name] = thing
-        return found
+            if id(component) not in known and not (ids and ids <= tensors):
+                known.add(id(component))
+                components[name] = component
+        return components
 
 
-def _dump(thing: Any, built: AsBuilt | None, named: dict[str, nn.Parameter], aside: Aside) -> Any:
-    if isinstance(thing, Optimizer):
-        groups = optimizer_state.groups_of(thing, named)
-        tensors, values = optimizer_state.dump(thing, named, groups, aside)
-    elif isinstance(thing, nn.Module):
-        if keeps_own_sums(thing):
-            thing.persistent(True)  # else a metric of torchmetrics keeps its sums to itself
-        tensors, values = model_state.dump(thing, built or AsBuilt.usual(thing), aside)
-    elif isinstance(thing, LRScheduler):
-        return lr_schedule.dump(thing, aside)
+def _dump(
+    component: Any, built: AsBuilt | None, named: dict[str, nn.Parameter], aside: Aside
+) -> Any:
+    if isinstance(component, Optimizer):
+        groups = optimizer_state.groups_of(component, named)
+        tensors, values = optimizer_state.dump(component, named, groups, aside)
+    elif isinstance(component, nn.Module):
+        if keeps_own_sums(component):
+            component.persistent(True)  # otherwise torchmetrics omits its sums from state_dict
+        tensors, values = model_state.dump(component, built or AsBuilt.usual(component), aside)
+    elif isinstance(component, LRScheduler):
+        return lr_schedule.dump(component, aside)
     else:
-        state = thing.state_dict()
+        state = component.state_dict()
         return to_plain(state, "", aside) if state else None
     if not tensors and not values:
         return None
@@ -350,44 +360,49 @@ def _dump(thing: Any, built: AsBuilt | None, named: dict[str, nn.Parameter], asi
 
 
 def _load(
-    thing: Any,
+    component: Any,
     plain: Any,
     built: AsBuilt | None,
     named: dict[str, nn.Parameter],
     aside: dict[str, Tensor],
     device: torch.device | None,
 ) -> None:
-    if isinstance(thing, Optimizer):
+    if isinstance(component, Optimizer):
         values = plain["values"]
         groups = [group["params"] for group in values.get("groups", [])]
         slots = from_plain(plain["tensors"], aside)
-        optimizer_state.load(thing, named, groups, slots, values, aside)
-    elif isinstance(thing, nn.Module):
-        if keeps_own_sums(thing):
-            thing.persistent(True)
+        optimizer_state.load(component, named, groups, slots, values, aside)
+    elif isinstance(component, nn.Module):
+        if keeps_own_sums(component):
+            component.persistent(True)
         tensors = from_plain(plain["tensors"], aside)
-        model_state.load(thing, built or AsBuilt.usual(thing), tensors, plain["values"], aside)
-    elif isinstance(thing, LRScheduler):
-        lr_schedule.load(thing, plain, aside, device)
+        model_state.load(
+            component, built or AsBuilt.usual(component), tensors, plain["values"], aside
+        )
+    elif isinstance(component, LRScheduler):
+        lr_schedule.load(component, plain, aside, device)
     else:
-        thing.load_state_dict(from_plain(plain, aside, device))
-    if isinstance(thing, torch.amp.GradScaler):
+        component.load_state_dict(from_plain(plain, aside, device))
+    if isinstance(component, torch.amp.GradScaler):
         # Its state leaves out which optimizers have stepped since its last update; in a repeated
         # step they must step again.
-        torch_compat.scaler_states(thing).clear()
+        torch_compat.scaler_states(component).clear()
 
 
-def _named(state: TrainState, found: Mapping[str, Any]) -> dict[str, nn.Parameter]:
-    """The parameters of all models that there are."""
+def _named(state: TrainState, components: Mapping[str, Any]) -> dict[str, nn.Parameter]:
+    """Return the parameters of the main model and of the adapter's other models, by name."""
     named = parameters_by_name(state.model)
-    for place, thing in found.items():
-        if isinstance(thing, nn.Module):
-            named |= {f"{place}/{name}": one for name, one in parameters_by_name(thing).items()}
+    for place, component in components.items():
+        if isinstance(component, nn.Module):
+            named |= {
+                f"{place}/{name}": parameter
+                for name, parameter in parameters_by_name(component).items()
+            }
     return named
 
 
-def _has_state(thing: Any) -> bool:
-    return has_state_dict(thing) and not isinstance(thing, DATA)
+def _has_state(component: Any) -> bool:
+    return has_state_dict(component) and not isinstance(component, DATA)
 
 
 def _has_parameters(module: nn.Module) -> bool:
@@ -407,5 +422,4 @@ def _log_missing(name: str) -> None:
 
 @cache
 def _log_once(text: str) -> None:
-    """Log ``text``, once."""
     say(text)

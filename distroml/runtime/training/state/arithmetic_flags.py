@@ -1,4 +1,6 @@
-"""The behaviors that depend on a job's version of the arithmetic, as one named flag each.
+"""Named flags for the behaviors that depend on a job's arithmetic version.
+
+Some flags change only communication and not results. They are versioned because all ranks must use one protocol.
 
 A running script of release d87c5ace may import this file after a new version was installed over it. It then still has that release's
 ``arithmetic``, so this module uses only ``_version`` from there.
@@ -48,7 +50,7 @@ tells_code_from_host: Final = _since(4)
 reads_installed_adapters: Final = _since(4)
 """The helpers of an adapter that is installed as a package are treated like those of any other adapter."""
 skips_long_collections: Final = _since(4)
-"""Of a helper's long list or dict that no code is known to change, a step remembers only the length."""
+"""Rollback records only the length of a helper's long list or dict that no code is known to change."""
 seeds_all_data_generators: Final = _since(4)
 """Generators that data keeps in closures, classes, slots and the like are seeded while samples are read."""
 merges_only_certain_state: Final = _since(4)
@@ -70,27 +72,27 @@ rewinds_schedulers: Final = _since(4)
 applies_changed_settings: Final = _since(4)
 """A job that continues another one uses its own settings of optimizers and schedulers, not those of the checkpoint."""
 agrees_on_metrics: Final = _since(4)
-"""Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
+"""Ranks agree on the steps at which they exchange metrics, so each rank may return different metrics."""
 saves_best_evaluations: Final = _since(4)
-"""With ``keep_best``, ranks save after each of the best evaluations. The result is the same, but all must exchange alike."""
+"""Ranks checkpoint after each new best evaluation under ``keep_best``. Only communication changes."""
 overlaps_mesh_exchanges: Final = _since(4)
-"""A mesh receives activations and sums gradients while it computes. The result is the same, but all ranks must exchange alike."""
+"""A mesh overlaps receiving activations and summing gradients with computation. Only communication changes."""
 copies_during_rounds: Final = _since(4)
-"""Local steps send large optimizer states to buddies during the next round. The result is the same, but all ranks must exchange alike."""
+"""Local steps send large optimizer states to buddies during the next round. Only communication changes."""
 carries_variables: Final = _since(4)
-"""Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
+"""Variables observed to change are compared across ranks, saved, and restored after an interrupted step."""
 buckets_by_layer: Final = _since(4)
-"""A bias or norm is in the bucket of the weight beside it. The sums are the same, but all ranks must exchange alike."""
+"""A bias or norm shares the gradient bucket of the adjacent weight. Only communication changes."""
 cuts_for_devices: Final = _since(4)
-"""Gradients on accelerators go in few aligned messages, and those of ``reduction: fast`` in all-reduces. All ranks must cut alike."""
+"""Accelerator gradients use a few aligned messages, or all-reduces with ``reduction: fast``."""
 starts_together: Final = _since(4)
-"""Ranks share the initialization of a large model, and meet after long work. The result is the same, but all must exchange alike."""
+"""Ranks share the initialization of a large model and synchronize after long work. Only communication changes."""
 keeps_base_files: Final = _since(4)
 """The state of a fine-tune also has those files of its pretrained model that only an export needs. The weights are the same."""
 stripes_transfers: Final = _since(4)
-"""All survivors send a share of a large state at once. The result is the same, but all ranks must exchange alike."""
+"""All survivors send parts of a large state in parallel. Only communication changes."""
 hashes_state_once: Final = _since(4)
-"""Each part of a sharded state is hashed by one rank. The digest is the same, but all ranks must exchange alike."""
+"""Each part of a sharded state is hashed by a single rank. Only communication changes."""
 exchanges_by_layer: Final = _since(4)
 """``fsdp`` and ``zero`` exchange whole layers between accelerators, and beside the computation between CPUs. The bits are the same."""
 skips_unlearned_logits: Final = _since(4)

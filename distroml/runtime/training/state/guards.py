@@ -33,7 +33,7 @@ _WITHOUT_VALUES = frozenset(
 
 
 class ShardedGradient(Tensor):
-    """Is a parameter's ``grad`` while the gradient itself is in pieces. It has no memory, and can only be cleared."""
+    """A placeholder ``grad`` for a sharded gradient. It has no memory and supports only zeroing."""
 
     refusal: str
     is_zeroed = False
@@ -41,12 +41,12 @@ class ShardedGradient(Tensor):
 
     @classmethod
     def of(cls, parameter: Tensor, refusal: str) -> ShardedGradient:
-        """One that on any use raises the error ``refusal``."""
-        made: ShardedGradient = make_wrapper_subclass(
+        """Create a placeholder for ``parameter`` that raises an error with the message ``refusal`` when used."""
+        placeholder: ShardedGradient = make_wrapper_subclass(
             cls, parameter.shape, dtype=parameter.dtype, device=parameter.device
         )
-        made.refusal = refusal
-        return made
+        placeholder.refusal = refusal
+        return placeholder
 
     def __repr__(self) -> str:
         return f"ShardedGradient(shape={list(self.shape)})"
@@ -57,19 +57,19 @@ class ShardedGradient(Tensor):
             args[0].is_zeroed = True
             return args[0]
         if func is FOREACH_ZERO:
-            for one in args[0]:
-                one.zero_()
+            for gradient in args[0]:
+                gradient.zero_()
             return None
-        used = (one for one in tree_leaves((args, kwargs)) if isinstance(one, cls))
+        used = (argument for argument in tree_leaves((args, kwargs)) if isinstance(argument, cls))
         raise DistroMLError(next(used).refusal)
 
 
 class WeightGuard(TorchFunctionMode):
-    """Refuses, in one thread, whatever uses the elements of some parameters, also through views that were made earlier.
+    """A thread-local guard that raises when code uses the values of sharded parameters or of their views.
 
     Args:
-        refusal: the error's text for the parameter of a name.
-        fetch: is asked first, with the tensor that is used. True: all of them are whole now, and may be used.
+        refusal: returns the error message for a parameter name.
+        fetch: called first with the accessed tensor. It returns True if it has gathered all parameters.
     """
 
     def __init__(
@@ -80,22 +80,24 @@ class WeightGuard(TorchFunctionMode):
         self._names: dict[int, str] | None = None
 
     def protect(self, parameters: Mapping[str, Tensor]) -> None:
-        """Guard these from now on."""
+        """Start guarding ``parameters``, replacing any previously guarded ones."""
         self.lift()
-        self._names = {_storage_of(one): name for name, one in parameters.items()}
+        self._names = {_storage_of(parameter): name for name, parameter in parameters.items()}
         self.__enter__()
 
     def lift(self) -> None:
-        """Guard nothing."""
+        """Stop guarding all parameters."""
         if self._names is not None:
             self._names = None
             self.__exit__(None, None, None)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if self._names and uses_values(func):
-            for one in tree_leaves((args, kwargs)):
-                if isinstance(one, Tensor) and (name := self._names.get(_storage_of(one))):
-                    if not self._fetch(one):
+            for argument in tree_leaves((args, kwargs)):
+                if isinstance(argument, Tensor) and (
+                    name := self._names.get(_storage_of(argument))
+                ):
+                    if not self._fetch(argument):
                         raise DistroMLError(self._refusal(name))
                     self._names = {}
                     break
@@ -115,8 +117,7 @@ def _storage_of(tensor: Tensor) -> int:
 
 
 class ShardedSlots(defaultdict[Any, Any]):
-    """An optimizer's ``state`` by parts of parameters. Asked for one of the ``sharded`` ones itself, it does not pretend that
-    there is nothing."""
+    """An optimizer ``state`` keyed by parameter shards, which raises if a whole sharded parameter is looked up."""
 
     def __init__(self, sharded: Container[Any], entries: Iterable[tuple[Any, Any]]) -> None:
         super().__init__(dict, entries)

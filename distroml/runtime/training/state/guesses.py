@@ -1,4 +1,4 @@
-"""Tells the user what the runtime has inferred about an adapter, and what it could not.
+"""Logs what the runtime has inferred about an adapter, and warns about what it could not infer.
 
 Each worker logs a subject once. Only a job that sets ``strict`` fails for what cannot be inferred.
 """

@@ -13,7 +13,7 @@ from distroml.runtime.training.state.values.plain_values import Aside, from_plai
 
 
 def advance(schedulers: Any, loss: float) -> None:
-    """After a step: the rates of the next one.
+    """Step each scheduler to set the learning rates of the next training step.
 
     Args:
         schedulers: ``TrainState.scheduler``: one, several or none.
@@ -28,7 +28,7 @@ def advance(schedulers: Any, loss: float) -> None:
 
 
 def dump(scheduler: LRScheduler, aside: Aside) -> Any:
-    """Its state; what JSON cannot hold is tagged, or put aside."""
+    """Serialize a scheduler's state as plain values, with its tensors in ``aside``."""
     _copy_shared_rates(scheduler)
     return to_plain(scheduler.state_dict(), "scheduler", aside)
 
@@ -39,7 +39,7 @@ def load(
     aside: dict[str, Tensor] | None = None,
     device: torch.device | None = None,
 ) -> None:
-    """Put back what ``dump`` took out of a scheduler that was built in the same way."""
+    """Restore the output of ``dump`` into a scheduler that was built the same way."""
     saved = from_plain(values, aside, device)
     scheduler.load_state_dict(_overlay(scheduler.state_dict(), saved))
 
@@ -51,7 +51,7 @@ def _copy_shared_rates(scheduler: LRScheduler) -> None:
     """
     groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
     rates = [group.get(name) for group in groups for name in ("lr", "initial_lr")]
-    if shared := {id(one) for one in rates if isinstance(one, Tensor)}:
+    if shared := {id(rate) for rate in rates if isinstance(rate, Tensor)}:
         _copy_in_lists(scheduler.state_dict(), shared)  # these lists are the scheduler's own
 
 
@@ -65,12 +65,12 @@ def _copy_in_lists(state: dict[str, Any], shared: set[int]) -> None:
 
 
 def _overlay(built: Any, saved: Any) -> Any:
-    """``saved``, except that values which did not change stay the objects that were built, such as the user's own."""
+    """Return ``saved``, reusing the objects in ``built``, such as the user's own, where values are equal."""
     if isinstance(built, Tensor) or isinstance(saved, Tensor):
         return saved
     if isinstance(built, dict) and isinstance(saved, dict):
         merged = {key: _overlay(built.get(key), value) for key, value in saved.items()}
         return built if type(built) is not dict and merged == built else merged
     if isinstance(built, list) and isinstance(saved, list) and len(built) == len(saved):
-        return [_overlay(one, other) for one, other in zip(built, saved, strict=True)]
+        return [_overlay(item, other) for item, other in zip(built, saved, strict=True)]
     return built if built == saved else saved

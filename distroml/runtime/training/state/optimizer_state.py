@@ -1,7 +1,7 @@
-"""An optimizer's state by parameter *name*, so that it can be cut, hashed and compared like the model.
+"""Serializes optimizer state by parameter name, so it can be sharded, hashed and compared like the model.
 
-Each tensor that an optimizer keeps for a parameter is ``<parameter>.<slot>``; all else is values. Parameters that are not
-the model's, such as float32 copies of half-precision ones, are called by their group and place, and saved as well.
+Per-parameter tensors are named ``<parameter>.<slot>``, and everything else is stored as plain values. Parameters
+outside the model, such as float32 master weights, are named by group and index and are saved too.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from distroml.runtime.training.state.values.memory_layout import (
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 
 OWN_SLOT = "#value"
-"""The slot that holds a parameter itself, where no model does."""
+"""The slot that stores the value of a parameter that belongs to no model."""
 FURTHER_STATE = "#state"
-"""Begins the slots of a wrapper's second ``state``, which only strategies that shard it save."""
+"""The slot prefix for a wrapper optimizer's second ``state``, which only sharding strategies save."""
 WHOLE_VALUE = "whole"
 """Key of a ``state_dict`` that does not have torch's usual form."""
 Groups = list[list[str]]
@@ -36,7 +36,7 @@ Groups = list[list[str]]
 
 
 def groups_of(optimizer: Optimizer, named: Mapping[str, nn.Parameter]) -> Groups:
-    """The names of its parameters, group by group; ``named`` are those of the models."""
+    """Return the parameter names of each optimizer group. Those not in ``named`` become ``#group.index``."""
     name_of = {id(parameter): name for name, parameter in named.items()}
     return [
         [
@@ -50,7 +50,7 @@ def groups_of(optimizer: Optimizer, named: Mapping[str, nn.Parameter]) -> Groups
 def dump(
     optimizer: Optimizer, named: Mapping[str, nn.Parameter], built: Groups, aside: Aside
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Slots as ``<parameter>.<slot>`` tensors, and all else as plain values.
+    """Serialize an optimizer into ``<parameter>.<slot>`` tensors and plain values.
 
     Args:
         named: the parameters of the models.
@@ -62,7 +62,7 @@ def dump(
         return {}, {WHOLE_VALUE: to_plain(state, "optimizer", aside)}
     groups = groups_of(optimizer, named)
     names = [name for group in groups for name in group]
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     tensors = {
         f"{name}.{OWN_SLOT}": parameter.detach()
         for name, parameter in zip(names, parameters, strict=True)
@@ -76,19 +76,19 @@ def dump(
             common.append([key, slots])
             continue
         name, parameter = names[key], parameters[key]
-        alone = {slot: one for slot, one in slots.items() if _has_own_name(slot, one)}
+        alone = {slot: value for slot, value in slots.items() if _has_own_name(slot, value)}
         for slot, tensor in alone.items():
             tensors[f"{name}.{slot}"] = tensor
             if (kept := kept_strides(tensor)) != _strides_beside(parameter, tensor):
                 strides[f"{name}.{slot}"] = list(kept)
-        others = [(slot, one) for slot, one in slots.items() if slot not in alone]
+        others = [(slot, value) for slot, value in slots.items() if slot not in alone]
         if others:
             others.sort(key=lambda item: str(item[0]))
             plain[name] = to_plain(dict(others), f"optimizer/{name}", aside)
-    further = {key: one for key, one in state.items() if key not in ("state", "param_groups")}
+    extra = {key: value for key, value in state.items() if key not in ("state", "param_groups")}
     optional: dict[str, Any] = {
         "common": to_plain(common, "optimizer/state", aside),
-        "further": to_plain(further, "optimizer", aside),
+        "further": to_plain(extra, "optimizer", aside),
         "built": built if built != groups else None,
         "strides": strides,
     }
@@ -107,20 +107,20 @@ def load(
     values: Mapping[str, Any],
     aside: dict[str, Tensor],
 ) -> None:
-    """Put back what ``dump`` took out of an optimizer that was built alike.
+    """Restore the output of ``dump`` into an optimizer that was built the same way.
 
     Raises:
         DistroMLError: the saved parameter names are not those of this optimizer.
     """
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
-    back = partial(from_plain, tensors=aside, device=parameters[0].device if parameters else None)
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    decode = partial(from_plain, tensors=aside, device=parameters[0].device if parameters else None)
     if any(WHOLE_VALUE in values or f".{FURTHER_STATE}" in key for key in tensors):
         raise DistroMLError(
             f"The checkpoint has the state of the optimizer {type(optimizer).__name__} as a strategy that shards it saved it, "
             "and its load_state_dict expects another format. Resume with such a strategy, or start from the weights alone."
         )
     if WHOLE_VALUE in values:
-        optimizer.load_state_dict(back(values[WHOLE_VALUE]))
+        optimizer.load_state_dict(decode(values[WHOLE_VALUE]))
         return
     saved_groups: Groups = [group["params"] for group in values["groups"]]
     saved_built: Groups = values.get("built", saved_groups)
@@ -128,14 +128,16 @@ def load(
     names = own_names(chain(*saved_groups, *saved_built), own)
     groups = [[names[name] for name in group] for group in saved_groups]
     _regroup(
-        optimizer, named, built, [[names[name] for name in one] for one in saved_built], groups
+        optimizer, named, built, [[names[name] for name in group] for group in saved_built], groups
     )
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     index_of = {name: index for index, name in enumerate(chain.from_iterable(saved_groups))}
-    state: dict[Any, Any] = {index_of[name]: back(slots) for name, slots in values["plain"].items()}
+    state: dict[Any, Any] = {
+        index_of[name]: decode(slots) for name, slots in values["plain"].items()
+    }
     # The tensors may have been renamed already: see ``former_names``.
     index_of |= {unwrapped(name): index for name, index in index_of.items()}
-    own_strides = {unwrapped(key): one for key, one in values.get("strides", {}).items()}
+    own_strides = {unwrapped(key): value for key, value in values.get("strides", {}).items()}
     for key, tensor in tensors.items():
         name, _, slot = key.rpartition(".")
         parameter = parameters[index_of[name]]
@@ -145,12 +147,12 @@ def load(
             continue
         strides = own_strides.get(unwrapped(key)) or _strides_beside(parameter, tensor)
         state.setdefault(index_of[name], {})[slot] = laid_out(tensor, strides)
-    state |= dict(back(values.get("common", [])))
+    state |= dict(decode(values.get("common", [])))
     entries = {
         "state": {key: _portable(slots) for key, slots in state.items()},
-        "param_groups": [_group(group, index_of, back) for group in values["groups"]],
+        "param_groups": [_group(group, index_of, decode) for group in values["groups"]],
     }
-    optimizer.load_state_dict(entries | back(values.get("further", {})))
+    optimizer.load_state_dict(entries | decode(values.get("further", {})))
     _undo_conversions(optimizer.state_dict()["state"], state)
 
 
@@ -161,12 +163,14 @@ def _regroup(
     saved_built: Groups,
     groups: Groups,
 ) -> None:
-    """Give the optimizer the parameter groups that the saved one had come to have since it was built.
+    """Recreate the saved optimizer's parameter groups, which may have changed since it was built.
 
     Raises:
         DistroMLError: they were built with different parameters.
     """
-    before, here = ([name for group in one for name in group] for one in (saved_built, built))
+    before, here = (
+        [name for group in grouping for name in group] for grouping in (saved_built, built)
+    )
     if sorted(before) != sorted(here):
         different = sorted(set(before) ^ set(here))[:5]
         raise DistroMLError(f"The checkpoint's optimizer has other parameters: {different}")
@@ -186,7 +190,7 @@ def _regroup(
 
 
 def _is_usual(state: dict[str, Any]) -> bool:
-    """Whether a ``state_dict`` is made as torch makes it, with numbers in the place of parameters."""
+    """Return whether a ``state_dict`` has PyTorch's standard ``state`` and ``param_groups`` layout."""
     groups = state.get("param_groups")
     return (
         isinstance(state.get("state"), dict)
@@ -196,14 +200,14 @@ def _is_usual(state: dict[str, Any]) -> bool:
 
 
 def _has_own_name(slot: Any, value: Any) -> bool:
-    """Whether a value of a parameter's state is a tensor that can be called ``<parameter>.<slot>``."""
+    """Return whether a state entry is a tensor that can be stored as ``<parameter>.<slot>``."""
     return isinstance(value, Tensor) and type(slot) is str and "." not in slot
 
 
 def _plain_group(group: dict[str, Any], names: list[str], aside: Aside) -> dict[str, Any]:
-    """The options of a parameter group, and its parameters by name.
+    """Serialize a parameter group's options and parameter names.
 
-    An option that is a tuple, as most are, is a JSON list, and one that is a list has a tag.
+    Tuples, the common case, become JSON lists. Python lists are tagged.
     """
     entries: dict[str, Any] = {"params": [names[index] for index in group["params"]]}
     for option, value in group.items():
@@ -218,11 +222,11 @@ def _plain_group(group: dict[str, Any], names: list[str], aside: Aside) -> dict[
 
 
 def _group(
-    entries: dict[str, Any], index_of: Mapping[str, int], back: Callable[[Any], Any]
+    entries: dict[str, Any], index_of: Mapping[str, int], decode: Callable[[Any], Any]
 ) -> dict[str, Any]:
     """Undo ``_plain_group``."""
     group: dict[str, Any] = {
-        option: tuple(back(value)) if isinstance(value, list) else back(value)
+        option: tuple(decode(value)) if isinstance(value, list) else decode(value)
         for option, value in entries.items()
         if option != "params"
     }
@@ -235,7 +239,7 @@ def _strides_beside(parameter: Tensor, slot: Tensor) -> tuple[int, ...]:
 
 
 def _portable(slots: Any) -> Any:
-    """Without arrays, which torch tries to rebuild from their elements; ``_undo_conversions`` puts them back."""
+    """Replace NumPy arrays, which ``load_state_dict`` mangles, with None. ``_undo_conversions`` restores them."""
     if not isinstance(slots, dict):
         return slots
     return {slot: None if isinstance(value, np.ndarray) else value for slot, value in slots.items()}
@@ -256,6 +260,6 @@ def _undo_conversions(live: Any, saved: Any) -> Any:
         return live
     if type(live) is type(saved) and isinstance(live, (list, tuple)) and len(live) == len(saved):
         return type(saved)(
-            _undo_conversions(one, other) for one, other in zip(live, saved, strict=True)
+            _undo_conversions(item, other) for item, other in zip(live, saved, strict=True)
         )
     return saved if live is None or type(live) in (type(saved), dict) else live

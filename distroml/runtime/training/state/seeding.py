@@ -1,11 +1,10 @@
-"""All random generators of the process, seeded from words that identify the position in the run.
+"""Seeds all random generators of the process from the position in the run.
 
-The seed of a step is a function of (seed, step, rank), so nothing a generator went through before matters:
-a run that was resumed draws what the undisturbed one would have drawn.
+A step's seed depends only on (seed, step, rank), so a resumed run draws the same numbers as an uninterrupted one.
 
-That holds for the global generators of torch, numpy and ``random``, for those that the user's objects keep
-(``user_generators``), and for numpy's generators without a seed. It cannot hold for what takes its randomness from the
-system each time: ``random.Random()`` and ``torch.seed()`` in the middle of a step, ``secrets``, ``os.urandom``, ``uuid4``.
+This covers the global generators of PyTorch, NumPy and ``random``, generators held by the user's objects
+(``user_generators``), and unseeded NumPy generators. It cannot cover system entropy: ``random.Random()`` or
+``torch.seed()`` within a step, ``secrets``, ``os.urandom`` and ``uuid4``.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from numpy.random import bit_generator
 from distroml.runtime.training.state.user_generators import OwnGenerators
 
 _kept = OwnGenerators()
-"""Those of the user's adapter, modules and data."""
+"""The generators found in the user's adapter, modules and data."""
 
 
 def accelerator_in_use() -> ModuleType | None:
-    """The module of this process's accelerator, such as ``torch.cuda``, once the process has used it."""
+    """Return the accelerator's module, such as ``torch.cuda``, or None if this process has not initialized it."""
     kind = torch.accelerator.current_accelerator()
     module = None if kind is None else torch.get_device_module(kind)
     return module if getattr(module, "is_initialized", bool)() else None
 
 
 def seed_all(*words: int | str) -> None:
-    """Seed all generators from ``words``, before code that learns or measures."""
+    """Seed all generators from a hash of ``words``, before training or evaluation code runs."""
     digest = hashlib.sha256(repr(words).encode()).digest()
     seed = int.from_bytes(digest[:8], "big") >> 1
     torch.default_generator.manual_seed(seed)
@@ -44,17 +43,16 @@ def seed_all(*words: int | str) -> None:
 
 
 def seed_build(*words: int | str) -> None:
-    """Seed the global generators from ``words``, before code that builds something.
+    """Seed the global generators from ``words``, before a model or dataset is built.
 
-    Generators that the user's objects keep are as they were when they were found: what they build is what their own
-    seed says, however often it is built.
+    The user's own generators are reset to the state in which they were found, so every build follows the user's seeds.
     """
     seed_all(*words)
     _kept.rewind()
 
 
 def keep_generators(**owners: object) -> None:
-    """Seed, from now on, also the generators that these objects of the user keep; those found before stay."""
+    """Find the generators that ``owners`` hold, and add them to those that ``seed_all`` seeds."""
     _kept.search(**owners)
 
 
@@ -64,10 +62,10 @@ def is_seeded(generator: object) -> bool:
 
 
 def key_unseeded_generators() -> None:
-    """Let numpy's generators that are made without a seed take it from ``random``, not from the system.
+    """Make unseeded NumPy generators take their seed from ``random`` instead of the operating system.
 
-    ``numpy.random.default_rng()`` is how numpy's manual begins. It would give each rank another split of the data, and a
-    replaced worker other samples. Only for worker processes: they belong to one job.
+    Otherwise the common ``numpy.random.default_rng()`` would split the data differently on each rank and after each
+    recovery. The patch is process-wide, so call this only in workers, which serve one job.
     """
     if hasattr(bit_generator, "randbits"):
         bit_generator.randbits = random.getrandbits

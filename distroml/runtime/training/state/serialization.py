@@ -1,7 +1,7 @@
-"""A training state as named tensors and plain values, and back.
+"""Converts a training state to and from named tensors and plain values.
 
-Tensors are called ``model.<name>`` and ``optimizer.<parameter>.<slot>``; all else is values. Tensors inside of values are
-beside the others, under names that begin with ``values/``.
+Tensors are named ``model.<name>`` and ``optimizer.<parameter>.<slot>``. Everything else is stored as values. Tensors
+nested in values are stored with the other tensors, under the prefix ``values/``.
 """
 
 from __future__ import annotations
@@ -55,21 +55,21 @@ PLAIN_VALUES = frozenset(
         "attributes", METRICS_VALUE,
     )
 )  # fmt: skip
-"""Values of a blob that ``dump`` has made plain already, and the metrics, which others read in manifests."""
+"""Blob values that ``to_store`` leaves unchanged: those encoded by ``dump``, and the manifest's metrics."""
 MAX_SHOWN = 5
-"""Most values that an error lists."""
+"""The maximum number of values that an error message lists."""
 
 
 def dump(state: TrainState, carried: Carried | None = None) -> StateBlob:
-    """Serialize ``state``; the blob's tensors are the live ones.
+    """Serialize ``state`` into a blob that shares memory with the live tensors.
 
-    What cannot be saved is named in it, for those who mean to keep it: see ``to_store``.
+    Values that cannot be saved are listed in the blob, and ``to_store`` raises an error for them.
 
     Args:
-        carried: what the adapter has beside it.
+        carried: the state held in the adapter's attributes.
 
     Raises:
-        DistroMLError: a tensor is of a kind that has no bytes of its own; names it.
+        DistroMLError: a tensor is not a plain dense tensor. The message names it.
     """
     aside = Aside(VALUES_PREFIX)
     built = state.built or Built.of(state)
@@ -137,7 +137,7 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
             del tensors[optimizer_prefix(name) + slot]
         groups = built.groups.get(name, [])
         optimizer_state.load(optimizer, named, groups, slots, saved[name], aside)
-    device = next((one.device for one in state.model.parameters()), None)
+    device = next((parameter.device for parameter in state.model.parameters()), None)
     _load_schedulers(state, several(values, "scheduler"), aside, device)
     state.values = from_plain(values.get(USER_EXACT, values.get("user", {})), aside, device)
     if carried is not None:
@@ -148,13 +148,13 @@ def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> 
 
 
 def contents_of(blob: StateBlob) -> set[str]:
-    """The names of its tensors, but for a strategy's own, and of the adapter's attributes that it carries."""
+    """Return the names of a blob's tensors and adapter attributes, excluding strategy-specific tensors."""
     carried = {f"self.{name}" for name in blob.values.get("carried", ()) if name != LATE}
     return carried | {name for name in blob.tensors if not name.startswith(STRATEGY_PREFIX)}
 
 
 def with_model(state: StateBlob, other: StateBlob) -> StateBlob:
-    """``state`` with the model of ``other``: its tensors and extra state; which layers are trained stays."""
+    """Return ``state`` with the model tensors and extra state of ``other``, but not its choice of frozen layers."""
     about = model_state.contents(other.values.get("model", {}))
     inside = VALUES_PREFIX + model_state.INSIDE
     tensors = {
@@ -168,13 +168,17 @@ def with_model(state: StateBlob, other: StateBlob) -> StateBlob:
         if not name.startswith((MODEL_PREFIX, inside))
     }
     dtypes = {**state.values.get("dtypes", {}), **other.values.get("dtypes", {})}
-    values = {name: one for name, one in state.values.items() if name not in ("model", "dtypes")}
+    values = {
+        name: value for name, value in state.values.items() if name not in ("model", "dtypes")
+    }
     metadata = {"model": about, "dtypes": dtypes}
-    return StateBlob(kept | tensors, values | {what: one for what, one in metadata.items() if one})
+    return StateBlob(
+        kept | tensors, values | {what: value for what, value in metadata.items() if value}
+    )
 
 
 def to_store(blob: StateBlob) -> dict[str, Any]:
-    """The values of a blob as JSON and MessagePack hold them alike, also those that an adapter has added to them.
+    """Encode a blob's values, including any that the adapter added, for lossless JSON or MessagePack storage.
 
     Raises:
         DistroMLError: there is something that is not a plain value; names it.
@@ -239,7 +243,7 @@ def optimizer_prefix(optimizer: str) -> str:
 
 
 def _part(tensors: Mapping[str, Tensor], prefix: str, *, keep: bool = False) -> dict[str, Tensor]:
-    """Entries whose names begin with ``prefix``. It is removed from the names unless ``keep`` is set."""
+    """Return the tensors whose names start with ``prefix``, stripping it unless ``keep`` is set."""
     return {
         name if keep else name.removeprefix(prefix): tensor
         for name, tensor in tensors.items()

@@ -1,4 +1,4 @@
-"""What training changes: ``TrainState`` while it runs, ``StateBlob`` when it is at rest."""
+"""``TrainState``, the live training state, and ``StateBlob``, its serialized form."""
 
 from __future__ import annotations
 
@@ -19,45 +19,50 @@ from distroml.runtime.training.state.optimizer_state import Groups, groups_of
 
 @dataclass
 class TrainState:
-    """Everything that a step may change. Equal on all ranks at each step boundary."""
+    """The model, optimizer and other state that a training step may change.
+
+    The state is the same on all ranks at every step boundary.
+    """
 
     model: nn.Module
-    """The bare model: its parameters and buffers are what is saved."""
+    """The unwrapped model, whose parameters and buffers are saved in checkpoints."""
     optimizer: Any
-    """What ``build_optimizer`` made: an ``Optimizer``, or a list, tuple or dict of several. No union of these types: it would
-    make each ``state.optimizer.step()`` an error to type checkers."""
+    """The result of ``build_optimizer``: an ``Optimizer``, or a list, tuple or dict of optimizers.
+
+    It is typed ``Any`` because type checkers would reject ``state.optimizer.step()`` on a union.
+    """
     module: nn.Module
-    """What a train step calls: ``model``, unless the adapter put something around it."""
+    """The module to call in a training step. This is ``model`` unless the adapter has wrapped it."""
     scheduler: Any = None
     """The learning-rate scheduler: an ``LRScheduler``, a list, tuple or dict of several, or None.
     The runtime steps each once after each step."""
     step: int = 0
-    """Steps completed."""
+    """The number of completed steps."""
     epoch: int = 0
     values: dict[str, Any] = field(default_factory=dict)
-    """The user's own values: numbers, text, tensors, arrays, and collections of them; they come back as they were."""
+    """User-defined values that are saved and restored: numbers, strings, tensors, arrays and their containers."""
     gradients: dict[str, Tensor] = field(default_factory=dict)
-    """Those that no optimizer has used yet, by parameter: the next step adds to them."""
+    """Accumulated gradients that no optimizer has used yet, by parameter name. The next step adds to them."""
     loss_scale: LossScale | None = None
-    """Set if ``precision`` is fp16."""
+    """The dynamic loss scale if ``precision`` is fp16, else None."""
     exchanges_after_moving: bool = False
-    """Whether a step of this process exchanged gradients after an optimizer had moved parameters."""
+    """Whether a step in this process exchanged gradients after an optimizer had already updated parameters."""
     built: Built | None = field(default=None, repr=False, compare=False)
-    """How model and optimizers were when the state was made; what has changed since is saved as well."""
+    """The initial structure of the model and optimizers. Checkpoints also record changes to it."""
 
     def __post_init__(self) -> None:
         if self.built is None:
             self.built = Built.of(self)
 
     def become(self, other: TrainState) -> None:
-        """Take over what ``other`` was restored to, which may be new objects; the place in the run stays."""
+        """Adopt the model, optimizer, scheduler and values of ``other``, keeping this state's step and epoch."""
         self.model, self.module, self.built = other.model, other.module, other.built
         self.optimizer, self.scheduler, self.values = other.optimizer, other.scheduler, other.values
 
 
 @dataclass(frozen=True)
 class Built:
-    """What ``build_model`` and ``build_optimizer`` made."""
+    """The structure of the model and optimizers right after they were built."""
 
     model: AsBuilt
     groups: dict[str, Groups]
@@ -67,45 +72,51 @@ class Built:
     def of(cls, state: TrainState) -> Built:
         """Describe ``state`` as it is now."""
         named = parameters_by_name(state.model)
-        groups = {name: groups_of(one, named) for name, one in optimizers_of(state).items()}
+        groups = {
+            name: groups_of(optimizer, named) for name, optimizer in optimizers_of(state).items()
+        }
         return cls(AsBuilt.of(state.model), groups)
 
 
 @dataclass(frozen=True)
 class StateBlob:
-    """A state at rest: named tensors and JSON-able values; no code, nothing pickled.
+    """A serialized training state: named tensors and JSON-compatible values, with nothing pickled.
 
-    Tensors may still be the live ones: whoever keeps a blob over a step copies them.
+    The tensors may share memory with the live state. Copy them to keep a blob across a step.
     """
 
     tensors: dict[str, Tensor]
     values: dict[str, Any]
     regions: dict[str, Region] = field(default_factory=dict)
-    """For those of the tensors that are parts of larger ones: which part."""
+    """The region of the full tensor that each sharded tensor covers, by name."""
 
 
 def optimizers_of(state: TrainState) -> dict[str, Optimizer]:
-    """The optimizers by name, in their order; one that is alone has the name ''."""
+    """Return the optimizers by name, in order. A single optimizer has the name ''."""
     return by_name(state.optimizer)
 
 
 def param_groups_of(state: TrainState) -> list[dict[str, Any]]:
-    """The parameter groups of all optimizers, with their options."""
-    return [group for one in optimizers_of(state).values() for group in one.param_groups]
+    """Return the parameter groups of all optimizers."""
+    return [
+        group for optimizer in optimizers_of(state).values() for group in optimizer.param_groups
+    ]
 
 
 def schedulers_of(state: TrainState) -> dict[str, LRScheduler]:
-    """The learning-rate schedulers by name, in their order; one that is alone has the name ''."""
+    """Return the learning rate schedulers by name, in order. A single scheduler has the name ''."""
     return by_name(state.scheduler)
 
 
 def by_name(one_or_several: Any) -> dict[str, Any]:
-    """Name the items: those of a list or tuple by index ('0', '1', ...), those of a dict by key.
-    None gives none."""
+    """Return a dict of items keyed by index ('0', '1', ...), by mapping key, or by '' for a single object.
+
+    None yields an empty dict.
+    """
     if one_or_several is None:
         return {}
     if isinstance(one_or_several, Mapping):
-        return {str(name): one for name, one in one_or_several.items()}
+        return {str(name): item for name, item in one_or_several.items()}
     if isinstance(one_or_several, (list, tuple)):
-        return {str(place): one for place, one in enumerate(one_or_several)}
+        return {str(place): item for place, item in enumerate(one_or_several)}
     return {"": one_or_several}

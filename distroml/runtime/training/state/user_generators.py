@@ -1,4 +1,4 @@
-"""Random generators that the user's objects keep: a dataset's ``self.rng``, the one given to a ``DataLoader``, a module's.
+"""Finds and seeds random generators held by the user's objects, such as a dataset's ``self.rng``.
 
 Their state advances with each draw, so a worker that replaces another would draw something else. They are searched
 for once, and then seeded with the global ones. A generator's path keys its seed, and its state in a script's checkpoint, so which
@@ -29,9 +29,9 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_SEARCHED = 4096
-"""Objects that are looked at in one search, the nearest ones first."""
+"""The maximum number of objects that one breadth-first search visits."""
 MAX_ELEMENTS = 64
-"""Elements of each list, tuple or dict that are looked at."""
+"""The maximum number of elements searched in each list, tuple or dict."""
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _CODE = (type, ModuleType, BuiltinFunctionType, FunctionType, MethodType)
 _LEAVES = (
@@ -50,7 +50,7 @@ _LEAVES = (
 
 @dataclass(frozen=True)
 class Controls:
-    """Seeds one generator, or puts it back into an earlier state."""
+    """Callbacks that seed one generator or restore its earlier state."""
 
     seed: Callable[[int], object]
     rewind: Callable[[], object]
@@ -61,86 +61,87 @@ class OwnGenerators:
 
     def __init__(self, **owners: object) -> None:
         self._kept: dict[str, Controls] = {}
-        self._known = {id(one): one for one in _global_generators()}
+        self._known = {id(generator): generator for generator in _global_generators()}
         self.search(**owners)
 
     def search(self, **owners: object) -> None:
-        """Look for more of them in ``owners``. One that is known already keeps its first path."""
-        for path, one in generators_in(owners).items():
-            if one not in self:
-                self._known[id(one)] = one
-                self._kept[path] = controls_of(one)
+        """Add the generators found in ``owners``. A known generator keeps its first path."""
+        for path, generator in generators_in(owners).items():
+            if generator not in self:
+                self._known[id(generator)] = generator
+                self._kept[path] = controls_of(generator)
 
     def __contains__(self, generator: object) -> bool:
         """Return whether a generator is one of these, or a global one."""
         return id(generator) in self._known
 
     def seed(self, digest: bytes) -> None:
-        """Seed each from ``digest`` and its path."""
-        for path, kept in self._kept.items():
+        """Seed each generator from ``digest`` and its path."""
+        for path, controls in self._kept.items():
             own = hashlib.sha256(digest + path.encode()).digest()
-            kept.seed(int.from_bytes(own[:8], "big") >> 1)
+            controls.seed(int.from_bytes(own[:8], "big") >> 1)
 
     def rewind(self) -> None:
-        """Put each back to where it was found."""
-        for kept in self._kept.values():
-            kept.rewind()
+        """Restore each generator to the state that it had when it was found."""
+        for controls in self._kept.values():
+            controls.rewind()
 
 
 def generators_in(owners: dict[str, object]) -> dict[str, object]:
-    """The generators that ``owners`` are or keep, by the path on which they were found."""
+    """Return the generators reachable from ``owners``, keyed by path."""
     found = variables(owners, Limits(sys.maxsize, view=View(_attributes_and_items, MAX_SEARCHED)))
     return {
-        ".".join(map(format, one.path)): one.value
-        for one in found
-        if info_of(type(one.value)).kind == "generator"
-        and (len(one.path) == 1 or not found.is_alias(one))
+        ".".join(map(format, variable.path)): variable.value
+        for variable in found
+        if info_of(type(variable.value)).kind == "generator"
+        and (len(variable.path) == 1 or not found.is_alias(variable))
     }
 
 
 def _global_generators() -> list[object]:
-    """Those that ``seed_all`` seeds by itself; modules may have another name for them."""
+    """Return the global generators, which ``seed_all`` seeds directly and user modules may alias."""
     return [torch.default_generator, np.random.mtrand._rand, random._inst]
 
 
-def controls_of(one: Any) -> Controls:
-    """Return functions that seed a generator, and that put it back into its present state."""
-    if isinstance(one, torch.Generator):
-        torch_state = one.get_state()
-        return Controls(one.manual_seed, lambda: one.set_state(torch_state))
-    if isinstance(one, np.random.Generator):
-        bits = one.bit_generator
+def controls_of(generator: Any) -> Controls:
+    """Return callbacks that seed a generator and that restore its current state."""
+    if isinstance(generator, torch.Generator):
+        torch_state = generator.get_state()
+        return Controls(generator.manual_seed, lambda: generator.set_state(torch_state))
+    if isinstance(generator, np.random.Generator):
+        bits = generator.bit_generator
         bits_state = bits.state
 
         def seed_bits(seed: int) -> None:
             bits.state = type(bits)(seed).state
 
         return Controls(seed_bits, lambda: setattr(bits, "state", bits_state))
-    if isinstance(one, np.random.RandomState):
-        legacy_state = one.get_state()
+    if isinstance(generator, np.random.RandomState):
+        legacy_state = generator.get_state()
         return Controls(
-            lambda seed: one.seed(seed & 0xFFFF_FFFF), lambda: one.set_state(legacy_state)
+            lambda seed: generator.seed(seed & 0xFFFF_FFFF),
+            lambda: generator.set_state(legacy_state),
         )
-    random_state = one.getstate()
-    return Controls(one.seed, lambda: one.setstate(random_state))
+    random_state = generator.getstate()
+    return Controls(generator.seed, lambda: generator.setstate(random_state))
 
 
 def _attributes_and_items(variable: Variable) -> list[tuple[object, object]]:
     """Return an object's first items and its instance attributes. Code and arrays have none."""
-    one = variable.value
-    if isinstance(one, _LEAVES):
+    value = variable.value
+    if isinstance(value, _LEAVES):
         return []
     held: list[tuple[object, object]] = []
     # By its type: TensorFlow's proxies only pretend to be dicts.
-    if issubclass(type(one), dict):
-        held += islice(dict.items(one), MAX_ELEMENTS)
-    elif isinstance(one, (list, tuple)):
-        held += enumerate(islice(one, MAX_ELEMENTS))
+    if issubclass(type(value), dict):
+        held += islice(dict.items(value), MAX_ELEMENTS)
+    elif isinstance(value, (list, tuple)):
+        held += enumerate(islice(value, MAX_ELEMENTS))
     with suppress(TypeError):  # it has no attributes of its own
-        held += vars(one).items()
+        held += vars(value).items()
     return [pair for pair in held if type(pair[1]) is not bool]
 
 
 def generators_of_module(module: ModuleType) -> dict[str, object]:
     """A module's global generators by name."""
-    return {name: one for name, one in vars(module).items() if isinstance(one, GENERATORS)}
+    return {name: value for name, value in vars(module).items() if isinstance(value, GENERATORS)}

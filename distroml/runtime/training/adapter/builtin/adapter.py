@@ -48,7 +48,7 @@ _TRANSFORMER_PLAN = {
 
 
 class BuiltinAdapter(FrameworkAdapter):
-    """Trains ``spec.model`` on ``spec.dataset``."""
+    """The adapter that trains a built-in model (``spec.model``) on a built-in dataset (``spec.dataset``)."""
 
     _parts: tuple[Dataset, Dataset] | None = None
 
@@ -74,8 +74,8 @@ class BuiltinAdapter(FrameworkAdapter):
     def tensor_plan(self, model: nn.Module) -> dict[str, str]:
         if isinstance(model, Transformer):
             return dict(_TRANSFORMER_PLAN)
-        # Pairs of layers need one sum each. The last layer has too few outputs to cut those.
-        names = [name for name, one in model.named_modules() if isinstance(one, nn.Linear)]
+        # A colwise/rowwise pair needs only one all-reduce. The last layer has too few outputs to shard by column.
+        names = [name for name, module in model.named_modules() if isinstance(module, nn.Linear)]
         return dict(zip(names, cycle(("colwise", "rowwise")))) | {names[-1]: "rowwise"}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
@@ -98,7 +98,7 @@ class BuiltinAdapter(FrameworkAdapter):
 
 
 class RegisteredAdapter(BuiltinAdapter):
-    """Trains ``spec.model`` on registered datasets, which decide its shape."""
+    """The adapter that trains a built-in model on registered datasets, sizing the model to fit the data."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         dataset = transformed(pinned_dataset(plan), plan.spec)
@@ -111,14 +111,14 @@ class RegisteredAdapter(BuiltinAdapter):
         return self._data
 
     def build_holdout(self, spec: JobSpec) -> None:
-        """``dataset_options.evaluate_on`` names one."""
+        """Return None, because the held-out dataset comes from ``dataset_options.evaluate_on``."""
 
     def _predicts_tokens(self) -> bool:
         return self.spec.model == "transformer"
 
 
 def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapter:
-    """The adapter of a job: ``spec.entrypoint`` imported from ``sys.path``, else a built-in one.
+    """Create a job's adapter: the class that ``spec.entrypoint`` names, or else a built-in adapter.
 
     Args:
         has_datasets: whether the job has pinned registered datasets.
@@ -127,21 +127,21 @@ def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapt
         InvalidSpec: the module, the class or a method of it is missing; the message names which.
     """
     before = frozenset(sys.modules if spec.entrypoint else ())  # copies many pages after a fork
-    kind: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter
+    adapter_class: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter
     if spec.entrypoint is not None:
-        kind = _user_class(spec.entrypoint, spec.code)
-        _check_methods(kind, spec, has_datasets=has_datasets)
+        adapter_class = _user_class(spec.entrypoint, spec.code)
+        _check_methods(adapter_class, spec, has_datasets=has_datasets)
     note_loaded(spec.entrypoint and spec.entrypoint.partition(":")[0], before)
-    adapter = kind()
+    adapter = adapter_class()
     adapter.spec = spec
     return adapter
 
 
 def entry_object(entrypoint: str, code: str | None) -> object:
-    """Import what ``entrypoint`` names.
+    """Import and return the object that a ``module:name`` entrypoint refers to.
 
     Raises:
-        InvalidSpec: it is not there.
+        InvalidSpec: the module, one of its imports or the object is missing.
     """
     module_name, _, class_name = entrypoint.partition(":")
     where = f"entrypoint '{entrypoint}'"
@@ -153,28 +153,28 @@ def entry_object(entrypoint: str, code: str | None) -> object:
             if code
             else "Install it on every node, or upload it: distroml submit --code . JOB_FILE"
         )
-        whose = (
+        problem = (
             f"is not on this node's Python path. {advice}"
             if _within(module_name, error.name)
             else f"imports '{error.name}', which is not installed on this node{install_hint(error.name)}"
         )
         raise InvalidSpec(
-            f"{where}: module '{module_name}' {whose}.", field="entrypoint"
+            f"{where}: module '{module_name}' {problem}.", field="entrypoint"
         ) from error
-    kind = getattr(module, class_name, None)
-    if kind is None:
+    entry = getattr(module, class_name, None)
+    if entry is None:
         raise InvalidSpec(
             f"{where}: module '{module_name}' has no '{class_name}'.", field="entrypoint"
         )
-    return kind
+    return entry
 
 
 def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
-    kind = entry_object(entrypoint, code)
-    if isinstance(kind, type) and issubclass(kind, FrameworkAdapter):
-        return kind
+    entry = entry_object(entrypoint, code)
+    if isinstance(entry, type) and issubclass(entry, FrameworkAdapter):
+        return entry
     where = f"entrypoint '{entrypoint}': '{entrypoint.partition(':')[2]}'"
-    if (framework := str(getattr(kind, "framework", ""))) in ADAPTERS:
+    if (framework := str(getattr(entry, "framework", ""))) in ADAPTERS:
         raise InvalidSpec(
             f"{where} is derived from {ADAPTERS[framework]}. Add 'framework: {framework}' to the job.",
             field="framework",
@@ -185,25 +185,25 @@ def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
 
 
 def _check_methods(kind: type[FrameworkAdapter], spec: JobSpec, *, has_datasets: bool) -> None:
-    must = f"entrypoint '{spec.entrypoint}': class '{str(spec.entrypoint).partition(':')[2]}' must define"
+    prefix = f"entrypoint '{spec.entrypoint}': class '{str(spec.entrypoint).partition(':')[2]}' must define"
     if not overrides(kind, "build_model"):
-        raise InvalidSpec(f"{must} build_model.", field="entrypoint")
+        raise InvalidSpec(f"{prefix} build_model.", field="entrypoint")
     if has_datasets or overrides(kind, "build_dataset", "build_dataloader"):
         return
     raise InvalidSpec(
-        f"{must} build_dataset or build_dataloader. {without_dataset(spec)}", field="entrypoint"
+        f"{prefix} build_dataset or build_dataloader. {without_dataset(spec)}", field="entrypoint"
     )
 
 
 def without_dataset(spec: JobSpec) -> str:
-    """Advice for a job whose adapter has no data, and that has pinned none."""
+    """Return the error hint for a job that has neither adapter data nor a registered dataset."""
     if is_built_in(spec.dataset):
         return "Or name a registered dataset in 'dataset'."
     return f"No dataset '{spec.dataset}' was registered in the project '{spec.project}' when the job was submitted; see 'distroml dataset ls'."
 
 
 def _within(module_name: str, missing: str | None) -> bool:
-    """True where ``missing`` is the module itself or one of its packages."""
+    """Return whether ``missing`` is the module itself or one of its parent packages."""
     return missing is not None and f"{module_name}.".startswith(f"{missing}.")
 
 
@@ -215,7 +215,7 @@ def _options(spec: JobSpec, part: str) -> dict[str, Any]:
 
 
 def _shape(spec: JobSpec) -> tuple[int, int]:
-    """Input values per sample and classes of the dataset."""
+    """Return the built-in dataset's number of input features and number of classes."""
     if spec.dataset == "digits":
         return 64, builtin.DIGITS_CLASSES
     options = _options(spec, "dataset")

@@ -14,11 +14,11 @@ from torch.nn import functional
 INITIAL_STD = 0.02
 
 Hidden: TypeAlias = Tensor | tuple[Tensor, Tensor]
-"""What a transformer's layers hand on: activations, with the positions of the tokens where documents are packed."""
+"""The value passed between transformer layers: activations, plus token positions for packed documents."""
 
 
 class _Layer(nn.Module):
-    """A model's method as a layer of a pipeline, with the modules that it uses."""
+    """A pipeline layer that wraps a model's method and owns the modules that the method uses."""
 
     def __init__(self, method: Callable[..., Hidden], *used: nn.Module) -> None:
         super().__init__()
@@ -85,7 +85,7 @@ class CNN(nn.Module):
 
 
 class Block(nn.Module):
-    """Causal self-attention and a two-layer perceptron, each normalised before and added after.
+    """A pre-norm transformer block: causal self-attention and a two-layer MLP, each with a residual.
 
     Args:
         is_last: no later layer needs the positions.
@@ -101,7 +101,7 @@ class Block(nn.Module):
         )
 
     def forward(self, hidden: Hidden) -> Hidden:
-        x, places = hidden if isinstance(hidden, tuple) else (hidden, None)
+        x, positions = hidden if isinstance(hidden, tuple) else (hidden, None)
         n, length, width = x.shape
         qkv = self.qkv(self.norm_attention(x)).view(n, length, 3, self.heads, width // self.heads)
         query, key, value = qkv.permute(2, 0, 3, 1, 4)
@@ -109,8 +109,8 @@ class Block(nn.Module):
             query,
             key,
             value,
-            attn_mask=None if places is None else _within_documents(places),
-            is_causal=places is None,
+            attn_mask=None if positions is None else _within_documents(positions),
+            is_causal=positions is None,
             dropout_p=self.dropout if self.training else 0.0,
         )
         x = x + functional.dropout(
@@ -119,14 +119,14 @@ class Block(nn.Module):
             self.training,
         )
         out: Tensor = x + self.mlp(self.norm_mlp(x))
-        return out if places is None or self.is_last else (out, places)
+        return out if positions is None or self.is_last else (out, positions)
 
 
-def _within_documents(places: Tensor) -> Tensor:
-    """bool [n, 1, query, key]: a token at position p of its document sees itself and the p tokens before it."""
-    at = torch.arange(places.shape[1], device=places.device)
+def _within_documents(positions: Tensor) -> Tensor:
+    """Return a causal attention mask, bool [n, 1, query, key], that does not cross document boundaries."""
+    at = torch.arange(positions.shape[1], device=positions.device)
     back = at[:, None] - at
-    return (back >= 0) & (back <= places[:, None, :, None])
+    return (back >= 0) & (back <= positions[:, None, :, None])
 
 
 class Transformer(nn.Module):
@@ -176,9 +176,9 @@ class Transformer(nn.Module):
 
     def _embed(self, tokens: Tensor) -> Hidden:
         if is_packed := tokens.dim() == 3:
-            tokens, places = (one.contiguous() for one in tokens.unbind(2))
+            tokens, positions = (column.contiguous() for column in tokens.unbind(2))
         else:
-            places = torch.arange(tokens.shape[1], device=tokens.device)
-        x = self.tokens(tokens) + self.positions(places)
+            positions = torch.arange(tokens.shape[1], device=tokens.device)
+        x = self.tokens(tokens) + self.positions(positions)
         x = functional.dropout(x, self.dropout, self.training)
-        return (x, places) if is_packed else x
+        return (x, positions) if is_packed else x

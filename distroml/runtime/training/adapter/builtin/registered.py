@@ -36,7 +36,9 @@ _MIXED = (
 
 
 def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[str, int]]:
-    """The dataset as ``spec.model`` reads it, and the model's arguments that follow from it. Reads the first sample.
+    """Return the dataset converted for ``spec.model``, and the model arguments inferred from it.
+
+    This reads the first sample.
 
     Raises:
         InvalidDataset: the model cannot read it; the message has advice.
@@ -61,6 +63,8 @@ def _fields(sample: object) -> Mapping[str, Any]:
 
 @dataclass(frozen=True)
 class _Classified:
+    """A transform from a sample to float32 inputs and a validated class index."""
+
     pairing: Pairing
     classes: int
 
@@ -83,7 +87,9 @@ def _for_classifier(
         )
     inputs, _ = pairing(first)
     # A transform may have given the labels of image folders another name.
-    field = pairing.targets if pairing.targets in {one.name for one in dataset.fields} else LABEL
+    field = (
+        pairing.targets if pairing.targets in {column.name for column in dataset.fields} else LABEL
+    )
     classes = int(option_value(spec, "dataset", "classes")) or _classes_of(dataset, field)
     arguments = {"inputs": inputs.size, "classes": classes}
     if spec.model == "cnn" and inputs.ndim == 3 and inputs.shape[1] == inputs.shape[2]:
@@ -92,7 +98,7 @@ def _for_classifier(
 
 
 def _classes_of(dataset: Dataset, field: str) -> int:
-    if not all(field in classes_of(one.index.summary) for one in dataset.members):
+    if not all(field in classes_of(member.index.summary) for member in dataset.members):
         raise InvalidDataset(
             f"{dataset!r} does not specify the number of classes; set dataset_options.classes."
         )
@@ -104,7 +110,10 @@ def _classes_of(dataset: Dataset, field: str) -> int:
 
 @dataclass(frozen=True)
 class _Tokens:
-    """Rows of any length: a window at random of a longer one, and a shorter one padded with what is not predicted."""
+    """A transform from a token sequence to next-token inputs and targets of length ``context``.
+
+    Longer sequences are cropped to a random window. Shorter ones are padded with targets that the loss ignores.
+    """
 
     field: str
     context: int
@@ -126,7 +135,7 @@ class _Tokens:
 
 @dataclass(frozen=True)
 class _Documents:
-    """Packed documents: each token with its position, and the label of the next token of the same document."""
+    """A transform from packed documents to (token, position) inputs and per-document next-token targets."""
 
     context: int
     vocabulary: int
@@ -134,12 +143,12 @@ class _Documents:
     def __call__(self, sample: Mapping[str, Any]) -> Pair:
         if not packed.is_packed(sample):
             raise InvalidDataset(_MIXED)
-        tokens, labels, places = (_tokens_of(sample, name) for name in packed.FIELDS)
-        if not len(tokens) == len(labels) == len(places):
+        tokens, labels, positions = (_tokens_of(sample, name) for name in packed.FIELDS)
+        if not len(tokens) == len(labels) == len(positions):
             raise InvalidDataset(
                 f"The fields {', '.join(packed.FIELDS)} of a sample differ in length."
             )
-        if places[0] or ((places[1:] != 0) & (np.diff(places) != 1)).any():
+        if positions[0] or ((positions[1:] != 0) & (np.diff(positions) != 1)).any():
             raise InvalidDataset("The position_ids of a sample must count from 0 in each document.")
         if len(tokens) > self.context:
             raise InvalidDataset(
@@ -149,8 +158,8 @@ class _Documents:
         _check_vocabulary(np.concatenate([tokens, labels[labels != IGNORED]]), self.vocabulary)
         inputs = np.zeros((self.context, 2), np.int64)
         targets = np.full(self.context, IGNORED, np.int64)
-        inputs[: len(tokens), 0], inputs[: len(tokens), 1] = tokens, places
-        targets[: len(tokens) - 1] = np.where(places[1:] == 0, IGNORED, labels[1:])
+        inputs[: len(tokens), 0], inputs[: len(tokens), 1] = tokens, positions
+        targets[: len(tokens) - 1] = np.where(positions[1:] == 0, IGNORED, labels[1:])
         return inputs, targets
 
 
@@ -166,7 +175,7 @@ def _tokens_of(sample: Mapping[str, Any], field: str) -> NDArray[Any]:
     value = value_of(sample, field, "inputs")
     if isinstance(value, str | bytes):
         text = value.encode(errors="replace") if isinstance(value, str) else value
-        # Between borders, even an empty text has something to predict.
+        # The delimiters give even an empty string a token to predict.
         return np.frombuffer(_BORDER + text + _BORDER, np.uint8)
     tokens = np.asarray(value)
     if not is_tokens(tokens):
@@ -206,5 +215,5 @@ def _for_transformer(
 
 
 def _setting(dataset: Dataset, name: str) -> int:
-    """The largest that the parts of a mix have; 0: none has it."""
-    return max(int(one.index.summary.settings.get(name) or 0) for one in dataset.members)
+    """Return the largest value of a setting among the members of a dataset mix, or 0 if none has it."""
+    return max(int(member.index.summary.settings.get(name) or 0) for member in dataset.members)

@@ -1,4 +1,4 @@
-"""``ArrayAdapter``: what ``JaxAdapter`` and ``KerasAdapter`` have in common, which is their data."""
+"""``ArrayAdapter``: the data methods that ``JaxAdapter`` and ``KerasAdapter`` share."""
 
 from __future__ import annotations
 
@@ -14,47 +14,51 @@ class ArrayAdapter:
     """Base of the adapters whose batches are NumPy arrays."""
 
     framework: ClassVar[str]
-    """What the job's ``framework`` must be."""
+    """The value of ``framework`` that a job needs in order to use this adapter."""
     spec: JobSpec
     """The job's specification, set before any method is called."""
     evaluation_batch = 64
-    """Samples that an evaluation computes at a time."""
+    """The number of samples per evaluation batch."""
 
     def build_dataset(self, spec: JobSpec) -> Any:
-        """The training samples; None (default): the registered dataset that the job names.
+        """Return the training dataset, or None (default) to use the registered dataset that the job names.
 
-        A tuple or dict of arrays with a row for each sample, anything with ``__len__`` and ``__getitem__``, an iterable without a
-        length, or a ``distroml.dataset(...)``. The runtime orders the samples and shards them over the workers.
+        The dataset may be a tuple or dict of arrays with one row per sample, any object with ``__len__`` and
+        ``__getitem__``, an iterable without a length, or a ``distroml.dataset(...)``. The runtime orders the samples
+        and shards them across the workers.
         """
         return None
 
     def build_holdout(self, spec: JobSpec) -> Any:
-        """Samples for evaluations, in any of these forms but an iterable; None (default): ``dataset_options.evaluate_on``."""
+        """Return the evaluation dataset, or None (default) to use ``dataset_options.evaluate_on``.
+
+        The same types as for ``build_dataset`` are accepted, except an iterable without a length.
+        """
         return None
 
     def collate(self, samples: list[Any]) -> Any:
-        """One batch of single samples. By default dicts are stacked field by field, and tuples part by part."""
+        """Combine samples into a batch. The default stacks dicts by key and tuples by position."""
         return _stacked(samples)
 
 
 def _stacked(samples: list[Any]) -> Any:
     first = samples[0]
     if isinstance(first, Mapping):
-        if any(one.keys() != first.keys() for one in samples):
+        if any(sample.keys() != first.keys() for sample in samples):
             raise ValueError("the samples have different fields")
-        return {name: _stacked([one[name] for one in samples]) for name in first}
+        return {name: _stacked([sample[name] for sample in samples]) for name in first}
     if isinstance(first, tuple) or (isinstance(first, list) and _has_arrays(first)):
         return like(first, [_stacked(list(parts)) for parts in zip(*samples, strict=True)])
-    if all(one is None for one in samples):
+    if all(sample is None for sample in samples):
         return None
-    return np.stack([np.asarray(one) for one in samples])
+    return np.stack([np.asarray(sample) for sample in samples])
 
 
 def _has_arrays(items: list[Any]) -> bool:
-    """Such a list is ``[image, label]``, and no row of numbers."""
-    return any(getattr(one, "ndim", 0) for one in items)
+    """Return whether a list contains arrays, like ``[image, label]``, rather than only scalars."""
+    return any(getattr(item, "ndim", 0) for item in items)
 
 
 def like(original: tuple[Any, ...] | list[Any], parts: list[Any]) -> tuple[Any, ...]:
-    """``parts`` as a tuple, with the names of ``original`` if it has some."""
+    """Return ``parts`` as a tuple, using the type of ``original`` if that is a named tuple."""
     return type(original)(*parts) if hasattr(original, "_fields") else tuple(parts)  # type: ignore[return-value]

@@ -1,4 +1,4 @@
-"""``Bridge``: the user's ``ArrayAdapter`` and its framework's ``Engine``, as the adapter that the step loop knows."""
+"""Connects JAX and Keras adapters to the training loop."""
 
 from __future__ import annotations
 
@@ -56,6 +56,8 @@ from distroml.spec import JobSpec
 
 
 class Bridge(FrameworkAdapter):
+    """A ``FrameworkAdapter`` that delegates to the user's ``ArrayAdapter`` and its framework's ``Engine``."""
+
     def __init__(self, user: ArrayAdapter, engine: Engine) -> None:
         self.spec, self.evaluation_batch = user.spec, user.evaluation_batch
         self.user, self.engine = user, engine
@@ -91,9 +93,9 @@ class Bridge(FrameworkAdapter):
     def build_holdout(self, spec: JobSpec) -> Any:
         with self.engine.building_data():
             data = self.user.build_holdout(spec)
-        # The worker numbers the classes of a registered one as those of training, and shapes it alike.
-        is_alike = isinstance(data, RegisteredDataset) and isinstance(self._data, Registered)
-        if data is None or is_alike:
+        # The worker gives a registered held-out dataset the class numbering and batch format of the training data.
+        both_registered = isinstance(data, RegisteredDataset) and isinstance(self._data, Registered)
+        if data is None or both_registered:
             return data
         return self._watched(self._samples(data, "holdout"), "holdout")
 
@@ -101,14 +103,17 @@ class Bridge(FrameworkAdapter):
         return self.user.collate(samples)
 
     def first_batch(self, samples: int) -> Any:
-        """At most so many of the first training samples, the same in each process."""
+        """Return a batch of the first ``samples`` training samples (or fewer), identical in every process."""
         seed_build(self.spec.seed, "data")
         return as_numpy(self._first_of(self._data, samples))
 
     @property
     def _part_size(self) -> int:
-        knobs = self.spec.hyperparameters
-        return -(-knobs.batch_size // (self.spec.resources.workers * knobs.accumulate))
+        hyperparameters = self.spec.hyperparameters
+        return -(
+            -hyperparameters.batch_size
+            // (self.spec.resources.workers * hyperparameters.accumulate)
+        )
 
     def _watched(self, data: Any, name: str) -> Any:
         if (
@@ -116,7 +121,7 @@ class Bridge(FrameworkAdapter):
             or not is_indexed(data)
             or (name == "holdout" and not len(data))
         ):
-            return data  # no code of the user's is run to read it
+            return data  # reading it runs no user code
         read = partial(self._first_of, data, self._part_size)
         self._watches[name] = watch = Watch(self.engine.kept, self.spec.seed, data, read)
         return data if isinstance(data, Registered) else WatchedSamples(data, self.collate, watch)
@@ -177,7 +182,7 @@ class Bridge(FrameworkAdapter):
         return ArrayModel(weights, self.engine.training_sums())
 
     def build_optimizer(self, spec: JobSpec, model: nn.Module) -> ArrayOptimizer:
-        first_weights_of(self).ensure_loaded()  # its state may begin with a copy of them
+        first_weights_of(self).ensure_loaded()  # optimizer state may start as a copy of the weights
         return ArrayOptimizer(model, self.engine)
 
     def serialize_state(self, state: TrainState) -> StateBlob:
@@ -206,12 +211,12 @@ class Bridge(FrameworkAdapter):
         model: ArrayModel = state.model
         state.optimizer.zero_grad()
         part = Part(dist.samples / dist.batch_samples, partial(_add_up, dist))
-        found = self.engine.differentiate(model.weights(), as_numpy(batch), _seed(), part)
-        overwrite([(model.statistics, found.statistics)])
-        model.sums.add(found.sums, dist.samples)
-        count = dist.samples if found.count is None else found.count
+        gradients = self.engine.differentiate(model.weights(), as_numpy(batch), _seed(), part)
+        overwrite([(model.statistics, gradients.statistics)])
+        model.sums.add(gradients.sums, dist.samples)
+        count = dist.samples if gradients.count is None else gradients.count
         dist.describe_part(batch, count)
-        dist.backward(model.loss_with(found), **found.means)
+        dist.backward(model.loss_with(gradients), **gradients.means)
         state.optimizer.step()
         sums = model.sums.take(dist.batch_samples)
         return dict(self.engine.summarize_training(sums)) if sums else {}
@@ -234,10 +239,10 @@ class Bridge(FrameworkAdapter):
         return dict(self.engine.summarize(sums))
 
     def compile_step(self, state: TrainState, samples: int) -> None:
-        """Compute a step and drop its results, so that the framework has compiled it for so many samples."""
+        """Make the framework compile the training step for a batch size by running it and discarding the result."""
         weights = state.model.weights()
-        found = self.engine.differentiate(weights, self.first_batch(samples), 0, Part())
-        self.engine.update(weights.trained, found.of_trained, as_arrays(state.optimizer.slots))
+        gradients = self.engine.differentiate(weights, self.first_batch(samples), 0, Part())
+        self.engine.update(weights.trained, gradients.of_trained, as_arrays(state.optimizer.slots))
 
     def compile_evaluation(self, state: TrainState, samples: int) -> None:
         assert self.holdout is not None
@@ -251,5 +256,5 @@ def _add_up(dist: Dist, values: Sequence[float]) -> list[float]:
 
 
 def _seed() -> int:
-    """From torch's generator, which the runtime has seeded by the place in the run."""
+    """Draw a seed from PyTorch's generator, which the runtime has seeded by the position in the run."""
     return int(torch.randint(2**62, ()))

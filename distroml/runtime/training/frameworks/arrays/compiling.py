@@ -1,4 +1,4 @@
-"""Has a spare compile what it will compute, for each size of batch, before other ranks wait for it."""
+"""Ahead-of-time compilation on spare workers, so that other ranks need not wait for it during recovery."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from distroml.spec import JobSpec
 
 
 def compile_ahead(bridge: Bridge, state: TrainState, dataset: Dataset | None) -> None:
-    """``dataset`` is None for a stream, whose last batch is not known."""
+    """Compile the training step and evaluation for every batch size that the job uses, logging any error.
+
+    ``dataset`` is None for a stream, whose last batch has an unknown size.
+    """
     try:
         for size in part_sizes(bridge.spec, None if dataset is None else len(dataset)):
             bridge.compile_step(state, size)
@@ -21,21 +24,24 @@ def compile_ahead(bridge: Bridge, state: TrainState, dataset: Dataset | None) ->
             for size in _batch_sizes(len(holdout), bridge.evaluation_batch):
                 bridge.compile_evaluation(state, size)
     except Exception as error:
-        # These batches are not the job's. If the error is, the ranks report it.
+        # The error may be specific to these warm-up batches. If it is real, the training ranks report it.
         say(f"this spare could not compile its step ahead: {summary_of(error)}")
 
 
 def part_sizes(spec: JobSpec, samples: int | None) -> list[int]:
-    """How many samples a worker computes at a time, in full batches and in the last one of an epoch, if ``samples`` are known."""
-    knobs, workers = spec.hyperparameters, spec.resources.workers
-    if samples is None or knobs.drop_last:
-        samples = knobs.batch_size
+    """Return the micro-batch sizes that workers compute.
+
+    If the dataset length ``samples`` is known, this includes the sizes for the last batch of an epoch.
+    """
+    hyperparameters, workers = spec.hyperparameters, spec.resources.workers
+    if samples is None or hyperparameters.drop_last:
+        samples = hyperparameters.batch_size
     shards = {
         end - begin
-        for batch in _batch_sizes(samples, knobs.batch_size)
+        for batch in _batch_sizes(samples, hyperparameters.batch_size)
         for begin, end in (rank_slice(batch, shard, workers) for shard in range(workers))
     }
-    cutting = Cutting(knobs.accumulate)
+    cutting = Cutting(hyperparameters.accumulate)
     return sorted({end - begin for shard in shards - {0} for begin, end in cutting.spans(shard)})
 
 

@@ -24,10 +24,10 @@ MAX_SHOWN = 5
 
 
 class Columns:
-    """Arrays in tuples and dicts, each with a row for each sample. Memory maps stay on their disk.
+    """A dataset backed by tuples or dicts of arrays with one row per sample. Memory maps are not copied.
 
     Raises:
-        InvalidDataset: they differ in length, or something else is among them.
+        InvalidDataset: the arrays differ in length, or a leaf is not an array.
     """
 
     def __init__(self, columns: Any, name: str) -> None:
@@ -36,7 +36,7 @@ class Columns:
         if len(set(self._lengths.values())) != 1:
             first_with = {length: at for at, length in reversed(self._lengths.items())}
             rows = ", ".join(
-                f"{first_with[one]} has {one}" for one in sorted(first_with)[:MAX_SHOWN]
+                f"{first_with[length]} has {length}" for length in sorted(first_with)[:MAX_SHOWN]
             )
             raise InvalidDataset(
                 f"All arrays of a dataset need one row for each sample: {rows or f'{name} has no array'}."
@@ -65,7 +65,7 @@ def has_columns(data: Any) -> bool:
 
 
 class _ChannelsLast(Pairing):
-    """Flax and Keras take images as [height, width, 3]."""
+    """A pairing that produces images as [height, width, 3], the layout that Flax and Keras expect."""
 
     def _picture(self, image: NDArray[np.uint8]) -> NDArray[np.float32]:
         return super()._picture(image).transpose(1, 2, 0)
@@ -74,10 +74,10 @@ class _ChannelsLast(Pairing):
 def shaped(
     dataset: RegisteredDataset, spec: JobSpec, collate: Collate | None, *, needs_pairs: bool
 ) -> Registered:
-    """Samples keep their fields, unless the job names inputs or targets.
+    """Wrap a registered dataset so that it yields batches for a JAX or Keras adapter.
 
-    Args:
-        collate: the user's own.
+    Samples keep their fields, unless the job names inputs or targets, or the engine ``needs_pairs`` and the user has no
+    custom ``collate``.
     """
     dataset = transformed(dataset, spec)
     pairing = _ChannelsLast.of(spec.dataset_options).settled_by(dataset)
@@ -86,7 +86,7 @@ def shaped(
 
 
 def as_numpy(batch: Any) -> Any:
-    """NumPy arrays in tuples and dicts.
+    """Convert a batch to NumPy arrays nested in tuples and dicts.
 
     Raises:
         InvalidDataset: a field differs in shape among the samples.
@@ -95,28 +95,31 @@ def as_numpy(batch: Any) -> Any:
 
 
 def are_same(batch: Any, other: Any) -> bool:
-    """Whether two results of ``as_numpy`` have the same numbers and texts."""
+    """Return whether two results of ``as_numpy`` contain the same numbers and strings."""
 
     def content(array: NDArray[Any], _: str) -> object:
         if array.dtype.kind in "OT":
-            return [one for one in array.flat if isinstance(one, str | bytes)]
+            return [item for item in array.flat if isinstance(item, str | bytes)]
         return array.shape, array.tobytes()
 
     return bool(_mapped(content, batch, "") == _mapped(content, other, ""))
 
 
 def _mapped(function: Callable[[Any, str], Any], value: Any, name: str) -> Any:
-    """``function`` of each leaf and its name. A list is a leaf if it is a field, or holds no arrays."""
+    """Apply ``function(leaf, name)`` to each leaf of a nested structure.
+
+    A list counts as a leaf if it is a dict value or does not consist of arrays.
+    """
     if isinstance(value, Mapping):
         return {
-            key: function(one, f"{name}[{key!r}]")
-            if isinstance(one, list)
-            else _mapped(function, one, f"{name}[{key!r}]")
-            for key, one in value.items()
+            key: function(child, f"{name}[{key!r}]")
+            if isinstance(child, list)
+            else _mapped(function, child, f"{name}[{key!r}]")
+            for key, child in value.items()
         }
     if isinstance(value, tuple) or (isinstance(value, list) and all(map(has_columns, value))):
         return like(
-            value, [_mapped(function, one, f"{name}[{at}]") for at, one in enumerate(value)]
+            value, [_mapped(function, child, f"{name}[{at}]") for at, child in enumerate(value)]
         )
     return None if value is None else function(value, name)
 

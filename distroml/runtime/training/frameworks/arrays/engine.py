@@ -1,7 +1,7 @@
-"""``Engine``: what a framework computes for the bridge.
+"""``Engine``: the interface through which ``Bridge`` runs JAX or Keras computations.
 
-Its methods are pure functions. The arrays that they get are views of the training state, contiguous and aligned to 64 bytes: they
-must not change or keep them, and must have finished reading them when they return. What they return is copied.
+Engine methods are pure functions. Their array arguments are contiguous, 64-byte aligned views of the training state. A
+method must not modify or retain them, and must finish reading them before it returns. Returned arrays are copied.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
 from distroml.runtime.training.frameworks.arrays.kept import Kept
 
 Arrays = Mapping[str, NDArray[Any]]
-"""By name. Those of weights have a slash, such as ``params/dense/kernel``."""
+"""NumPy arrays keyed by name. Weight names contain a slash, as in ``params/dense/kernel``."""
 DESCRIPTION_VALUE = "description"
-"""Where the user's values of a checkpoint have ``Engine.describe``."""
+"""The key in ``TrainState.values`` under which a checkpoint stores the result of ``Engine.describe``."""
 
 
 class Weights(NamedTuple):
@@ -28,49 +28,56 @@ class Weights(NamedTuple):
 
     trained: Arrays
     frozen: Arrays
-    """What no step changes."""
+    """The weights that training never changes."""
     statistics: Arrays
-    """What forward passes change. As for torch's BatchNorm, floats become the mean over the shards, and integers the first one's."""
+    """The arrays that forward passes update, such as batch normalization statistics.
+
+    Floats are averaged across the shards, and integers are taken from the first shard.
+    """
 
 
 class Part(NamedTuple):
-    """Where a part stands in its global batch."""
+    """A micro-batch's share of the global batch, and a way to sum values across all micro-batches."""
 
     share: float = 1.0
-    """Of the samples; 0 for a stand-in, which has no weight."""
+    """The fraction of the global batch's samples, or 0 for a placeholder batch."""
     add_up: Callable[[Sequence[float]], list[float]] = list
-    """Sums over all parts, in shard order. Only for jobs whose ranks have one part each, and then all must call it."""
+    """A collective that sums values across all parts in shard order.
+
+    It is valid only if each rank has exactly one part, and all ranks must call it.
+    """
 
 
 @dataclass(frozen=True)
 class Gradients:
-    """Of one part of a batch."""
+    """The loss, gradients and metrics of one micro-batch."""
 
     loss: float
     of_trained: Arrays
-    """A weight that is left out has none."""
+    """The gradients by weight name. Weights without a gradient are omitted."""
     statistics: Arrays
     count: float | None = None
-    """What the loss is a mean over; None: the samples."""
+    """The number of items that the loss averages over, or None for the number of samples."""
     means: Mapping[str, float] = field(default_factory=dict)
     """Metrics that are means over the samples."""
     sums: Arrays = field(default_factory=dict)
-    """Those of ``Engine.training_sums``."""
+    """This micro-batch's values for the sums that ``Engine.training_sums`` declares."""
 
 
 class Update(NamedTuple):
-    """What an optimizer's step has made."""
+    """The new weights and optimizer state after an optimizer step."""
 
     trained: Arrays
     slots: Arrays
     learning_rate: float | None
-    """The one that it has used, if that is known."""
+    """The learning rate that the step used, if known."""
 
 
 class Engine(ABC):
-    """One for each process. Making it must not build the model.
+    """The framework-specific implementation of model building, training and evaluation.
 
-    A ``seed`` has 62 bits, and follows from the job's seed and the place in the run.
+    Each process has one engine, whose constructor must not build the model. Every ``seed`` argument has 62 bits and is
+    derived from the job's seed and the position in the run.
     """
 
     needs_pairs: ClassVar[bool] = False
@@ -82,7 +89,7 @@ class Engine(ABC):
 
     @abstractmethod
     def build_model(self, seed: int, example: Callable[[], Any]) -> Weights:
-        """The initial weights, in the same order in each process.
+        """Build the model and return its initial weights, in the same order in every process.
 
         Args:
             example: reads a batch of the first training samples, as many as a worker computes at a time.
@@ -90,44 +97,44 @@ class Engine(ABC):
 
     @abstractmethod
     def build_optimizer(self, weights: Weights) -> Arrays:
-        """The optimizer's initial state, its slots, for the weights that the run begins with."""
+        """Build the optimizer and return its initial state (slots) for the run's initial weights."""
 
     @abstractmethod
     def differentiate(self, weights: Weights, batch: Any, seed: int, part: Part) -> Gradients:
-        """The forward and the backward pass. A batch has NumPy arrays, and None, in tuples and dicts."""
+        """Run the forward and backward pass on a batch of NumPy arrays (or None) nested in tuples and dicts."""
 
     @abstractmethod
     def update(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> Update:
-        """The optimizer's step, with the gradients of the global batch."""
+        """Compute one optimizer step from the gradients of the global batch."""
 
     @abstractmethod
     def measure(self, weights: Weights, batch: Any, samples: int, seed: int) -> Arrays:
-        """Sums over a held-out batch, with the same names and shapes for each one."""
+        """Return metric sums over one held-out batch. Names and shapes must be the same for every batch."""
 
     @abstractmethod
     def summarize(self, sums: Arrays) -> Mapping[str, float]:
-        """An evaluation's metrics, such as ``eval_loss``, from what ``measure`` gave, added up in float64."""
+        """Compute evaluation metrics, such as ``eval_loss``, from the float64 totals of ``measure``."""
 
     def training_sums(self) -> Mapping[str, tuple[int, ...]]:
-        """The shapes of sums that are added up over each global batch, for metrics that are no means."""
+        """Return the shapes of the sums to accumulate over each global batch, for metrics that are not means."""
         return {}
 
     def summarize_training(self, sums: Arrays) -> Mapping[str, float]:
-        """A step's metrics from those sums."""
+        """Compute a step's metrics from the sums that ``training_sums`` declares."""
         return {}
 
     def describe(self) -> str:
-        """What an exporter needs beside the weights. Each checkpoint has it."""
+        """Return the model description that every checkpoint stores for exporters."""
         return ""
 
     def is_array(self, value: Any) -> bool:
-        """Whether it is an array or a key of the framework's that Python code can compute with while it is traced."""
+        """Return whether ``value`` is a framework array or random key that traced Python code can use."""
         return False
 
     def building_data(self) -> AbstractContextManager[None]:
-        """Around ``build_dataset`` and ``build_holdout``, to give the framework's generators the same seed for each call."""
+        """Return a context that seeds the framework identically for ``build_dataset`` and ``build_holdout``."""
         return nullcontext()
 
     def samples_of(self, data: Any) -> Any:
-        """Convert or refuse a dataset of the framework's own that the adapter has returned."""
+        """Convert or reject a framework-native dataset that the adapter returned."""
         return data

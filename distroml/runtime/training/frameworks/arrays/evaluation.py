@@ -10,11 +10,11 @@ from distroml.runtime.training.frameworks.arrays.engine import Arrays
 from distroml.runtime.training.step.dist import Dist
 
 MAX_GATHERED = 1 << 20
-"""Numbers that all ranks together exchange at a time, unless one chunk of each has more."""
+"""The maximum number of values in one all-gather, unless a single chunk per rank exceeds it."""
 
 
 def sum_over_chunks(measure: Callable[[int], Arrays], chunks: int, dist: Dist) -> Arrays:
-    """Add up what ``measure`` gives for each chunk; the ranks take turns.
+    """Sum the results of ``measure`` over all chunks, which are assigned to the ranks round-robin.
 
     Raises:
         CollectiveBroken: another rank is gone.

@@ -1,6 +1,6 @@
-"""What the user's code keeps in Python: attributes, globals, closures and their contents. No checkpoint has it.
+"""Finds Python state in user code, such as attributes, globals and closures, that checkpoints do not save.
 
-Comparing it before and after some code shows whether that code would do something else in a process with another past.
+Comparing this state before and after a call shows whether the call might behave differently in a replacement process.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from distroml.runtime.training.state.values.variables.search import (
 from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
 
 MAX_OBJECTS = 20_000
-"""That one search looks into, the user's own first."""
+"""The maximum number of objects that one search enters. The user's own objects come first."""
 MAX_NAMES = 4096
-"""Attributes of one object, and elements of a library's collection, that are looked at."""
+"""The maximum number of attributes per object, and of elements per library collection, to inspect."""
 MAX_LIBRARY_DEPTH = 6
-"""Objects of libraries in a row, behind which the user's are still found, such as a transform in a pipeline."""
+"""The number of nested library objects to search through, for example to find a transform in a pipeline."""
 MAX_COMPARED = 1024
-"""The first elements of an array, which stand for all."""
+"""The number of leading array elements that are compared to detect a change."""
 
 _SCALARS = (int, float, complex, str, bytes, np.generic, type(None))
 _COLLECTIONS = (dict, list, tuple, deque, set)
@@ -67,11 +67,11 @@ class Place(NamedTuple):
     """One variable, as a search has found it."""
 
     name: str
-    """For the user."""
+    """The variable's name in messages, which also keys the seed of a generator."""
     read: Read
     value: Any
     mark: object
-    """Equal for equal contents; None for objects that have none of their own."""
+    """A fingerprint that is equal for equal contents, or None for objects that only hold other variables."""
     owner: Any
 
 
@@ -82,11 +82,11 @@ class _Found(NamedTuple):
     name: str
     value: Any
     depth: int
-    """Objects of libraries since the last one of the user's."""
+    """The number of library objects on the path since the last user object."""
 
 
 class Kept:
-    """Searches what an adapter's code can reach. No code of the user's is run.
+    """Searches the variables that an adapter's code can reach, without running user code.
 
     Args:
         is_array: whether a value is an array of the framework's, with known numbers.
@@ -97,10 +97,10 @@ class Kept:
         self._seeded = Counter[str]()
 
     def places(self, owners: Mapping[str, object]) -> Places:
-        """Those of the adapter and of ``owners``. Of the variables of libraries, only random generators."""
+        """Return the variables reachable from the adapter and ``owners``. In libraries, only generators count."""
         roots = {"adapter": self._adapter, **owners}
         places: Places = {}
-        holders = {id(one): _Found(name, one, 0) for name, one in reversed(roots.items())}
+        holders = {id(root): _Found(name, root, 0) for name, root in reversed(roots.items())}
 
         def depth_in(variable: Variable) -> int:
             return _depth_in(holders[id(variable.value)])
@@ -118,7 +118,9 @@ class Kept:
                     holders[id(value)] = _Found(name, value, depth)
                     yield key, value
 
-        view = View(members, max_entered=MAX_OBJECTS, is_library=lambda one: depth_in(one) > 0)
+        view = View(
+            members, max_entered=MAX_OBJECTS, is_library=lambda variable: depth_in(variable) > 0
+        )
         for path in variables(roots, Limits(sys.maxsize, view=view)).exhausted.values():
             guesses.decided(
                 "search for state in Python",
@@ -128,7 +130,7 @@ class Kept:
         return places
 
     def seed_generators(self, places: Places) -> None:
-        """Have the runtime seed also those that its own search does not reach: in closures, classes and slots."""
+        """Register generators for seeding, including those in closures, classes and slots that the runtime misses."""
         for place in places.values():
             if issubclass(type(place.value), GENERATORS):
                 self._seeded[place.name] += 1  # the name keys the seed, and several may have it
@@ -138,7 +140,7 @@ class Kept:
         return issubclass(type(value), np.ndarray | torch.Tensor) or self._is_array(value)
 
     def is_replaced(self, place: Place) -> bool:
-        """Quick enough for each step, since it does not look into a value that has stayed."""
+        """Return whether a variable was rebound to a different value. This is cheap, and misses in-place changes."""
         now = place.read()
         return now is not place.value and self._mark(now) != place.mark
 
@@ -156,17 +158,17 @@ class Kept:
 
 
 def _depth_in(found: _Found) -> int:
-    """0 if its variables are the user's."""
-    one, kind = found.value, type(found.value)
+    """Return how many library objects deep an object's variables are, or 0 if they belong to the user."""
+    value, kind = found.value, type(found.value)
     module: object = kind.__module__
     if issubclass(kind, ModuleType):
-        module = _attributes(one).get("__name__")
+        module = _attributes(value).get("__name__")
     elif kind is FunctionType:
-        module = one.__globals__.get("__name__")
+        module = value.__globals__.get("__name__")
     elif kind is GeneratorType:
-        module = one.gi_frame and one.gi_frame.f_globals.get("__name__")
+        module = value.gi_frame and value.gi_frame.f_globals.get("__name__")
     elif issubclass(kind, type):
-        module = one.__module__
+        module = value.__module__
     if isinstance(module, str) and is_user_code(module):
         return 0
     if issubclass(kind, ModuleType | type):
@@ -176,7 +178,7 @@ def _depth_in(found: _Found) -> int:
 
 
 def changed(before: Places, after: Places, ignored: Container[Path] = ()) -> list[Path]:
-    """The places that both have, with other contents, unless they lie within one that is ``ignored``."""
+    """Return the paths in both searches whose contents differ, except those under an ``ignored`` path."""
     return [
         path
         for path, place in before.items()
@@ -185,12 +187,12 @@ def changed(before: Places, after: Places, ignored: Container[Path] = ()) -> lis
 
 
 def is_within(path: Path, paths: Container[Path]) -> bool:
-    """A collection whose length is among ``paths`` is so with all its elements."""
+    """Return whether ``path`` is at or under one of ``paths``. A collection's length covers all its elements."""
     return any(path[:end] in paths or (*path[:end], len) in paths for end in range(len(path) + 1))
 
 
 def put_back(path: Path, place: Place) -> None:
-    """Give a variable the object that it had. What has changed in place, such as an iterator, stays as it is."""
+    """Rebind a variable to its recorded object. In-place changes, such as to an iterator, are not undone."""
     key = path[-1][1] if isinstance(path[-1], tuple) else path[-1]
     if isinstance(key, str | int) and place.read() is not place.value:
         with suppress(IndexError):  # its list has become shorter
@@ -199,33 +201,33 @@ def put_back(path: Path, place: Place) -> None:
 
 def _variables(found: _Found, *, is_own: bool) -> Iterator[tuple[object, str, Read]]:
     """Yield the key, the name and a reader of each member. Names and their order key the seeds of generators, and must not change."""
-    one, kind, name = found.value, type(found.value), found.name
+    value, kind, name = found.value, type(found.value), found.name
     if issubclass(kind, _COLLECTIONS):
-        yield from _elements(one, name, MAX_ELEMENTS if is_own else MAX_NAMES)
+        yield from _elements(value, name, MAX_ELEMENTS if is_own else MAX_NAMES)
     elif kind is itertools.count:
-        yield next, name, partial(repr, one)
+        yield next, name, partial(repr, value)
     elif kind in _COUNTING:
-        yield next, name, partial(operator.length_hint, one)
+        yield next, name, partial(operator.length_hint, value)
     elif kind is GeneratorType and is_own:
-        yield from _named(dict(one.gi_frame.f_locals), f"{one.__name__}'s ")
+        yield from _named(dict(value.gi_frame.f_locals), f"{value.__name__}'s ")
     elif kind is FunctionType:
-        for free, cell in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True):
-            yield (CellType, free), f"{one.__name__}'s {free}", partial(_content, cell)
+        for free, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            yield (CellType, free), f"{value.__name__}'s {free}", partial(_content, cell)
         if is_own:
-            yield ModuleType, name, partial(sys.modules.get, one.__globals__["__name__"])
+            yield ModuleType, name, partial(sys.modules.get, value.__globals__["__name__"])
     for special in _SPECIAL.get(kind, ()):
-        yield special, name, partial(getattr, one, special)
+        yield special, name, partial(getattr, value, special)
     if issubclass(kind, type):
-        yield "__bases__", name, partial(getattr, one, "__bases__")
+        yield "__bases__", name, partial(getattr, value, "__bases__")
     elif is_own:
-        yield type, name, partial(type, one)
-    owner = one.__name__ if issubclass(kind, ModuleType | type) else kind.__name__
-    attributes = _attributes(one)
+        yield type, name, partial(type, value)
+    owner = value.__name__ if issubclass(kind, ModuleType | type) else kind.__name__
+    attributes = _attributes(value)
     yield from _named(attributes, f"{owner}.")
     if attributes and not issubclass(kind, ModuleType):
         yield vars, f"the attributes of {owner}", attributes.__len__
     for slot in info_of(kind).slots.values():
-        yield slot.__name__, f"{owner}.{slot.__name__}", partial(_in_slot, slot, one)
+        yield slot.__name__, f"{owner}.{slot.__name__}", partial(_in_slot, slot, value)
 
 
 _SPECIAL: dict[type, tuple[str, ...]] = {
@@ -235,12 +237,15 @@ _SPECIAL: dict[type, tuple[str, ...]] = {
     staticmethod: ("__func__",),
     classmethod: ("__func__",),
 }
-"""What such objects hold beside their attributes."""
+"""The special attributes through which callables refer to other objects."""
 
 
 def _elements(collection: Any, name: str, most: int) -> Iterator[tuple[object, str, Read]]:
-    """By the methods of the built-in type, and from a copy: a thread that reads ahead may change it."""
-    base: Any = next(one for one in _COLLECTIONS if issubclass(type(collection), one))
+    """Yield the key, name and reader of a collection's length and of its first ``most`` elements.
+
+    This bypasses overridden methods, and copies the keys because a prefetching thread may change the collection.
+    """
+    base: Any = next(cls for cls in _COLLECTIONS if issubclass(type(collection), cls))
     yield len, name, partial(base.__len__, collection)
     if base is not set:
         keys = list(itertools.islice(base.__iter__(collection), most))
@@ -263,10 +268,12 @@ def _named(table: Mapping[str, Any], prefix: str) -> Iterator[tuple[object, str,
             yield name, f"{prefix}{name}", partial(table.get, name)
 
 
-def _attributes(one: object) -> Mapping[str, Any]:
+def _attributes(value: object) -> Mapping[str, Any]:
     with suppress(AttributeError, TypeError):
         table = (
-            vars(one) if issubclass(type(one), type) else object.__getattribute__(one, "__dict__")
+            vars(value)
+            if issubclass(type(value), type)
+            else object.__getattribute__(value, "__dict__")
         )
         if isinstance(table, Mapping):
             return table

@@ -1,4 +1,4 @@
-"""Between torch's tensors, which own the memory, and the NumPy arrays that frameworks take and give."""
+"""Conversion between PyTorch tensors, which own the memory, and the NumPy arrays that frameworks use."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.frameworks.arrays.engine import Arrays
 
 ALIGNMENT_BYTES = 64
-"""TensorFlow aborts the process for less. Torch allocates so, but a gradient lies anywhere in its bucket."""
+"""The alignment below which TensorFlow aborts. PyTorch allocations meet it, but gradients in a bucket may not."""
 _OF_SIZE = {1: "uint8", 2: "int16"}
 """Stand-ins for bfloat16 and the types of 8 bits, which torch and NumPy do not convert. The frameworks register them by name."""
 _ONLY_BY_NAME = ("bfloat16", "float8")
 
 
 def as_array(tensor: Tensor) -> NDArray[Any]:
-    """A view, or an aligned copy."""
+    """Return a tensor as a NumPy view, or as a copy if it is not contiguous and aligned."""
     tensor = tensor.detach()
     if tensor.data_ptr() % ALIGNMENT_BYTES or not tensor.is_contiguous():
         tensor = tensor.clone(memory_format=torch.contiguous_format)
@@ -32,11 +32,11 @@ def as_array(tensor: Tensor) -> NDArray[Any]:
 
 
 def as_arrays(tensors: Mapping[str, Tensor]) -> dict[str, NDArray[Any]]:
-    return {name: as_array(one) for name, one in tensors.items()}
+    return {name: as_array(tensor) for name, tensor in tensors.items()}
 
 
 def as_tensor(value: Any, name: str) -> Tensor:
-    """A view that must not be written to.
+    """Return a tensor view of an array, which the caller must not write to.
 
     Raises:
         DistroMLError: it has a type that cannot be saved.
@@ -53,13 +53,13 @@ def as_tensor(value: Any, name: str) -> Tensor:
 
 
 def overwrite(groups: Iterable[tuple[Mapping[str, Tensor], Arrays]]) -> None:
-    """Give the tensors of each group the values of its arrays.
+    """Copy each group's arrays into its tensors of the same names.
 
     Raises:
         DistroMLError: names, shapes or types differ; nothing has been changed then.
     """
     pairs = [pair for tensors, arrays in groups for pair in _paired(tensors, arrays)]
-    # A framework returns what it has not changed as it is, such as the former weights as a slot.
+    # A result may alias a tensor that is about to be overwritten, such as old weights returned as a slot.
     written = {target.data_ptr() for target, _ in pairs}
     pairs = [(target, new.clone() if new.data_ptr() in written else new) for target, new in pairs]
     for target, new in pairs:

@@ -17,7 +17,9 @@ from distroml.runtime.training.state.changes.shared import MAX_CACHE_BYTES
 
 
 class ArrayModel(nn.Module):
-    """Statistics are buffers, which each step exchanges. Frozen weights are parameters, so that it does not exchange them.
+    """A PyTorch module that stores the weights of a JAX or Keras model.
+
+    Statistics are buffers, which every step exchanges. Frozen weights are parameters, so they are not exchanged.
 
     Args:
         sums: the shapes of ``Engine.training_sums``.
@@ -47,9 +49,9 @@ class ArrayModel(nn.Module):
         return Weights(*(as_arrays(self._group(names)) for names in self._names))
 
     def loss_with(self, found: Gradients) -> Tensor:
-        """A loss whose backward pass delivers these gradients."""
+        """Return a loss tensor whose backward pass produces the precomputed gradients."""
         trained = self.trained
-        gradients = [as_tensor(one, name) for name, one in found.of_trained.items()]
+        gradients = [as_tensor(gradient, name) for name, gradient in found.of_trained.items()]
         parameters = [trained[name] for name in found.of_trained]
         return _KnownGradients.apply(found.loss, gradients, *parameters)
 
@@ -65,7 +67,7 @@ class _KnownGradients(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, share: Tensor) -> tuple[Tensor | None, ...]:
-        return None, None, *(one * share for one in context.gradients)
+        return None, None, *(gradient * share for gradient in context.gradients)
 
 
 class StepSums(nn.Module):
@@ -95,7 +97,7 @@ class StepSums(nn.Module):
             )
 
     def take(self, batch_samples: int) -> Arrays:
-        """Those of the global batch, once they have been exchanged; the next step begins with zeros."""
+        """Return the global batch's sums after the exchange, and reset them for the next step."""
         if not self._shapes:
             return {}
         row = torch.cat(list(self.buffers()))

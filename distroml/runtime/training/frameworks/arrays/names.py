@@ -10,5 +10,5 @@ def stored_name(name: str) -> str:
 
 
 def own_name(stored: str) -> str:
-    """The engine's name of a checkpoint's weight or slot, with or without what precedes it there."""
+    """Convert a checkpoint's tensor name, with or without its prefix, to the engine's name for it."""
     return unquote(stored.rpartition(".")[2])

@@ -1,4 +1,4 @@
-"""A torch optimizer that holds the state of a framework's optimizer, and has that one make the steps."""
+"""A PyTorch optimizer that stores a framework optimizer's state and delegates the step to it."""
 
 from __future__ import annotations
 
@@ -25,53 +25,62 @@ _PLACE_IN_CHAIN = re.compile(r"^(\d+/|inner_state/)+")
 
 
 class ArrayOptimizer(Optimizer):
-    """A framework's state is not kept by parameter, so the first one has all slots. ``lr`` is only shown: the last step's."""
+    """A PyTorch ``Optimizer`` backed by a JAX or Keras optimizer.
+
+    The framework's state is not organized by parameter, so all slots are stored under the first one. ``lr`` only
+    reports the rate of the last step.
+    """
 
     def __init__(self, model: ArrayModel, engine: Engine) -> None:
         super().__init__(list(model.trained.values()), {"lr": None})
         self._model, self._engine = model, engine
         first = engine.build_optimizer(model.weights())
-        self.slots = {name: as_tensor(one, name).clone() for name, one in first.items()}
-        stored = {stored_name(name): one for name, one in self.slots.items()}
+        self.slots = {name: as_tensor(array, name).clone() for name, array in first.items()}
+        stored = {stored_name(name): slot for name, slot in self.slots.items()}
         self.state[self.param_groups[0]["params"][0]] = stored
 
     @property
     def hyperparameters(self) -> dict[str, Tensor]:
         """The slots that are settings: Keras's rate, and the constants of ``optax.inject_hyperparams``."""
-        found = {}
+        settings = {}
         for name, slot in self.slots.items():
             owner, is_injected, option = name.rpartition("hyperparams/")
             is_scheduled = f"{owner}hyperparams_states/{option}/count" in self.slots
             if (is_injected and not is_scheduled) or (not is_injected and _KERAS_RATE.search(name)):
-                found[name] = slot
-        return found
+                settings[name] = slot
+        return settings
 
     def step(self, closure: None = None) -> None:
         trained = self._model.trained
-        gradients = {name: one.grad for name, one in trained.items() if one.grad is not None}
+        gradients = {
+            name: parameter.grad
+            for name, parameter in trained.items()
+            if parameter.grad is not None
+        }
         if gradients:  # a batch with nothing to count has none
             new = self._engine.update(*map(as_arrays, (trained, gradients, self.slots)))
             overwrite([(trained, new.trained), (self.slots, new.slots)])
             self.param_groups[0]["lr"] = new.learning_rate
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """In place: torch's own would give all slots the type of the first parameter.
+        """Copy saved slots in place. PyTorch's implementation would cast them to the first parameter's dtype.
 
         Raises:
             InvalidSpec: it is the state of another optimizer.
         """
         saved: dict[str, Tensor] = {
-            own_name(name): one
+            own_name(name): slot
             for slots in state_dict["state"].values()
-            for name, one in slots.items()
+            for name, slot in slots.items()
         }
         for name in sorted(saved.keys() | self.slots.keys()):
-            theirs, ours = (
-                form_of(one[name]) if name in one else "missing" for one in (saved, self.slots)
+            saved_form, own_form = (
+                form_of(state[name]) if name in state else "missing"
+                for state in (saved, self.slots)
             )
-            if theirs != ours:
+            if saved_form != own_form:
                 raise InvalidSpec(
-                    f"The checkpoint is of another optimizer: its state '{name}' is {theirs} there and {ours} here. Use the "
+                    f"The checkpoint is of another optimizer: its state '{name}' is {saved_form} there and {own_form} here. Use the "
                     "same optimizer, or set init_from.weights_only.",
                     field="init_from",
                 )

@@ -1,5 +1,7 @@
-"""What Python computes while a framework traces becomes a constant of the graph. A replacement traces at another step and in
-another order, so no trace may depend on either.
+"""Makes tracing deterministic, and warns about Python side effects in traced code.
+
+Values that Python computes during tracing become graph constants. A replacement worker traces at a different step and
+in a different order, so a trace must depend on neither.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ Result = TypeVar("Result")
 
 
 class Traces:
-    """Gives each trace the same global generators, and warns of one that advances anything else.
+    """Runs every trace with identically seeded global generators, and warns if it changes other state.
 
     Args:
         remedy: what the framework offers instead.

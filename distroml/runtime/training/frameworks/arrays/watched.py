@@ -1,7 +1,8 @@
-"""Samples must follow from the place in the run: a replacement has not read what the others have.
+"""Detects datasets whose samples depend on earlier reads, which a replacement worker has not made.
 
-Generators that a dataset can reach are seeded by that place, as for torch. Anything else that reading advances gets a warning, even while
-the samples are still the same. A cache differs from a counter in that reading the same samples again leaves it as it is.
+As for PyTorch, generators that a dataset can reach are seeded by the position in the run. Any other state that reading
+advances causes a warning, even if the samples are still the same. Caches are exempt: unlike a counter, a cache does not
+change when the same samples are read again.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.seeding import seed_build
 
 MAX_READ_AGAIN = 64
-"""The newest batches, of one step or evaluation, among which the one that has changed something is sought."""
+"""The maximum number of recent batches that are read again to find the one that changed a variable."""
 _GOES_ON = "Training goes on, but a recovery may change its result."
 
 
 class Watch:
-    """Over a dataset that is read by index.
+    """Monitors an indexed dataset for state that reading advances and a recovery would lose.
 
     Args:
         data: as the user has made it.
@@ -47,7 +48,7 @@ class Watch:
     def __init__(self, kept: Kept, seed: int, data: object, read_first: Callable[[], Any]) -> None:
         self._kept, self._seed, self._data, self._read_first = kept, seed, data, read_first
         self.recent: deque[Callable[[], object]] = deque(maxlen=MAX_READ_AGAIN)
-        """Each repeats a read since the last check."""
+        """Callbacks that repeat the reads since the last check."""
         self._harmless: set[Path] = set()
         self._watched: Places = {}
         self._advancing: set[Path] = set()
@@ -64,10 +65,12 @@ class Watch:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Around a step or an evaluation, after which nothing draws before the next seeding."""
+        """Wrap a step or evaluation, then check for changes. Generators must be reseeded before their next use."""
         yield
         recent = list(self.recent)
-        if paths := [path for path, one in self._watched.items() if self._kept.is_replaced(one)]:
+        if paths := [
+            path for path, place in self._watched.items() if self._kept.is_replaced(place)
+        ]:
             # Each is tried once, or a cache would have all samples read three times.
             self._harmless.update(map(_whole, paths))
             before = self._places()
@@ -79,7 +82,7 @@ class Watch:
         self.recent.clear()
 
     def check_unseeded(self, read: Callable[[], object]) -> None:
-        """For reading that the runtime does not seed the user's generators for, which is a registered dataset's transform."""
+        """Warn if a registered dataset's transform changes any state, since its generators are not seeded."""
         read()
         before = self._places()
         read()
@@ -92,14 +95,16 @@ class Watch:
             )
 
     def _check_again(self, reads: list[Callable[[], object]]) -> None:
-        """``reads`` have just been made."""
+        """Repeat ``reads``, which have just run, and warn about variables that change again."""
         before = self._places()
         for read in reads:
             self._seeded(read)
         after = self._places()
         for path in changed(before, after):
             self._warn(path, before[path])
-        self._watched = {at: one for at, one in after.items() if not is_within(at, self._harmless)}
+        self._watched = {
+            at: place for at, place in after.items() if not is_within(at, self._harmless)
+        }
 
     def _check_first(self) -> None:
         if not are_same(self._first, as_numpy(self._read_first())):
@@ -134,29 +139,29 @@ class Watch:
 
 
 class StreamWatch(Watch):
-    """A recovery reads the epoch again from its beginning, so only what outlasts an epoch matters."""
+    """Monitors a stream for state that outlasts an epoch. A recovery rereads the current epoch from its start."""
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """What a callback of the graph counts is not the stream's."""
-        before = [(path, one, one.read()) for path, one in self._watched.items()]
+        """Wrap a step or evaluation, and stop watching variables that the graph's callbacks change in it."""
+        before = [(path, place, place.read()) for path, place in self._watched.items()]
         try:
             yield
         finally:
             self._harmless.update(
-                path for path, one, value in before if repr(one.read()) != repr(value)
+                path for path, place, value in before if repr(place.read()) != repr(value)
             )
 
     def begin(self) -> None:
         super().begin()
         self._watched = {
-            path: one
-            for path, one in self._watched.items()
-            if _whole(path) == path and path[-1] not in (len, vars) and _counts(path, one)
+            path: place
+            for path, place in self._watched.items()
+            if _whole(path) == path and path[-1] not in (len, vars) and _counts(path, place)
         }
 
     def end_epoch(self) -> Iterator[Any]:
-        """Checks once it is iterated, and has no samples."""
+        """Return an empty iterator that runs the end-of-epoch check when it is consumed."""
         before = self._places()
         self._seeded(self._check_first)
         for path in changed(self._watched, self._places(), self._harmless):
@@ -166,7 +171,7 @@ class StreamWatch(Watch):
 
 
 class WatchedSamples(CollatedDataset):
-    """Tells ``watch`` what is read. It has the name of the samples, which keys their order."""
+    """A dataset wrapper that reports reads to a ``Watch``. It keeps the dataset's name, which keys the order."""
 
     def __init__(self, samples: Any, collate: Collate, watch: Watch) -> None:
         super().__init__(samples, collate)
@@ -178,7 +183,7 @@ class WatchedSamples(CollatedDataset):
 
 
 class WatchedStream:
-    """Tells ``watch`` when an epoch has been read."""
+    """A stream wrapper that notifies a ``StreamWatch`` at the end of each epoch."""
 
     def __init__(self, stream: Iterable[Any], watch: StreamWatch) -> None:
         self.stream, self._end = stream, watch.end_epoch
@@ -191,7 +196,7 @@ class WatchedStream:
 
 
 class WatchedIterator(WatchedStream):
-    """Being an iterator itself, it has the runtime build another for each epoch."""
+    """A ``WatchedStream`` that is itself an iterator, so the runtime rebuilds it for each epoch."""
 
     def __iter__(self) -> Iterator[Any]:
         self._rest = super().__iter__()
@@ -202,8 +207,8 @@ class WatchedIterator(WatchedStream):
 
 
 def set_epoch(stream: object, epoch: int) -> None:
-    if callable(tell := getattr(stream, "set_epoch", None)):
-        tell(epoch)
+    if callable(method := getattr(stream, "set_epoch", None)):
+        method(epoch)
 
 
 def _counts(path: Path, place: Place) -> bool:
@@ -211,7 +216,7 @@ def _counts(path: Path, place: Place) -> bool:
 
 
 def _whole(path: Path) -> Path:
-    """The outermost table by number that a place is in, such as a cache with a row for each sample; else the place."""
+    """Truncate a path at its outermost integer-indexed collection, such as a per-sample cache, if it has one."""
     for end, key in enumerate(path):
         if isinstance(key, tuple) and isinstance(key[1], int):
             return path[:end]

@@ -82,7 +82,7 @@ _TASKS: Final[dict[str, type[Task]]] = {
 }
 _MAX_EXPONENT: Final = 700.0
 _EXACT_HEX_DIGITS: Final = 13
-"""So many fit into the float64 in which ranks exchange numbers."""
+"""The number of hex digits that fit exactly in the float64 values that ranks exchange."""
 
 
 class HuggingFaceAdapter(FrameworkAdapter):
@@ -97,17 +97,17 @@ class HuggingFaceAdapter(FrameworkAdapter):
         self._section = section = convert(to_builtins(self.spec.huggingface), HuggingFace)
         spec = replace(self.spec, huggingface=section)
         self.evaluation_batch = section.args.per_device_eval_batch_size
-        self._source = found = source.fetch(section)
-        if found.commit:
-            say(f"huggingface: {section.model} at revision {found.commit}")
-        self.spec = replace(spec, init_from=spec.init_from or InitFrom(file=str(found.folder)))
-        config = models.load_config(section, found.folder)
+        self._source = pretrained = source.fetch(section)
+        if pretrained.commit:
+            say(f"huggingface: {section.model} at revision {pretrained.commit}")
+        self.spec = replace(spec, init_from=spec.init_from or InitFrom(file=str(pretrained.folder)))
+        config = models.load_config(section, pretrained.folder)
         stored = models.stored_quantization(config)
         self._quantization = quantization.config_for(spec, section, stored)
-        tokenizer, self._added_tokens = load_tokenizer(section, found.folder)
+        tokenizer, self._added_tokens = load_tokenizer(section, pretrained.folder)
         if self._added_tokens:
             vocabulary.make_room(config, tokenizer)
-        self.companions = ChatCompanions(section, found, tokenizer)
+        self.companions = ChatCompanions(section, pretrained, tokenizer)
         self._dataset = dataset = transformed(pinned_dataset(plan), spec)
         self._training_data, self._held_out = _split(dataset, section.args.val_set_size)
         with bad_samples.naming_samples(dataset):
@@ -201,7 +201,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
             progress.report_while(is_reading, self._section.model)
 
     def _generation_config(self, model: Any) -> Any:
-        """The pretrained model's, which also stops at the tokens that the job teaches it to end with."""
+        """Return the pretrained generation config, extended with the stop tokens that the job trains on."""
         if not model.can_generate():
             return None
         kind, folder = transformers.GenerationConfig, self._source.folder
@@ -211,7 +211,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
         )
         own = generation.eos_token_id
         ends = [] if own is None else [own] if isinstance(own, int) else list(own)
-        if added := [one for one in dict.fromkeys(self._stop_tokens) if one not in ends]:
+        if added := [token for token in dict.fromkeys(self._stop_tokens) if token not in ends]:
             generation.eos_token_id = [*ends, *added]
         if generation.pad_token_id is None or self._section.args.pad_token:
             generation.pad_token_id = self.companions.tokenizer.pad_token_id
@@ -229,9 +229,12 @@ class HuggingFaceAdapter(FrameworkAdapter):
         return optimization.schedule_for(optimizer, self._section.args, steps)
 
     def _epoch_and_steps(self, spec: JobSpec) -> tuple[Schedule, int]:
-        knobs = spec.hyperparameters
+        hyperparameters = spec.hyperparameters
         epoch = schedule_of(
-            len(self._training_data), knobs.batch_size, knobs.drop_last, self._least_samples
+            len(self._training_data),
+            hyperparameters.batch_size,
+            hyperparameters.drop_last,
+            self._least_samples,
         )
         steps = total_steps(spec, epoch.batches_per_epoch)
         assert steps is not None
@@ -245,7 +248,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
         # Once the run has its state, an empty module takes the model's place there.
         self._report_reading(lambda first: type(first.model) is not nn.Module)
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
-        self._have_same_weights = all(one == own for one in dist.all_gather(own))
+        self._have_same_weights = all(digest == own for digest in dist.all_gather(own))
         if self._section.lora is not None and dist.rank == 0 and not self._has_checked_base:
             self._check_base_of_job()
 
@@ -258,7 +261,10 @@ class HuggingFaceAdapter(FrameworkAdapter):
         dist.group.wait_for_slowest()
 
     def _check_base_of_job(self) -> None:
-        """``init_from.weights_only`` brings frozen weights without the companions, which would tell whose they are."""
+        """Raise if the frozen weights from ``init_from.weights_only`` differ from this job's base model.
+
+        The weights are compared directly, because they arrive without the ``Companions`` that identify their base.
+        """
         first = first_weights_of(self)
         if first.of_job is None:
             return

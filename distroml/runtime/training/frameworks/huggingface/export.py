@@ -1,4 +1,4 @@
-"""A checkpoint as a folder that ``from_pretrained`` loads, with the class and the files of the model that the job began with."""
+"""Exports a checkpoint as a ``from_pretrained`` directory, with the pretrained model's class and files."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ from distroml.spec.frameworks.fine_tunes.optimizer_checks import is_schedule_fre
 from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 BASE: Final = "base"
-"""Beside an adapter, the folder with the model's config.json. In the adapter's own, it would be taken for a whole model."""
+"""The subdirectory for the base's config.json. At the top level it would make a LoRA adapter look like a model."""
 _CONFIG: Final = "config.json"
 
 
 def export(request: Export) -> None:
-    """Raises InvalidRequest if the options do not fit the job, or the checkpoint does not fit its model."""
+    """Write the exported model or LoRA adapter. Raise ``InvalidRequest`` if options or checkpoint do not fit."""
     section = request.spec.huggingface
     assert section is not None
     if request.merge and section.lora is None:
@@ -131,7 +131,7 @@ def _put_into(
 
 
 def _check_base(section: HuggingFace, model: Any, frozen: list[str]) -> None:
-    """Raises InvalidRequest if this machine has the model that the adapter names, and that has other weights by now."""
+    """Raise ``InvalidRequest`` if the local copy of the LoRA adapter's base model has different weights."""
     if (folder := source.at_hand(section, model.active_peft_config.revision)) is None:
         return
     try:
@@ -147,25 +147,27 @@ def _check_base(section: HuggingFace, model: Any, frozen: list[str]) -> None:
 
 
 def _assign(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
-    """Give a model of the meta device its tensors. Tied ones stay so unless they differ, as Flan-T5's do."""
+    """Assign tensors to a model on the meta device. Weights stay tied unless they differ, as in Flan-T5."""
     own = model.state_dict(keep_vars=True)
     stored = {own[name]: tensors[name] for name in reversed(own) if name in tensors}
     unfit = [
-        name for name, one in own.items() if one not in stored or stored[one].shape != one.shape
+        name
+        for name, tensor in own.items()
+        if tensor not in stored or stored[tensor].shape != tensor.shape
     ]
     if unfit := unfit + sorted(tensors.keys() - own.keys()):
         raise InvalidRequest(
             f"The checkpoint does not fit the model that Transformers {transformers.__version__} builds here, first in "
             f"{unfit[0]}. Install the versions of transformers and peft that the nodes have."
         )
-    made: dict[Tensor, Tensor] = {}
+    assigned: dict[Tensor, Tensor] = {}
     for name, empty in own.items():
         value = tensors.get(name, stored[empty])
-        if empty in made and torch.equal(made[empty], value):
-            value = made[empty]
+        if empty in assigned and torch.equal(assigned[empty], value):
+            value = assigned[empty]
         elif isinstance(empty, nn.Parameter):
             value = nn.Parameter(value, requires_grad=False)
-        made.setdefault(empty, value)
+        assigned.setdefault(empty, value)
         _put(model, name, value)
 
 
@@ -210,7 +212,10 @@ def _write_whole(
 
 
 def _declare_ties(model: Any) -> None:
-    """Other loaders tie a head by the configuration alone. For an encoder with a decoder, that setting has further effects."""
+    """Clear ``tie_word_embeddings`` if the head is no longer tied, since other loaders rely on the config.
+
+    Encoder-decoder models are skipped, because the setting has additional effects there.
+    """
     head, config = model.get_output_embeddings(), model.config
     if (
         head is None
@@ -228,9 +233,10 @@ def _declare_ties(model: Any) -> None:
 
 
 def _part_from_lost_sources(model: Any) -> None:
-    """Of weights that are tied to each other a file has one, and the loader ties the others to their declared source.
+    """Untie weights that no longer match their declared source, so that each is saved separately.
 
-    So those that no longer equal that source, as after a LoRA on BART's ``shared``, each need their own entry.
+    A file stores one of several tied weights, and the loader ties the rest to their declared source. That would be
+    wrong after, for example, merging a LoRA adapter into BART's ``shared``.
     """
     own = model.state_dict(keep_vars=True)
     holders = Counter(own.values())
@@ -272,7 +278,7 @@ def _write_adapter(
         }
     companions.write(files, output, without=(_CONFIG,))
     companions.write({_CONFIG: files[_CONFIG]}, output / BASE)
-    tensors = {name: _cast(one, dtype).clone() for name, one in trained.items()}
+    tensors = {name: _cast(tensor, dtype).clone() for name, tensor in trained.items()}
     save_file(tensors, output / "adapter_model.safetensors", {"format": "pt"})
 
 

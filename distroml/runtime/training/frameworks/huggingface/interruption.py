@@ -13,7 +13,7 @@ from torch import nn
 
 @contextmanager
 def checking_between_layers(model: nn.Module, check: Callable[[], None]) -> Iterator[None]:
-    """Meanwhile call ``check`` before each layer of the model's stacks."""
+    """Call ``check`` before each layer in the model's ``ModuleList`` stacks, within the context."""
     with ExitStack() as hooks:
         for layer in _stacked_layers(model):
             hooks.enter_context(layer.register_forward_pre_hook(lambda *_: check()))

@@ -54,11 +54,11 @@ _SLICED: Final = ("colwise", "rowwise")
 _BIDIRECTIONAL: Final = ("xlnet", "bert-generation")
 """Encoders of which Transformers has no masked model."""
 _CAUSAL_ON_TEXT: Final = ("llava", "mistral3", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_vl_moe")
-"""Multimodal models of which Transformers has no causal model, and which are one without pictures. Not all others are."""
+"""Multimodal types without a causal LM class that are known to be causal LMs on text-only input."""
 
 
 def load_config(section: HuggingFace, folder: Path) -> Any:
-    """Raises InvalidSpec if Transformers does not know the model, or not for the task."""
+    """Load the model's config with the job's overrides. Raise ``InvalidSpec`` if it is unsupported for the task."""
     try:
         own = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     except (OSError, ValueError) as error:
@@ -97,7 +97,7 @@ def _tasks_of(config: Any) -> list[str]:
 
 
 def empty_model(section: HuggingFace, config: Any, **options: Any) -> Any:
-    """On the meta device, in training mode, not quantized, and with its own copy of ``config``."""
+    """Build an unquantized model on the meta device, in training mode and with its own copy of ``config``."""
     auto_class = getattr(transformers, _KINDS[section.task].auto_class)
     if section.task == CAUSAL and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         auto_class = transformers.AutoModelForImageTextToText
@@ -135,20 +135,22 @@ def model_to_train(section: HuggingFace, config: Any, *, is_deterministic: bool)
 
 
 def is_trained_whole(section: HuggingFace, module: str, more: Iterable[str] = ()) -> bool:
-    """Say whether PEFT trains a copy of this module or of one around it, if ``more`` are added to ``modules_to_save``."""
+    """Return whether PEFT fully trains this module or a parent, with ``more`` added to ``modules_to_save``."""
     saved = section.lora.modules_to_save if section.lora else ()
     ends = (*saved, *more, *(_HEADS if section.task == CLASSIFICATION else ()))
     return any(f"{end}." in f"{module}." for end in ends)
 
 
 def enable_checkpointing(model: Any) -> None:
-    """Have the model recompute its activations, by whichever name this release has for that."""
+    """Enable activation checkpointing, using whichever method this Transformers release provides."""
     enable = getattr(model, "activation_checkpointing_enable", None)
     (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
 
 
 def declare_pad_token(section: HuggingFace, model: Any, pad: int) -> None:
-    """Not before the model is built: an embedding never learns its pad token, which may be the one that ends a text.
+    """Set the pad token in a built model's config.
+
+    Setting it before the build would freeze that token's embedding, and it may also be the EOS token.
 
     Raises:
         InvalidSpec: it has an encoder, and another pad token. RoBERTa and others count positions from that.
@@ -165,7 +167,7 @@ def declare_pad_token(section: HuggingFace, model: Any, pad: int) -> None:
 
 
 def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterable[str]) -> Any:
-    """Raises InvalidSpec for a name that matches no module, which PEFT lets pass.
+    """Create the PEFT ``LoraConfig``. Unlike PEFT, raise ``InvalidSpec`` for a name that matches no module.
 
     Args:
         new: the tensors that the pretrained model lacks. Frozen, they would stay random and be missing from the adapter.
@@ -183,7 +185,9 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
     _refuse_shared_embedding(section, model, saved)
     # Buffers and fixed tables, such as Marian's positions, come out the same whenever the model is built.
     learned = {
-        name for name, one in model.named_parameters(remove_duplicate=False) if one.requires_grad
+        name
+        for name, parameter in model.named_parameters(remove_duplicate=False)
+        if parameter.requires_grad
     }
     for module in sorted({name.rpartition(".")[0] for name in learned.intersection(new)}):
         if not is_trained_whole(section, module, saved):
@@ -224,7 +228,10 @@ def check_targets(lora: Lora, tuned: Any) -> None:
 
 
 def _check_pattern(field: str, pattern: Mapping[str, float], targets: list[str]) -> None:
-    """PEFT takes the first key that matches, but adapter_config.json sorts the keys. So their order must not matter."""
+    """Raise ``InvalidSpec`` if a pattern key matches no target, or if two keys conflict on one.
+
+    PEFT uses the first match, but adapter_config.json sorts the keys, so their order must not matter.
+    """
     firsts: dict[str, str] = {}
     for key, value in pattern.items():
         matched = [name for name in targets if re.fullmatch(rf"(.*\.)?({key})", name)]
@@ -236,7 +243,11 @@ def _check_pattern(field: str, pattern: Mapping[str, float], targets: list[str])
 
 
 def _refuse_shared_embedding(section: HuggingFace, model: nn.Module, saved: list[str]) -> None:
-    """PEFT trains a copy of each saved module. Nothing calls that of ``shared``, and files have no weights for the others."""
+    """Raise ``InvalidSpec`` if ``modules_to_save`` includes an embedding that several modules share.
+
+    PEFT trains a copy of each saved module. The copy of ``shared`` is never called, and files have no weights for the
+    others.
+    """
     holders: dict[torch.Tensor, list[str]] = {}
     for name, module in model.named_modules(remove_duplicate=False):
         if isinstance(module, nn.Embedding):
@@ -252,7 +263,7 @@ def _refuse_shared_embedding(section: HuggingFace, model: nn.Module, saved: list
 
 
 def with_lora(model: nn.Module, config: Any) -> Any:
-    """Of a model on the meta device. What is trained is float32, whatever the base is. Raises InvalidSpec."""
+    """Add a LoRA adapter with float32 trainable weights to a meta-device model, or raise ``InvalidSpec``."""
     import peft
 
     try:
@@ -268,7 +279,7 @@ def with_lora(model: nn.Module, config: Any) -> Any:
 
 
 def tensor_plan(section: HuggingFace, model: Any) -> dict[str, str]:
-    """The model's own plan. Raises InvalidSpec if it has none that fits."""
+    """Return the tensor-parallel plan from the model's config. Raise ``InvalidSpec`` if it has no usable one."""
     plan = model.config.base_model_tp_plan or {}
     if not plan or any(style not in _SLICED for style in plan.values()):
         raise InvalidSpec(

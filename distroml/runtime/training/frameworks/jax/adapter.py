@@ -1,4 +1,4 @@
-"""``JaxAdapter``: what a user of JAX writes."""
+"""``JaxAdapter``: the interface that JAX users implement."""
 
 from __future__ import annotations
 
@@ -9,43 +9,46 @@ from distroml.spec import JobSpec
 
 
 class JaxAdapter(ArrayAdapter):
-    """The entrypoint of a job with ``framework: jax``.
+    """Base class that defines the model, loss and data of a job with ``framework: jax``.
 
-    It needs ``build_model`` and ``loss``, and ``build_dataset`` unless the job names a registered dataset.
+    Override ``build_model`` and ``loss``, and ``build_dataset`` unless the job names a registered dataset.
     """
 
     framework: ClassVar[str] = "jax"
     trains: Any = None
-    """Which variables of an NNX model are trained, as a filter such as ``nnx.LoRAParam``; None: each ``nnx.Param``."""
+    """An NNX filter for the variables to train, such as ``nnx.LoRAParam``. None trains every ``nnx.Param``."""
 
     def build_model(self, spec: JobSpec, key: Any) -> Any:
-        """An NNX module, a Linen module, a pair of a Linen module and its variables, or any pytree of arrays.
+        """Create the model: an NNX module, a Linen module, a (Linen module, variables) pair or a pytree of arrays.
 
         Args:
-            key: for the initial weights; it follows from the job's seed.
+            key: the random key for the initial weights, derived from the job's seed.
         """
         raise NotImplementedError
 
     def build_optimizer(self, spec: JobSpec) -> Any:
-        """An Optax transformation; None (default): the one that ``hyperparameters`` describe.
+        """Create an Optax transformation. Without an override, ``spec.hyperparameters`` selects the optimizer.
 
-        Its learning rate is shown if it is made with ``optax.inject_hyperparams``.
+        Wrap a custom optimizer in ``optax.inject_hyperparams`` to have its learning rate reported.
         """
         return None
 
     def loss(self, model: Any, batch: Any, train: bool, key: Any) -> Any:
-        """The mean loss over a batch, or a pair of that and a dict of further means over the samples. It runs under ``jax.jit``.
+        """Return the mean loss of a batch, or ``(loss, metrics)`` with a dict of means over the samples.
+
+        This method runs under ``jax.jit``.
 
         Args:
-            model: with the present weights; a Linen module is bound to them. Its layers have their random keys.
-            train: False in an evaluation, for which an NNX model is in ``eval`` mode.
-            key: for anything else that is random; another for each step and part of the batch.
+            model: the model with its current weights and its layers' random keys. A Linen module is already bound.
+            train: False during evaluation, when an NNX model is in ``eval`` mode.
+            key: a random key for any other randomness, different for each step and each part of the batch.
         """
         raise NotImplementedError
 
     def loss_count(self, batch: Any) -> Any:
-        """What the loss is a mean over, such as the tokens that are no padding; None (default): the samples.
+        """Return the number of items, such as non-padding tokens, that the loss of ``batch`` averages over.
 
-        It weights the parts of a global batch, and runs under ``jax.jit``.
+        None (default) means the number of samples. The count weights the parts of a global batch. This method runs
+        under ``jax.jit``.
         """
         return None

@@ -1,4 +1,4 @@
-"""``JaxEngine``: the user's loss and optimizer, compiled."""
+"""``JaxEngine``: runs the user's loss and optimizer under ``jax.jit``."""
 
 from __future__ import annotations
 
@@ -38,12 +38,14 @@ from distroml.spec import Hyperparameters
 _LOSS, _COUNT = "loss", "count"
 _RESERVED: Final = (_LOSS, _COUNT, "stop", "lr", "step_time", "throughput")
 _RATE: Final = ["hyperparams", "learning_rate"]
-"""Where ``optax.inject_hyperparams`` keeps the rate of the last update."""
+"""The path in the optimizer state at which ``optax.inject_hyperparams`` stores the last learning rate."""
 _DECAYS: Final = ("b1", "b2", "b3", "decay", "momentum")
 _INSTEAD: Final = "Draw with the key that loss is given, count in an nnx.Variable or an Optax schedule, and make constants in build_model."
 
 
 class JaxEngine(Engine):
+    """The engine that trains the model of a ``JaxAdapter`` with Optax."""
+
     adapter: JaxAdapter
 
     def __init__(self, adapter: JaxAdapter) -> None:
@@ -58,7 +60,7 @@ class JaxEngine(Engine):
                 )
         self._traces = Traces(self.kept, adapter.spec.seed, _INSTEAD)
         self._built: dict[str, object] = {}
-        """What traced code uses beside the adapter."""
+        """The objects, other than the adapter, that traced code uses."""
         self._differentiate = self._jit(jax.value_and_grad(self._training_loss, has_aux=True))
         self._measure = self._jit(self._evaluation)
         self._update = self._jit(self._updated)
@@ -82,27 +84,35 @@ class JaxEngine(Engine):
         self._model, weights = model_of(built, self.adapter.trains, initialize)
         self._built["model"] = self._model
         return Weights(
-            *({name: as_jax_takes(one, name) for name, one in group.items()} for group in weights)
+            *(
+                {name: as_jax_takes(array, name) for name, array in group.items()}
+                for group in weights
+            )
         )
 
     def build_optimizer(self, weights: Weights) -> Arrays:
-        knobs = self.adapter.spec.hyperparameters
+        hyperparameters = self.adapter.spec.hyperparameters
         own = self.adapter.build_optimizer(self.adapter.spec)
         is_own = type(self.adapter).build_optimizer is not JaxAdapter.build_optimizer
         if is_own and not isinstance(own, optax.GradientTransformation | optax.MultiSteps):
             raise _invalid(
                 f"build_optimizer must return an Optax transformation, such as optax.adamw(1e-3), not a {type(own).__name__}."
             )
-        self._built["optimizer"] = self._optimizer = own if is_own else _described_by(knobs)
+        self._built["optimizer"] = self._optimizer = (
+            own if is_own else _described_by(hyperparameters)
+        )
         state = jax.jit(lambda trained: self._optimizer.init(self._model.trained.filled(trained)))(
             weights.trained
         )
         self._state, slots = Structure(state), on_host(named(state))
         _refuse_rounded_decay(slots)
         rates = (
-            name for name, one in slots.items() if path_of(name)[-2:] == _RATE and one.ndim == 0
+            name for name, slot in slots.items() if path_of(name)[-2:] == _RATE and slot.ndim == 0
         )
-        self._rate_slot, self._fixed_rate = next(rates, None), None if is_own else knobs.lr
+        self._rate_slot, self._fixed_rate = (
+            next(rates, None),
+            None if is_own else hyperparameters.lr,
+        )
         if is_own and self._rate_slot is None:
             say(
                 "Optax does not tell this optimizer's learning rate. To see it, write optax.inject_hyperparams(optax.adamw)(rate)."
@@ -116,11 +126,11 @@ class JaxEngine(Engine):
 
     def differentiate(self, weights: Weights, batch: Any, seed: int, part: Part) -> Gradients:
         others = weights._replace(trained={})
-        found = self._differentiate(weights.trained, others, numbers_of(batch), _words(seed))
-        (loss, (means, count, statistics, overwritten)), gradients = on_host(found)
+        outputs = self._differentiate(weights.trained, others, numbers_of(batch), _words(seed))
+        (loss, (means, count, statistics, overwritten)), gradients = on_host(outputs)
         if names := [name for name, has_changed in overwritten.items() if has_changed]:
             self._notice_writes(names)
-        means = {name: float(one) for name, one in means.items()}
+        means = {name: float(mean) for name, mean in means.items()}
         return Gradients(
             float(loss), gradients, statistics, None if count is None else float(count), means
         )
@@ -148,7 +158,7 @@ class JaxEngine(Engine):
     def measure(self, weights: Weights, batch: Any, samples: int, seed: int) -> Arrays:
         loss, means, count = on_host(self._measure(weights, numbers_of(batch), _words(seed)))
         count = samples if count is None else float(count)
-        pairs = {name: (float(one), float(samples)) for name, one in means.items()}
+        pairs = {name: (float(mean), float(samples)) for name, mean in means.items()}
         pairs[_LOSS] = (float(loss) if count else 0.0, count)
         return {name: np.array([mean * weight, weight]) for name, (mean, weight) in pairs.items()}
 
@@ -164,7 +174,7 @@ class JaxEngine(Engine):
         @wraps(function)
         def checked(*arguments: Any) -> Any:
             def again() -> None:
-                # Under another setting, functions with a jax.jit of their own are traced anew too.
+                # Changing a setting forces nested jax.jit functions to be traced again too.
                 with jax.default_matmul_precision("tensorfloat32"):
                     jax.eval_shape(lambda: function(*arguments))
 
@@ -209,24 +219,27 @@ class JaxEngine(Engine):
         return named(optax.apply_updates(params, changes), PARAMS), named(state)
 
 
-def _described_by(knobs: Hyperparameters) -> optax.GradientTransformation:
-    """The fields mean what they do for torch: only adamw keeps the decay apart from the gradients."""
-    if knobs.optimizer == "adamw":
-        return optax.adamw(knobs.lr, weight_decay=knobs.weight_decay)
+def _described_by(hyperparameters: Hyperparameters) -> optax.GradientTransformation:
+    """Create the Optax optimizer that the hyperparameters name. As in PyTorch, only AdamW decouples decay."""
+    if hyperparameters.optimizer == "adamw":
+        return optax.adamw(hyperparameters.lr, weight_decay=hyperparameters.weight_decay)
     plain = (
-        optax.adam(knobs.lr)
-        if knobs.optimizer == "adam"
-        else optax.sgd(knobs.lr, knobs.momentum or None)
+        optax.adam(hyperparameters.lr)
+        if hyperparameters.optimizer == "adam"
+        else optax.sgd(hyperparameters.lr, hyperparameters.momentum or None)
     )
     return (
-        optax.chain(optax.add_decayed_weights(knobs.weight_decay), plain)
-        if knobs.weight_decay
+        optax.chain(optax.add_decayed_weights(hyperparameters.weight_decay), plain)
+        if hyperparameters.weight_decay
         else plain
     )
 
 
 def _refuse_rounded_decay(slots: Arrays) -> None:
-    """``inject_hyperparams`` gives them the type of the weights, and 0.999 is 1 in bfloat16: Adam then divides by zero."""
+    """Raise ``InvalidSpec`` if a decay rate has been rounded to 1.
+
+    ``inject_hyperparams`` casts to the dtype of the weights. In bfloat16, 0.999 becomes 1 and Adam divides by zero.
+    """
     for name, value in slots.items():
         *_, parent, leaf = ["", *path_of(name)]
         if parent == _RATE[0] and leaf in _DECAYS and value.itemsize < 4 and (value == 1).all():
@@ -244,7 +257,7 @@ def _loss_and_means(returned: Any) -> tuple[Any, dict[str, Any]]:
         raise _invalid(
             f"loss returns a metric '{taken[0]}', a name that the runtime uses. Give it another."
         )
-    means = {name: _one_number(one, f"The metric {name!r}") for name, one in means.items()}
+    means = {name: _one_number(mean, f"The metric {name!r}") for name, mean in means.items()}
     return _one_number(loss, "The loss"), means
 
 
@@ -257,7 +270,7 @@ def _one_number(value: Any, what: str) -> jax.Array:
 
 
 def _words(seed: int) -> np.ndarray:
-    """JAX would keep 32 bits of it, and steps of a long run would share their keys."""
+    """Split a seed into two 32-bit words. JAX would truncate it, so steps of a long run could share keys."""
     return np.array(divmod(seed, 2**32), np.uint32)
 
 

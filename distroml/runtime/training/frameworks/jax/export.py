@@ -1,4 +1,4 @@
-"""A job's model as an Orbax checkpoint: Linen's variables, the pure dict of an NNX model's state, or a pytree's arrays."""
+"""Exports a job's model as an Orbax checkpoint of Linen variables, NNX state or a pytree's arrays."""
 
 from __future__ import annotations
 

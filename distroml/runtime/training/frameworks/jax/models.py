@@ -1,4 +1,4 @@
-"""The three kinds of model, each as a pure function of its arrays."""
+"""Wrappers that present NNX, Linen and pytree models as pure functions of their arrays."""
 
 from __future__ import annotations
 
@@ -17,38 +17,38 @@ from distroml.runtime.training.frameworks.jax.names import LINEN, NNX, PARAMS, P
 from distroml.runtime.training.frameworks.jax.trees import Structure, named
 
 Use = Callable[[Any], Any]
-"""Computes something with a model."""
+"""A callback that takes a model and computes a result, such as the loss."""
 
 
 class Called(NamedTuple):
-    """What one use of a model has made."""
+    """The result of one model call and the state that the call changed."""
 
     result: Any
     statistics: Arrays
     overwritten: Mapping[str, Any]
-    """For each parameter that it may have changed, whether it has."""
+    """A flag for each parameter that the call assigned, which is true if its value changed."""
 
 
 class Model(ABC):
     kind: ClassVar[str]
     trained: Structure
-    """The tree that the optimizer sees: the same as in a plain loop, so that its masks fit."""
+    """The structure of the tree that the optimizer sees. It matches a plain JAX loop, so Optax masks work."""
     normalizes_weights = False
-    """Whether it has a layer that overwrites parameters anew in each pass, so that nothing is lost with them."""
+    """Whether a layer renormalizes parameters in every pass, so that its writes can safely be discarded."""
 
     @abstractmethod
     def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
-        """The layers' random keys follow from ``key``."""
+        """Call ``use`` on the model with ``weights``, deriving the layers' random keys from ``key``."""
 
 
 def model_of(
     built: Any, trains: Any, initialize: Callable[[linen.Module], Any]
 ) -> tuple[Model, Weights]:
-    """Take apart what ``build_model`` has returned.
+    """Split the result of ``build_model`` into a stateless ``Model`` and its weights.
 
     Args:
-        trains: the adapter's.
-        initialize: makes the variables of a Linen module.
+        trains: the filter ``JaxAdapter.trains``.
+        initialize: creates the variables of a Linen module.
     """
     if isinstance(built, nnx.Module):
         return _Nnx.of(built, nnx.Param if trains is None else trains)
@@ -66,10 +66,13 @@ def model_of(
 
 
 def _refuse_hidden_state(tree: Any) -> None:
-    """As a plain pytree, its statistics would be trained and its dropout masks would never change."""
+    """Raise ``InvalidSpec`` if a plain pytree contains Flax modules or their state.
 
-    def is_module(one: Any) -> bool:
-        return isinstance(one, nnx.Module | nnx.BatchStat | nnx.RngState | linen.Module)
+    Their statistics would be trained like weights, and their dropout masks would never change.
+    """
+
+    def is_module(node: Any) -> bool:
+        return isinstance(node, nnx.Module | nnx.BatchStat | nnx.RngState | linen.Module)
 
     has_modules = any(map(is_module, jax.tree.leaves(tree, is_leaf=is_module)))
     if has_modules or (isinstance(tree, Mapping) and "batch_stats" in tree):
@@ -81,20 +84,21 @@ def _refuse_hidden_state(tree: Any) -> None:
 
 
 class _Nnx(Model):
-    """Random streams are no state: each shard needs its own, and they follow from the place in the run."""
+    """A Flax NNX model. Its random streams are reseeded for each step and shard instead of being saved."""
 
     kind = NNX
     _PREFIXES = (PARAMS, PARAMS, STATE)
 
     def __init__(self, module: nnx.Module, trains: Any) -> None:
-        trains = nnx.All(trains, nnx.Not(nnx.BatchStat))  # a filter by path has them too
+        trains = nnx.All(trains, nnx.Not(nnx.BatchStat))  # a path filter would match these too
         self._kinds = (nnx.RngState, trains, nnx.Any(nnx.Param, nnx.Not(nnx.Variable)), ...)
         self._graph, self._streams, *states = self._split(module)
         self._variables = list(map(jax.tree.structure, states))
         self._structures = list(map(Structure, map(nnx.as_pure, states), self._PREFIXES))
         self.trained = self._structures[0]
         self.normalizes_weights = any(
-            isinstance(one, nnx.WeightNorm | nnx.SpectralNorm) for _, one in nnx.iter_graph(module)
+            isinstance(node, nnx.WeightNorm | nnx.SpectralNorm)
+            for _, node in nnx.iter_graph(module)
         )
 
     @classmethod
@@ -114,11 +118,11 @@ class _Nnx(Model):
             module.eval()
         result = use(module)
         before, after = {**weights.trained, **weights.frozen}, self.weights_of(module)
-        # By their values: a transform such as nnx.scan also writes back what it has only read.
+        # Compare values, because transforms such as nnx.scan also write back what they only read.
         overwritten = {
-            name: ~jnp.array_equal(one, before[name], equal_nan=True) if name in before else True
-            for name, one in {**after.trained, **after.frozen}.items()
-            if one is not before.get(name)
+            name: ~jnp.array_equal(array, before[name], equal_nan=True) if name in before else True
+            for name, array in {**after.trained, **after.frozen}.items()
+            if array is not before.get(name)
         }
         return Called(result, after.statistics, overwritten)
 
@@ -127,12 +131,12 @@ class _Nnx(Model):
         return Weights(*map(named, map(nnx.as_pure, states), self._PREFIXES))
 
     def _split(self, module: nnx.Module) -> tuple[Any, ...]:
-        nnx.pop(module, nnx.Intermediate)  # they are of one call
+        nnx.pop(module, nnx.Intermediate)  # valid for a single call only
         return nnx.split(module, *self._kinds)
 
 
 def _reseeded(streams: Any, key: jax.Array) -> Any:
-    """Streams have a key and a count; those of stacked layers have one for each layer."""
+    """Return NNX random streams with keys derived from ``key`` (one per stacked layer) and counts reset."""
     leaves, tree = jax.tree.flatten(streams)
     return tree.unflatten(
         jax.random.split(jax.random.fold_in(key, place), leaf.shape)
@@ -143,7 +147,7 @@ def _reseeded(streams: Any, key: jax.Array) -> Any:
 
 
 class _Linen(Model):
-    """``params`` are trained, and the other collections are statistics."""
+    """A Flax Linen model, whose ``params`` are trained and whose other collections are statistics."""
 
     kind = LINEN
 
@@ -166,7 +170,9 @@ class _Linen(Model):
                 field="entrypoint",
             )
         others = {
-            name: one for name, one in linen.meta.unbox(variables).items() if not _is_sown(one)
+            name: collection
+            for name, collection in linen.meta.unbox(variables).items()
+            if not _is_sown(collection)
         }
         params = others.pop(PARAMS)
         return cls(module, params, others), Weights(named(params, PARAMS), {}, named(others))
@@ -178,26 +184,29 @@ class _Linen(Model):
         apply = linen.apply(use, self._module, mutable=linen.DenyList(PARAMS))
         result, changed = apply(variables, rngs=linen_streams(key))
         kept = {
-            name: one
-            for name, one in changed.items()
-            if name in self._collections or not _is_sown(one)
+            name: collection
+            for name, collection in changed.items()
+            if name in self._collections or not _is_sown(collection)
         }
         return Called(result, named(kept), {})
 
 
 def linen_streams(key: jax.Array) -> dict[str, jax.Array]:
-    """Other streams fall back to ``params``. A ``scan`` over shared weights splits only that of dropout."""
+    """Derive Linen's ``params`` and ``dropout`` random streams from ``key``.
+
+    Other streams fall back to ``params``. Dropout needs its own, since a ``scan`` over shared weights splits only that.
+    """
     return dict(zip((PARAMS, "dropout"), jax.random.split(key), strict=True))
 
 
 def _is_sown(collection: Any) -> bool:
-    """Whether it has only what ``sow`` collects, which is of one call."""
-    leaves = jax.tree.leaves(collection, is_leaf=lambda one: type(one) is tuple)
-    return all(type(one) is tuple for one in leaves)
+    """Return whether a collection holds only per-call values recorded by ``sow``."""
+    leaves = jax.tree.leaves(collection, is_leaf=lambda node: type(node) is tuple)
+    return all(type(leaf) is tuple for leaf in leaves)
 
 
 class _Pytree(Model):
-    """Its arrays of floats are trained."""
+    """A model given as a plain pytree, whose floating-point arrays are trained."""
 
     kind = PYTREE
 
@@ -212,9 +221,9 @@ class _Pytree(Model):
 
         trained, frozen = (
             only(_has_floats),
-            only(lambda one: _is_array(one) and not _has_floats(one)),
+            only(lambda leaf: _is_array(leaf) and not _has_floats(leaf)),
         )
-        model = cls(trained, frozen, only(lambda one: not _is_array(one)))
+        model = cls(trained, frozen, only(lambda leaf: not _is_array(leaf)))
         return model, Weights(named(trained, PARAMS), named(frozen, PARAMS), {})
 
     def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
@@ -223,7 +232,9 @@ class _Pytree(Model):
             self._frozen.filled(weights.frozen),
             self._constants,
         )
-        return Called(use(jax.tree.map(_the_one, *parts, is_leaf=lambda one: one is None)), {}, {})
+        return Called(
+            use(jax.tree.map(_the_one, *parts, is_leaf=lambda node: node is None)), {}, {}
+        )
 
 
 def _is_array(leaf: Any) -> bool:
@@ -235,4 +246,4 @@ def _has_floats(leaf: Any) -> bool:
 
 
 def _the_one(*leaves: Any) -> Any:
-    return next((one for one in leaves if one is not None), None)
+    return next((leaf for leaf in leaves if leaf is not None), None)

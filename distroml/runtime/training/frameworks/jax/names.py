@@ -1,4 +1,4 @@
-"""The name of an array is its path in the model's tree, such as ``params/Dense_0/kernel``."""
+"""Conversion between tree paths and array names such as ``params/Dense_0/kernel``."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 from urllib.parse import unquote
 
 LINEN, NNX, PYTREE = "linen", "nnx", "pytree"
-"""The kinds of model, as a checkpoint's description names them."""
+"""The model types, as stored in a checkpoint's description."""
 PARAMS: Final = "params"
 STATE: Final = "state"
-"""Linen's names begin with their collection; those of the other kinds with one of these two, which is not in their trees."""
+"""Prefixes added to the array names of NNX and pytree models. Linen names start with their collection."""
 
 
 def name_of(path: Iterable[object]) -> str:

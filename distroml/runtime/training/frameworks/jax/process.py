@@ -1,4 +1,4 @@
-"""What a worker sets before anything imports JAX."""
+"""Environment settings that a worker applies before JAX is imported."""
 
 from __future__ import annotations
 

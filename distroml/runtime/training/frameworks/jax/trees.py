@@ -1,4 +1,4 @@
-"""Between JAX's trees and the bridge's arrays by name."""
+"""Conversion between JAX pytrees and flat dicts of named arrays."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ _say_once = cache(say)
 
 
 def named(tree: Any, *prefix: str) -> dict[str, Any]:
-    """The leaves by name, random keys as their numbers."""
+    """Flatten a pytree into a dict keyed by path, converting random keys to their raw data."""
     leaves = jax.tree.leaves_with_path(tree)
-    found = {
+    arrays = {
         name_of([*prefix, *(keystr((key,), simple=True) for key in path)]): (
             jax.random.key_data(leaf) if _is_key(leaf) else leaf
         )
         for path, leaf in leaves
     }
-    if len(found) < len(leaves):
+    if len(arrays) < len(leaves):
         raise InvalidSpec(
             "Two arrays of the model or the optimizer have paths that read the same, such as 0 and '0'. Rename one.",
             field="entrypoint",
         )
-    return found
+    return arrays
 
 
 class Structure:
-    """Of one tree, to undo ``named``. It keeps none of its arrays."""
+    """The structure of a pytree without its arrays, used to rebuild the tree from the output of ``named``."""
 
     def __init__(self, tree: Any, *prefix: str) -> None:
         leaves, self._tree = jax.tree.flatten(tree)
@@ -56,12 +56,15 @@ def _is_key(leaf: Any) -> bool:
 
 
 def on_host(tree: Any) -> Any:
-    """As NumPy arrays. That waits for JAX, which computes later, from memory that the next step changes."""
+    """Convert all leaves to NumPy arrays.
+
+    This blocks until JAX's asynchronous computation is done, which reads memory that the next step overwrites.
+    """
     return jax.tree.map(np.asarray, tree)
 
 
 def as_jax_takes(array: Any, name: str) -> Any:
-    """In the type that JAX computes it in.
+    """Cast an array to the dtype that JAX would compute it in.
 
     Raises:
         InvalidDataset: an integer would lose its upper bits, which JAX drops in silence.
@@ -78,12 +81,14 @@ def as_jax_takes(array: Any, name: str) -> Any:
 
 
 def numbers_of(batch: Any, name: str = "batch") -> Any:
-    """``batch`` as JAX takes it. Fields of a dict that hold no numbers are left out, such as a text beside its tokens."""
+    """Cast a batch to JAX dtypes, dropping non-numeric fields such as raw text."""
     if isinstance(batch, dict):
-        fields = {key: numbers_of(one, f"{name}[{key!r}]") for key, one in batch.items()}
-        return {key: one for key, one in fields.items() if one is not None or batch[key] is None}
+        fields = {key: numbers_of(value, f"{name}[{key!r}]") for key, value in batch.items()}
+        return {
+            key: value for key, value in fields.items() if value is not None or batch[key] is None
+        }
     if isinstance(batch, tuple):
-        parts = [numbers_of(one, f"{name}[{at}]") for at, one in enumerate(batch)]
+        parts = [numbers_of(part, f"{name}[{at}]") for at, part in enumerate(batch)]
         return type(batch)(*parts) if hasattr(batch, "_fields") else tuple(parts)
     if batch is None:
         return None

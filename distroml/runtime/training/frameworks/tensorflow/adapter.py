@@ -1,4 +1,4 @@
-"""``KerasAdapter``: what a user of Keras writes."""
+"""``KerasAdapter``: the interface that Keras users implement."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from distroml.spec import JobSpec
 
 
 class KerasAdapter(ArrayAdapter):
-    """The entrypoint of a job with ``framework: tensorflow``.
+    """Base class that defines the model and data of a job with ``framework: tensorflow``.
 
-    It needs ``build_model``, and ``build_dataset`` unless the job names a registered dataset. As for ``model.fit``, a batch is
-    ``x``, ``(x, y)`` or ``(x, y, sample_weight)``.
+    Override ``build_model``, and ``build_dataset`` unless the job names a registered dataset. As in ``model.fit``, a
+    batch is ``x``, ``(x, y)`` or ``(x, y, sample_weight)``.
     """
 
     framework: ClassVar[str] = "tensorflow"
     class_weight: Mapping[int, float] | None = None
-    """The weight of each class in the loss, as the argument of ``model.fit``. Evaluations do not use it."""
+    """The loss weight of each class, like ``class_weight`` in ``model.fit``. Evaluation ignores it."""
 
     def build_model(self, spec: JobSpec) -> Any:
-        """A new ``keras.Model``, compiled with its optimizer, loss and metrics. Its initial weights follow from the job's seed."""
+        """Create and return a ``keras.Model`` that is compiled with its optimizer, loss and metrics.
+
+        The job's seed determines the initial weights.
+        """
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""All of a ``.keras`` file but the numbers that training changes. Each checkpoint has it, so that an export needs no data."""
+"""Serializes a Keras model without its weights. Checkpoints store this so that exports need no data."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ _LAMBDA = '"class_name": "__lambda__"'
 
 
 class NotSavable(Exception):
-    """The model can be trained, but not be built again from a file."""
+    """Raised when a model can be trained but cannot be rebuilt from a file."""
 
 
 class Architecture(msgspec.Struct, frozen=True):
-    """Stored as MessagePack, compressed, in Base64."""
+    """A Keras model's config, variable names and assets, stored as Base64 of compressed MessagePack."""
 
     version: int
     config: str
-    """As Keras serializes a compiled model."""
+    """The compiled model, serialized to JSON by Keras."""
     weights: list[str]
     """The names of ``model.weights`` in a checkpoint."""
     trainable: list[bool]
-    """For each of them; the config has that only for whole layers."""
+    """Whether each weight is trainable. The config records this only for whole layers."""
     slots: list[str]
     """The names of the optimizer's variables."""
     assets: dict[int, dict[str, bytes]]
@@ -44,16 +44,18 @@ class Architecture(msgspec.Struct, frozen=True):
 
 
 def describe(model: keras.Model) -> str:
-    """The same text in each process.
+    """Serialize the model's architecture to a string that is identical in every process.
 
     Raises:
-        NotSavable: says why.
+        NotSavable: the model could not be rebuilt from its config.
     """
     try:
         with keras_compat.sharing_objects():
             config = json.dumps(keras.saving.serialize_keras_object(model))
         layers = enumerate(keras_compat.layers_in(model))
-        assets = {place: _assets_of(one) for place, one in layers if hasattr(one, "save_assets")}
+        assets = {
+            place: _assets_of(layer) for place, layer in layers if hasattr(layer, "save_assets")
+        }
     except Exception as error:  # the user's get_config may raise anything
         raise NotSavable(summary_of(error)) from error
     if _LAMBDA in config:
@@ -61,7 +63,7 @@ def describe(model: keras.Model) -> str:
     for layer in keras_compat.layers_in(model):
         if _saves_more_than_weights(layer):
             raise NotSavable(f"the layer '{layer.name}' saves values that are none of its weights.")
-    numbers: dict[str, int] = {}  # Keras's are addresses
+    numbers: dict[str, int] = {}  # Keras uses memory addresses as IDs
     config = _SHARED.sub(
         lambda found: f'"shared_object_id": {numbers.setdefault(found[1], len(numbers) + 1)}',
         config,
@@ -70,7 +72,7 @@ def describe(model: keras.Model) -> str:
         version=VERSION,
         config=config,
         weights=names_of(model.weights),
-        trainable=[one.trainable for one in model.weights],
+        trainable=[weight.trainable for weight in model.weights],
         slots=names_of(model.optimizer.variables),
         assets=assets,
     )
@@ -79,7 +81,7 @@ def describe(model: keras.Model) -> str:
 
 
 def read(description: str) -> Architecture:
-    """Raises NotSavable if a newer version has written it."""
+    """Parse the output of ``describe``. Raise ``NotSavable`` if a newer version wrote it."""
     fields = msgspec.msgpack.decode(zlib.decompress(base64.b64decode(description)))
     if fields["version"] > VERSION:
         raise NotSavable("a newer DistroML has written the checkpoint. Upgrade this one.")
@@ -87,7 +89,7 @@ def read(description: str) -> Architecture:
 
 
 def rebuild(architecture: Architecture, custom_objects: Mapping[str, Any]) -> keras.Model:
-    """The compiled model, with new weights. Keras refuses a config that has code in it."""
+    """Rebuild the compiled model with fresh weights. Keras rejects a config that contains code."""
     config = json.loads(architecture.config)
     compiled = config.pop("compile_config")  # its optimizer is built for what is trainable
     with keras_compat.sharing_objects(), keras.saving.custom_object_scope(dict(custom_objects)):
@@ -112,4 +114,4 @@ def _saves_more_than_weights(layer: keras.Layer) -> bool:
 def _assets_of(layer: keras.Layer) -> dict[str, bytes]:
     with tempfile.TemporaryDirectory() as folder:
         layer.save_assets(folder)
-        return {one.name: one.read_bytes() for one in sorted(Path(folder).iterdir())}
+        return {path.name: path.read_bytes() for path in sorted(Path(folder).iterdir())}

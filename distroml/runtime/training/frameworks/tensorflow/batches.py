@@ -1,4 +1,4 @@
-"""Batches in the form in which ``model.fit`` gives them to a step."""
+"""Converts batches to the format that ``model.fit`` passes to a training step."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ Batch = tuple[Any, Any, Any]
 
 
 def as_batch(batch: Any) -> Batch:
-    """From ``x``, ``(x, y)`` or ``(x, y, sample_weight)``.
+    """Normalize ``x``, ``(x, y)`` or ``(x, y, sample_weight)`` to a triple.
 
     Raises:
-        InvalidSpec: it is none of these.
+        InvalidSpec: the batch has another format.
     """
     parts = batch if isinstance(batch, tuple) else (batch,)
     if not 1 <= len(parts) <= 3:
@@ -32,7 +32,10 @@ def as_batch(batch: Any) -> Batch:
 
 
 def with_class_weights(batch: Batch, class_weight: Mapping[int, float]) -> Batch:
-    """As the argument of ``fit``: targets are classes or one-hot, and a class that is not named weighs 1."""
+    """Return the batch with sample weights derived from ``class_weight``, as in ``model.fit``.
+
+    Targets are class indices or one-hot vectors. Classes that are not listed have weight 1.
+    """
     inputs, targets, weights = batch
     if weights is not None:
         raise refusal(
@@ -42,7 +45,7 @@ def with_class_weights(batch: Batch, class_weight: Mapping[int, float]) -> Batch
         raise refusal(
             "class_weight needs one array of targets. Give sample weights for each output instead."
         )
-    if not all(isinstance(one, int | np.integer) for one in class_weight):
+    if not all(isinstance(key, int | np.integer) for key in class_weight):
         raise refusal(
             f"The keys of class_weight must be the numbers of classes, not {list(class_weight)}."
         )
@@ -55,13 +58,15 @@ def with_class_weights(batch: Batch, class_weight: Mapping[int, float]) -> Batch
 
 
 def as_tensors(batch: Batch) -> Batch:
-    return keras.tree.map_structure(lambda one: None if one is None else tf.constant(one), batch)
+    return keras.tree.map_structure(
+        lambda array: None if array is None else tf.constant(array), batch
+    )
 
 
 def repeated(batch: Batch, samples: int, times: int) -> Batch:
-    """The first ``samples``, each so many times."""
+    """Return a batch that repeats the first ``samples`` rows ``times`` times."""
     return keras.tree.map_structure(
-        lambda one: np.concatenate([one[:samples]] * times) if np.ndim(one) else one, batch
+        lambda array: np.concatenate([array[:samples]] * times) if np.ndim(array) else array, batch
     )
 
 
@@ -69,13 +74,13 @@ def _arrays(value: Any) -> Any:
     if value is None:
         return None
     if isinstance(value, Mapping):
-        return {name: _arrays(one) for name, one in value.items()}
+        return {name: _arrays(part) for name, part in value.items()}
     if isinstance(value, tuple):
         return tuple(map(_arrays, value))
     array = np.asarray(value)
     if array.dtype.kind in "US":
         return array.astype(object)
-    if array.dtype.kind == "O" and not all(isinstance(one, str | bytes) for one in array.flat):
+    if array.dtype.kind == "O" and not all(isinstance(item, str | bytes) for item in array.flat):
         raise refusal(
             "A batch has an array of objects that are no texts. Pad ragged or sparse data, in collate."
         )

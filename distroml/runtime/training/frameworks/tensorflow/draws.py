@@ -1,6 +1,7 @@
-"""Draws outside of the model, as in a dataset: those of ``keras.random`` follow from the place in the run, and others are refused.
+"""Makes Keras random numbers outside the model, such as in a dataset, reproducible after a recovery.
 
-A kernel of ``tf.random`` has a state of its own. Only emptying TensorFlow's caches resets it, which is too slow for each step.
+``keras.random`` is seeded by the position in the run. ``tf.random`` is rejected: its kernels have private state that is
+reset only by clearing TensorFlow's caches, which is too slow to do at every step.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _is_left_alone = ContextVar("is_left_alone", default=False)
 
 @contextmanager
 def left_alone() -> Iterator[None]:
-    """For code that builds or traces: each generator draws what its own seed says."""
+    """Suspend position-based seeding while building or tracing, so each generator uses its own seed."""
     token = _is_left_alone.set(True)
     try:
         yield
@@ -36,19 +37,22 @@ def left_alone() -> Iterator[None]:
 
 
 def seed_globals(seed: int) -> None:
-    """The generators for draws without a seed of their own, while they are left alone."""
+    """Seed the global TensorFlow and Keras generators, which unseeded draws use inside ``left_alone``."""
     tf.random.set_seed(seed % 2**31)
     keras_compat.global_seed_generator().state.assign(np.array([seed % 2**31, 0]))
 
 
 @cache
 def key_by_place() -> None:
-    """From now on. Only for worker processes: they belong to one job."""
+    """Enable position-based seeding for the whole process. Call this only in workers, which serve one job."""
     keras_compat.wrap_draws(_Seeds().next, _seeds_of_kernel)
 
 
 class _Seeds:
-    """They follow from torch's generator, which the runtime seeds for each share of a batch, and for each transformed sample."""
+    """A source of Keras seeds derived from PyTorch's generator.
+
+    The runtime seeds that generator for each part of a batch and for each transformed sample.
+    """
 
     def __init__(self) -> None:
         self._key: int | None = None
@@ -60,7 +64,7 @@ class _Seeds:
         if not tf.executing_eagerly():
             raise _refused("keras.random in a tf.function")
         if torch.initial_seed() != self._key:
-            # Seeding it with the key shows when the runtime has seeded it again, even for the same place.
+            # Reseed with the key, so that the runtime's next seeding is detectable even if it repeats a position.
             self._key = int(torch.randint(2**62, ()))
             torch.default_generator.manual_seed(self._key)
             self._counts.clear()

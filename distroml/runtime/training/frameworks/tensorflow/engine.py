@@ -33,7 +33,7 @@ from distroml.runtime.training.frameworks.tensorflow.step.passes import Mode, Pa
 from distroml.runtime.training.frameworks.tensorflow.step.rehearsal import Weighting
 
 METRICS = "metrics"
-"""The name of the one vector of sums."""
+"""The key of the vector that holds all metric sums."""
 _INSTEAD = "Draw with keras.random and a SeedGenerator of the layer, count in a weight, and make constants in build."
 
 
@@ -110,21 +110,21 @@ class KerasEngine(Engine):
             shares = [
                 own / total if total else 0.0 for own, total in zip(counts, totals, strict=True)
             ]
-        found = passes.run(
+        result = passes.run(
             traced, batch, values, seed, scales_of(traced.divisors, part.share, shares)
         )
-        if [one is not None for one in found.gradients] != self._connected:
+        if [gradient is not None for gradient in result.gradients] != self._connected:
             raise refusals.refusal(
                 "The loss depends on other weights for this batch than for the first samples. Give all batches the same inputs "
                 "and targets."
             )
-        gradients = zip(self._trained, found.gradients, strict=True)
+        gradients = zip(self._trained, result.gradients, strict=True)
         return Gradients(
-            loss=float(found.loss),
-            of_trained={name: one for name, one in gradients if one is not None},
-            statistics=found.written,
-            count=float(found.counts[0]) if weighting is Weighting.BY_COUNT else None,
-            sums={METRICS: found.sums},
+            loss=float(result.loss),
+            of_trained={name: gradient for name, gradient in gradients if gradient is not None},
+            statistics=result.written,
+            count=float(result.counts[0]) if weighting is Weighting.BY_COUNT else None,
+            sums={METRICS: result.sums},
         )
 
     def update(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> Update:

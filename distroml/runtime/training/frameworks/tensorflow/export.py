@@ -1,4 +1,4 @@
-"""A checkpoint as the ``.keras`` file that ``model.save`` would write after ``model.fit``."""
+"""Exports a checkpoint as the ``.keras`` file that ``model.save`` would write after ``model.fit``."""
 
 from __future__ import annotations
 
@@ -35,8 +35,10 @@ def export(request: Export) -> None:
     except architecture.NotSavable as problem:
         raise _cannot(str(problem)) from None
     model = _model_of(described, str(request.spec.entrypoint).partition(":")[0])
-    slots = {own_name(name): one for name, one in tensors.items() if name.startswith("optimizer.")}
-    weights = {own_name(name): one for name, one in tensors.items() if "." not in name}
+    slots = {
+        own_name(name): tensor for name, tensor in tensors.items() if name.startswith("optimizer.")
+    }
+    weights = {own_name(name): tensor for name, tensor in tensors.items() if "." not in name}
     _assign(model.weights, described.weights, weights, "weights")
     if not model.compiled:
         raise _cannot(
@@ -48,7 +50,7 @@ def export(request: Export) -> None:
 
 
 def _model_of(described: architecture.Architecture, module: str) -> keras.Model:
-    """The job's code is imported only for a model that needs it, and only from the current folder."""
+    """Rebuild the model, importing the job's code only if necessary and only from the current directory."""
     try:
         return architecture.rebuild(described, {})
     except (TypeError, ValueError) as error:
@@ -69,24 +71,28 @@ def _model_of(described: architecture.Architecture, module: str) -> keras.Model:
 
 
 def _custom_objects(module: str, config: str) -> dict[str, Any]:
-    """What the job's module can name, and the classes of the modules that it has imported for the model."""
+    """Return the callables of the job's module and of the loaded modules that the config refers to."""
     sys.path.insert(0, str(Path.cwd()))
     try:
         entry = importlib.import_module(module)
     finally:
         del sys.path[0]
     names = {
-        one for one in _MODULE.findall(config) if one.partition(".")[0] not in ("keras", "builtins")
+        name
+        for name in _MODULE.findall(config)
+        if name.partition(".")[0] not in ("keras", "builtins")
     }
-    modules = [entry, *(sys.modules[one] for one in sorted(names) if one in sys.modules)]
-    return {name: one for found in modules for name, one in vars(found).items() if callable(one)}
+    modules = [entry, *(sys.modules[name] for name in sorted(names) if name in sys.modules)]
+    return {
+        name: value for found in modules for name, value in vars(found).items() if callable(value)
+    }
 
 
 def _assign(
     variables: Sequence[keras.Variable], names: Sequence[str], values: Arrays, what: str
 ) -> None:
-    """By position, as Keras's own loader does: a model that is built again may have other paths."""
-    if [tuple(one.shape) for one in variables] != [values[name].shape for name in names]:
+    """Assign saved values to variables by position, as Keras does, since a rebuilt model's paths may differ."""
+    if [tuple(variable.shape) for variable in variables] != [values[name].shape for name in names]:
         raise _cannot(
             f"the model that Keras builds from its config differs in its {what}. Layers and models of your own need get_config and "
             "build, and the code must be the job's."

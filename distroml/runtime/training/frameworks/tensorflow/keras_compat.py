@@ -1,4 +1,4 @@
-"""The private names of Keras and TensorFlow that are used, each for something that has no public way."""
+"""Wrappers for the private Keras and TensorFlow APIs that have no public equivalent."""
 
 from __future__ import annotations
 
@@ -25,13 +25,17 @@ sharing_objects = serialization_lib.ObjectSharingScope
 
 
 def layers_in(model: keras.Model) -> list[keras.Layer]:
-    """The model and all layers in it, at any depth."""
+    """Return the model and all of its nested layers."""
     return list(model._flatten_layers())
 
 
 def seed_generators_in(model: keras.Model) -> list[keras.random.SeedGenerator]:
-    found = {id(one): one for layer in layers_in(model) for one in layer._seed_generators}
-    return list(found.values())
+    by_id = {
+        id(generator): generator
+        for layer in layers_in(model)
+        for generator in layer._seed_generators
+    }
+    return list(by_id.values())
 
 
 def call_for_training(model: keras.Model, inputs: Any, *, training: bool) -> Any:
@@ -39,12 +43,12 @@ def call_for_training(model: keras.Model, inputs: Any, *, training: bool) -> Any
 
 
 def compute_loss(model: keras.Model, *arguments: Any, training: bool) -> tf.Tensor:
-    """``model.compute_loss``, which need not take ``training``."""
+    """Call ``model.compute_loss``, passing ``training`` only if it accepts that argument."""
     return model._compute_loss(*arguments, training=training)
 
 
 def output_losses(model: keras.Model) -> list[keras.metrics.Mean]:
-    """The metrics that follow the loss of each output; none if there is only one."""
+    """Return the metrics that track each output's loss. The list is empty for a single output."""
     return [] if model._compile_loss is None else list(model._compile_loss.metrics)
 
 
@@ -66,14 +70,14 @@ def reducing_losses_with(wrap: Callable[..., tf.Tensor]) -> Iterator[None]:
 
 
 def wrap_draws(of_keras: Callable[..., Any], of_tensorflow: Callable[..., Any]) -> None:
-    """Have each draw get its seed from one of these, which are given the usual function and its arguments."""
+    """Route Keras's and TensorFlow's seed generation through callbacks that take ``(original, *args)``."""
     next_seed, get_seed = seed_generator.SeedGenerator.next, random_seed.get_seed
     seed_generator.SeedGenerator.next = lambda *given, **named: of_keras(next_seed, *given, **named)
     random_seed.get_seed = lambda op_seed: of_tensorflow(get_seed, op_seed)
 
 
 def restart_names() -> None:
-    """Number the next layers and metrics as at the first call, so that a second model of a process is named like the first."""
+    """Reset Keras's automatic name counters, so that every model built in a process gets the same names."""
     global_state.set_global_attribute(_NAME_COUNTS, defaultdict(int, _first_name_counts()))
 
 
@@ -83,5 +87,5 @@ def _first_name_counts() -> dict[str, int]:
 
 
 def resources_written_by(operation: tf.Operation) -> list[tf.Tensor]:
-    """Also by the body of a loop or a branch."""
+    """Return the resources that an operation writes, including inside loop bodies and branches."""
     return list(auto_control_deps_utils.get_read_write_resource_inputs(operation)[1])

@@ -1,4 +1,4 @@
-"""What a worker sets before the job's code is imported, so that each process computes the same bits."""
+"""TensorFlow settings for bitwise determinism, applied before the job's code is imported."""
 
 from __future__ import annotations
 

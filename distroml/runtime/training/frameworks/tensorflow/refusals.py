@@ -1,4 +1,4 @@
-"""What ``model.fit`` can do and we cannot, as far as that shows before a model is traced."""
+"""Checks that reject unsupported ``model.fit`` features before the model is traced."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from distroml.runtime.training.frameworks.tensorflow.adapter import KerasAdapter
 from distroml.runtime.training.state import guesses
 
 OWN_LOOP = ("fit", "train_step", "test_step", "make_train_function", "make_test_function")
-"""Methods of a model that are never called."""
+"""The ``keras.Model`` methods that must not be overridden, because training bypasses them."""
 
 
 def refusal(text: str) -> InvalidSpec:
@@ -37,7 +37,7 @@ def check_adapter(adapter: KerasAdapter) -> None:
 
 
 def check_data(data: object) -> None:
-    """Raises InvalidSpec for what orders and batches its samples by itself."""
+    """Raise ``InvalidSpec`` for dataset types that order and batch their own samples."""
     if isinstance(data, tf.data.Dataset):
         raise refusal(
             "A tf.data.Dataset is not supported: a worker that replaces another could not continue its order. Return arrays or a "
@@ -51,7 +51,7 @@ def check_data(data: object) -> None:
 
 
 def check_compiled(model: object) -> None:
-    """Raises InvalidSpec unless ``model`` is a compiled model whose loop is Keras's own."""
+    """Raise ``InvalidSpec`` unless ``model`` is a compiled model that uses Keras's standard training loop."""
     if not isinstance(model, keras.Model):
         raise refusal(
             f"build_model must return a compiled keras.Model, not {type(model).__name__}."
@@ -61,7 +61,7 @@ def check_compiled(model: object) -> None:
 
 
 def check_layers(model: keras.Model, *, is_split: bool) -> None:
-    """Raises InvalidSpec if a layer or weight is not covered.
+    """Raise ``InvalidSpec`` if the model has an unsupported layer or weight.
 
     Args:
         is_split: whether a batch is computed in several parts.

@@ -1,4 +1,4 @@
-"""Keras's variables under names that are the same in each process, and values for them."""
+"""Reads and assigns Keras variables by names that are identical in every process."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from distroml.runtime.training.frameworks.arrays.engine import Arrays
 
 
 class Variables:
-    """Those of a model or of an optimizer, in Keras's order."""
+    """The named variables of a model or optimizer, in Keras's order."""
 
     def __init__(self, variables: Iterable[keras.Variable], names: Sequence[str] = ()) -> None:
         self.all = list(variables)
         self.names = list(names) or names_of(self.all)
-        self.specs = [tf.TensorSpec(one.shape, one.dtype) for one in self.all]
+        self.specs = [tf.TensorSpec(variable.shape, variable.dtype) for variable in self.all]
         traced = tf.function(self._trace_assign, autograph=False)
         self._assign = traced.get_concrete_function(self.specs)
 
     def among(self, variables: Iterable[keras.Variable]) -> list[keras.Variable]:
-        """Those of ``variables`` that are here."""
-        own = {id(one) for one in self.all}
-        return [one for one in variables if id(one) in own]
+        """Return the ``variables`` that belong to this collection."""
+        own = {id(variable) for variable in self.all}
+        return [variable for variable in variables if id(variable) in own]
 
     def names_for(self, variables: Iterable[keras.Variable]) -> list[str]:
         names = dict(zip(map(id, self.all), self.names, strict=True))
-        return [names[id(one)] for one in variables]
+        return [names[id(variable)] for variable in variables]
 
     def read(self, only: Sequence[keras.Variable] | None = None) -> dict[str, np.ndarray]:
-        """Their present values, without a copy: TensorFlow does not write to memory that somebody else still has."""
+        """Return the current values by name. No copy is needed, because TensorFlow copies shared memory on write."""
         chosen = self.all if only is None else only
-        values = (np.asarray(one.value.value()) for one in chosen)
+        values = (np.asarray(variable.value.value()) for variable in chosen)
         return dict(zip(self.names_for(chosen), values, strict=True))
 
     def assign(self, values: Arrays) -> None:
-        """Give them copies: a variable would keep memory that it was lent, and TensorFlow aborts on any that is not aligned."""
+        """Assign copies of ``values``. TensorFlow would retain borrowed memory, and aborts if it is unaligned."""
         self._assign([tf.constant(values[name]) for name in self.names])
 
     def _trace_assign(self, values: Sequence[tf.Tensor]) -> None:
@@ -47,7 +47,7 @@ class Variables:
 
 
 def names_of(variables: Iterable[keras.Variable]) -> list[str]:
-    """Their paths, such as ``sequential/dense/kernel``. A path that comes again gets ``#2``, and so on."""
+    """Return the variables' paths, such as ``sequential/dense/kernel``, numbering duplicates from ``#2``."""
     seen: Counter[str] = Counter()
     names = []
     for variable in variables:

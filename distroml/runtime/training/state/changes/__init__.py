@@ -1,5 +1,6 @@
-"""What a step changes beside weights and optimizers: buffers, attributes of layers, attributes of the adapter.
+"""Tracks and merges the buffers and attributes that a step changes, apart from weights and optimizers.
 
-The values cannot tell a count of calls from a count of tokens, or a sum from a mean. The code that changes them can, so it is read
-once (``reading``), and gives each a rule (``rules``). Nothing is traced: kernels, compiled code and speed stay as they are.
+Values alone cannot distinguish a count of calls from a count of tokens, or a sum from a mean. The source code that
+changes them is therefore analyzed once (``reading``) to assign each a merge rule (``rules``). Nothing is traced, so
+kernels, compiled code and speed are unaffected.
 """

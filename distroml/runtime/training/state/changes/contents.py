@@ -19,23 +19,26 @@ SCALARS = (int, float, bool, str, type(None), np.generic)
 COLLECTIONS = (list, tuple, dict, set, deque)
 MAX_NESTING = 4
 MAX_MEMBERS = 1024
-"""A longer collection holds data."""
+"""The length above which a collection is assumed to hold data and is not searched in full."""
 MAX_MARKED_BYTES = 1024 * 1024
 MODULE_OWN = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
 
 def members(collection: Any) -> Iterable[Any]:
-    """Those that are looked into. Of a long history or table the first one stands for all: each step would search it."""
-    found = collection.values() if isinstance(collection, dict) else collection
+    """Return the members of a collection to inspect.
+
+    To keep steps fast, a long collection is represented by its first member, unless that is a non-scalar tensor.
+    """
+    values = collection.values() if isinstance(collection, dict) else collection
     if len(collection) <= MAX_MEMBERS:
-        return found
-    first = next(iter(found))
-    return found if isinstance(first, Tensor) and first.dim() else [first]
+        return values
+    first = next(iter(values))
+    return values if isinstance(first, Tensor) and first.dim() else [first]
 
 
 def refill(collection: Any, before: Any) -> None:
-    """Give it the members that it had."""
+    """Replace a collection's contents with ``before``, in place. Tuples are left unchanged."""
     if isinstance(collection, tuple):
         return
     collection.clear()
@@ -46,16 +49,16 @@ def refill(collection: Any, before: Any) -> None:
 
 
 def is_data(value: object, depth: int = MAX_NESTING) -> bool:
-    """Whether it is a number, a text, a tensor or an array, or a collection of them."""
+    """Return whether a value is a scalar, string, non-parameter tensor, array or a collection of these."""
     if isinstance(value, Tensor):
         return not isinstance(value, nn.Parameter)
     if isinstance(value, COLLECTIONS):
-        return depth > 0 and all(is_data(one, depth - 1) for one in members(value))
+        return depth > 0 and all(is_data(member, depth - 1) for member in members(value))
     return isinstance(value, (*SCALARS, np.ndarray))
 
 
 def mark_of(value: Any) -> str:
-    """Differs once a number or a small tensor has changed; empty for anything else."""
+    """Return a fingerprint of a number or small tensor, or an empty string for any other value."""
     if type(value) is Tensor and not (
         why_not_storable(value) or value.is_meta or value.requires_grad
     ):
@@ -70,19 +73,19 @@ def has_state_dict(thing: object) -> bool:
 
 
 def marks_set_up(place: Place, carried: Container[int]) -> bool:
-    """Whether it is a flag for something that each process does for itself, such as opening a file or registering a hook."""
+    """Return whether an attribute guards per-process setup, such as opening a file or registering a hook."""
     if None in place.guards:
         return True
-    made = (table_of(*one).get(one[1]) for one in place.guards if one)
-    return not all(is_data(one) or id(one) in carried for one in made)
+    guarded = (table_of(*guard).get(guard[1]) for guard in place.guards if guard)
+    return not all(is_data(item) or id(item) in carried for item in guarded)
 
 
 def keeps_own_sums(thing: object) -> bool:
-    """Whether it is a metric of torchmetrics, which each worker feeds with its own samples."""
+    """Return whether an object looks like a torchmetrics metric, which accumulates one worker's samples."""
     return callable(getattr(thing, "persistent", None))
 
 
 def plain_form(place: Place, aside: Aside) -> tuple[Any, Aside]:
-    """The value as JSON holds it, and its tensors, under names that begin as those of ``aside``."""
+    """Encode an attribute's value as JSON data, and return it with its tensors under the prefix of ``aside``."""
     own = Aside(f"{aside.prefix}attributes/")
     return to_plain(place.value, place.path, own), own

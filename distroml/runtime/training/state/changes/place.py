@@ -1,4 +1,4 @@
-"""``Place``: one buffer or attribute that steps change, and what follows from the code that changes it."""
+"""Describes one buffer or attribute that steps change, and infers its merge rule from the code."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Use
 from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
 
 MAX_CACHE_BYTES = 64 * 1024
-"""A larger buffer that is not persistent is taken for a cache, unless it has a rule."""
+"""The size above which a non-persistent buffer without a rule is treated as a cache."""
 READ_TOO_EARLY = (
     "is used between its update and dist.backward, when it has only one worker's samples"
 )
@@ -32,22 +32,22 @@ class Form(NamedTuple):
 
 
 def form_of(tensor: Tensor) -> Form:
-    """Return its type and shape."""
+    """Return a tensor's dtype and shape."""
     return Form(tensor.dtype, tensor.shape)
 
 
 @dataclass(frozen=True, eq=False)
 class Place:
-    """An attribute of a layer, of the adapter, or of an object that one of them keeps."""
+    """A buffer or attribute of a layer, the adapter or a helper object, with the rule for merging it."""
 
     owner: Any
     name: str
     path: str
     rule: Rule = Rule.ONCE
     is_used: bool = True
-    """Whether training depends on it."""
+    """Whether training depends on the value."""
     is_shared: bool = False
-    """Whether it is a tensor or a number that shards merge in each step."""
+    """Whether the value is a tensor or number that the shards merge in every step."""
     is_checked: bool = False
     """Whether shards compare a hash of it, as jobs before arithmetic 4 do."""
     is_declared: bool = False
@@ -63,21 +63,21 @@ class Place:
     changes_late: bool = False
     """Whether a step changes it after ``dist.backward``."""
     differs_late: bool = False
-    """Whether that change depends on the worker's samples."""
+    """Whether the change after ``dist.backward`` depends on the worker's samples."""
     steers: bool = False
-    """Whether further state is derived from it after ``dist.backward``."""
+    """Whether other state is derived from the value after ``dist.backward``."""
     changes_in_evaluation: bool = False
     """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
     keeps_samples: bool = False
-    """Whether later steps may use what it has kept of a batch. Then it cannot be computed again, even if it looks like a cache."""
+    """Whether later steps may use batch data stored here, which, unlike a cache, cannot be recomputed."""
     is_reset_late: bool = False
     """Whether it is local and reset after ``dist.backward``, which only the last part of a batch reaches."""
     holds_number: bool = False
-    """Whether it began as a number of Python."""
+    """Whether the initial value was a Python number."""
     problem: str = ""
     """Why no rule is certain to give the result of an unsplit batch, as the predicate of a sentence."""
     guards: tuple[tuple[Any, str] | None, ...] = ()
-    """What is set up under a condition on it; None stands for a hook."""
+    """The attributes that are assigned under a condition on this one. None stands for a hook registration."""
 
     @property
     def why_no_rule(self) -> str:
@@ -87,7 +87,7 @@ class Place:
 
     @property
     def carries_over(self) -> bool:
-        """Whether it is a worker's own state, as opposed to common state, a cache or a figure for the log."""
+        """Whether the value is per-worker state, as opposed to shared state, a cache or a logged metric."""
         return self.is_per_worker or (self.is_declared and self.rule is Rule.LOCAL)
 
     @property
@@ -96,7 +96,7 @@ class Place:
 
     @property
     def value(self) -> Any:
-        """A class may give the first value of a number."""
+        """The attribute's current value, falling back to a numeric class attribute and then to None."""
         first = getattr(type(self.owner), self.name, None)
         table = self.table  # that of TorchScript has no ``get``
         return table[self.name] if self.name in table else first if is_number(first) else None
@@ -111,12 +111,12 @@ class Place:
 
 
 class Change(NamedTuple):
-    """One function's change of a place."""
+    """One function's write to a buffer or attribute."""
 
     found: Findings
     key: Key
     is_constant: bool
-    """Whether it makes the value of nothing that training changes."""
+    """Whether the new value depends only on values that training never changes."""
 
 
 def is_number(value: object) -> bool:
@@ -124,15 +124,15 @@ def is_number(value: object) -> bool:
 
 
 def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool) -> Place:
-    """``place`` with the rule that follows from ``changes``.
+    """Return a copy of ``place`` with the merge rule inferred from ``changes``.
 
     Args:
         exchanges: the adapter exchanges values itself, so it may add up the workers' figures for the log.
         steers: further state is derived from it after ``dist.backward``.
     """
-    early = [one for one in changes if one.key in one.found.early]
+    early = [change for change in changes if change.key in change.found.early]
     late = [found.late[key] for found, key, _ in changes if key in found.late]
-    found_rules = {_rule_of(place, one) for one in early}
+    found_rules = {_rule_of(place, change) for change in early}
     rule = rules.joined(found_rules or {Rule.ONCE})
     if found_rules == {Rule.ONCE, Rule.SUM} and all(map(_resets_or_adds, early)):
         rule = Rule.TOTAL
@@ -140,10 +140,10 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
     place = replace(
         place,
         rule=rule,
-        in_forward=any(one.found.layer is not None for one in early),
+        in_forward=any(change.found.layer is not None for change in early),
         changes_early=bool(early),
         changes_late=bool(late),
-        differs_late=any(one.needs for one in late),
+        differs_late=any(term.needs for term in late),
         steers=steers,
         holds_number=is_number(place.value),
     )
@@ -155,19 +155,19 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
         # Running means may be used at once, as BatchNorm's samples are.
         is_excused = rule.goes_on or rule is Rule.ONCE or (rule is Rule.MEAN and place.is_buffer)
         place = place if is_excused else replace(place, problem=READ_TOO_EARLY)
-    if any(one.needs and one.over is Over.SUM for one in late):
+    if any(term.needs and term.over is Over.SUM for term in late):
         place = replace(place, problem=ADDED_TOO_LATE)
     if place.is_buffer:
         return _as_buffer(place)
     is_tensor = isinstance(place.value, Tensor)
     if rule is Rule.LOCAL:
         return place
-    if rule is Rule.ONCE and not any(one.needs for one in late):
+    if rule is Rule.ONCE and not any(term.needs for term in late):
         fits = (place.holds_number and bool(early)) or (is_tensor and keeps_old)
         return replace(place, is_shared=fits and (place.in_forward or not place.guards))
     fits = place.holds_number or (is_tensor and (keeps_old or not rule.goes_on))
     is_wanted = place.is_used or ((place.in_forward or not exchanges) and not rule.goes_on)
-    if fits and is_wanted and not any(one.needs for one in late):
+    if fits and is_wanted and not any(term.needs for term in late):
         return replace(place, is_shared=True)
     problem = "" if place.problem == READ_TOO_EARLY else place.problem
     rule = Rule.UNKNOWN if place.is_used else Rule.LOCAL
@@ -175,10 +175,10 @@ def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: 
 
 
 def declared(place: Place, rule: Rule) -> Place:
-    """``place`` with the rule that the adapter names.
+    """Return a copy of ``place`` with the rule declared in the adapter's ``state_rules``.
 
     Raises:
-        DistroMLError: it cannot have that one.
+        DistroMLError: the rule cannot apply to this value.
     """
     fits = is_number(place.value) or isinstance(place.value, Tensor)
     if rule is Rule.LOCAL and place.is_saved_buffer:
@@ -208,7 +208,7 @@ def declared(place: Place, rule: Rule) -> Place:
 
 
 def _as_buffer(place: Place) -> Place:
-    """Buffers are saved, so even those that do no harm must be the same on all ranks."""
+    """Adjust an inferred rule for a buffer. Buffers are saved, so even unused ones must agree on all ranks."""
     is_of_torch = type(place.owner).__module__.startswith("torch.ao.")
     if place.rule is Rule.LOCAL or (is_of_torch and place.rule not in (Rule.MAX, Rule.MIN)):
         return replace(place, rule=Rule.RUNNING, is_used=True, problem="")
@@ -219,7 +219,7 @@ def _as_buffer(place: Place) -> Place:
 
 
 def _rule_of(place: Place, change: Change) -> Rule:
-    """``LOCAL`` for a cache, and for what is only overwritten for later use in the same step."""
+    """Return the rule that one write implies, which is ``LOCAL`` for caches and per-step scratch values."""
     (found, key, is_constant), value = change, place.value
     new, is_tensor = found.early[key], isinstance(value, Tensor)
     is_whole = is_tensor and not (value.is_floating_point() or value.is_complex())
@@ -241,11 +241,11 @@ def _rule_of(place: Place, change: Change) -> Rule:
 
 
 def _lives_in_one_step(place: Place, changes: Sequence[Change]) -> bool:
-    """Whether each step resets it, and no rule merges what it holds meanwhile: a hidden state, the outputs that hooks collect."""
-    others = [one for one in changes if not _resets(one)]
+    """Return whether every step resets a value that no rule can merge, such as a hidden state or hook outputs."""
+    others = [change for change in changes if not _resets(change)]
     if not 0 < len(others) < len(changes) or any(key in found.late for found, key, _ in others):
         return False
-    kinds = [(_rule_of(place, one), one.found.early[one.key].over) for one in others]
+    kinds = [(_rule_of(place, change), change.found.early[change.key].over) for change in others]
     return any(kind[0] is Rule.UNKNOWN or kind == (Rule.MEAN, Over.EACH) for kind in kinds)
 
 

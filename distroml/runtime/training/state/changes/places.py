@@ -22,7 +22,7 @@ from distroml.runtime.training.state.changes.survey import Survey
 from distroml.runtime.training.state.changes.terms import Key
 
 _OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
-"""By name, since a scripted layer has lost its class."""
+"""The buffers of normalization layers. They are matched by name, since a scripted layer loses its class."""
 
 
 class StatefulAttributes(Protocol):
@@ -37,7 +37,7 @@ _by_model: WeakKeyDictionary[nn.Module, ref[Places]] = WeakKeyDictionary()
 
 
 def places_of(model: nn.Module) -> Places | None:
-    """Those of the job that trains ``model``; None if nothing follows what its steps change."""
+    """Return the tracked buffers and attributes of the job that trains ``model``, or None if it tracks none."""
     known = _by_model.get(model)
     return None if known is None else known()
 
@@ -46,7 +46,7 @@ def declared_rules(adapter: Any) -> Mapping[str, str]:
     """Return the adapter's ``state_rules``. An adapter from before they existed may use that name for something else."""
     rules = adapter.state_rules
     if isinstance(rules, Mapping) and all(
-        isinstance(one, str) for one in (*rules, *rules.values())
+        isinstance(item, str) for item in (*rules, *rules.values())
     ):
         return rules
     guesses.unsure(
@@ -59,7 +59,9 @@ def declared_rules(adapter: Any) -> Mapping[str, str]:
 
 
 class Places:
-    """Made of a new state, so that all workers find the same.
+    """All buffers and attributes that a job's steps change, each with its merge rule.
+
+    Build this from a fresh training state, so that all workers get the same result.
 
     Raises:
         DistroMLError: the adapter's ``state_rules`` name no rule, or nothing that is there.
@@ -75,7 +77,9 @@ class Places:
         _by_model[model] = ref(self)
         self.adapter, self.model, self.beside = adapter, model, beside
         survey = Survey(adapter, model, optimizers, beside.things())
-        self.all: dict[Key, Place] = {(id(one.owner), one.name): one for one in survey.places()}
+        self.all: dict[Key, Place] = {
+            (id(place.owner), place.name): place for place in survey.places()
+        }
         self.differing: set[str] = set()
         """The paths of attributes that were taken to be common, until workers turned out to differ on them."""
         self.reads_model_late = survey.reads_model_late
@@ -84,30 +88,37 @@ class Places:
         for pattern, word in self.state_rules.items():
             self._declare(pattern, word, survey)
         self.forms: dict[str, Form] = {}
-        """Those of the tensors in a new state, by path. Workers agree on them whatever they have made of the tensors since."""
+        """The initial dtype and shape of each merged tensor attribute by path, on which all workers agree."""
         self.late_buffers: dict[str, Place] = {}
         """The persistent buffers, by path, that may differ between workers from ``dist.backward`` until the next step merges them."""
         if arithmetic_flags.merges_only_certain_state():
             self.all = settled(self.all, survey.findings, adapter.spec)
             self.reset_late_buffers()
-            shared = (one for one in self.all.values() if one.is_shared and not one.is_buffer)
+            shared = (
+                place for place in self.all.values() if place.is_shared and not place.is_buffer
+            )
             self.forms = {
-                one.path: form_of(one.value) for one in shared if isinstance(one.value, Tensor)
+                place.path: form_of(place.value)
+                for place in shared
+                if isinstance(place.value, Tensor)
             }
-        self.hides_collectives = any(one.takes_group for one in survey.findings)
+        self.hides_collectives = any(finding.takes_group for finding in survey.findings)
         """Whether steps may use collectives that the runtime does not see."""
-        marks = ((one, mark_of(one.value)) for one in survey.in_the_loss())
+        marks = ((place, mark_of(place.value)) for place in survey.in_the_loss())
         self.constants = [
-            (one, mark) for one, mark in marks if mark and not self.get(one.owner, one.name)
+            (place, mark) for place, mark in marks if mark and not self.get(place.owner, place.name)
         ]
-        """Numbers and tensors that no code is known to change, with marks of their first values. They are saved if some does."""
+        """Values that no code is known to change, with initial fingerprints. They are saved if they do change."""
 
     @property
     def has_copies(self) -> bool:
-        """Whether the adapter keeps something that may follow the weights."""
-        things = self.beside.things().values()
+        """Whether the adapter holds an object that may track the weights, such as a moving average."""
+        components = self.beside.things().values()
         others = (Optimizer, LRScheduler, GradScaler)
-        return any(not isinstance(one, others) and not keeps_own_sums(one) for one in things)
+        return any(
+            not isinstance(component, others) and not keeps_own_sums(component)
+            for component in components
+        )
 
     @property
     def splits_batches(self) -> bool:
@@ -116,7 +127,7 @@ class Places:
         return bool(spec.resources.workers * spec.hyperparameters.accumulate > 1)
 
     def carried_ids(self) -> set[int]:
-        return {id(one) for one in self.beside.things().values()}
+        return {id(component) for component in self.beside.things().values()}
 
     def get(self, owner: object, name: str) -> Place | None:
         return self.all.get((id(owner), name))
@@ -126,9 +137,11 @@ class Places:
         return place.rule is Rule.LOCAL or place.is_per_worker or place.path in self.differing
 
     def reset_late_buffers(self) -> None:
-        """Keep only those that the source shows. Ranks must agree on them, and a new rank has observed none."""
-        late = (one for one in self.all.values() if one.is_saved_buffer and one.differs_late)
-        self.late_buffers = {one.path: one for one in late}
+        """Reset ``late_buffers`` to those found in the source, so that old ranks agree with newly joined ones."""
+        late = (
+            place for place in self.all.values() if place.is_saved_buffer and place.differs_late
+        )
+        self.late_buffers = {place.path: place for place in late}
 
     def note_difference(self, place: Place) -> None:
         """Record that workers differ on ``place`` in a way that no rule covers."""
@@ -139,7 +152,7 @@ class Places:
             self.late_buffers[place.path] = place
 
     def rule_of_buffer(self, module: nn.Module, name: str) -> Rule:
-        """Also for one that no code is known to change."""
+        """Return a buffer's merge rule, with a default for buffers that no code is known to change."""
         if place := self.get(module, name):
             return place.rule
         package = type(module).__module__
@@ -153,20 +166,20 @@ class Places:
             raise DistroMLError(
                 f"state_rules gives '{pattern}' the rule {word!r}; choose one of {', '.join(DECLARED)}."
             )
-        known = {(id(one.owner), one.name): one for one in survey.attributes()} | self.all
+        known = {(id(place.owner), place.name): place for place in survey.attributes()} | self.all
         meant = _named(pattern, known.values()) or _named(pattern, survey.helper_attributes())
         if not meant:
             raise DistroMLError(
                 f"state_rules names '{pattern}', which is not a buffer or attribute of a new model or adapter. Write names such "
                 "as 'blocks.*.router.load' or 'self.tokens'."
             )
-        self.all |= {key: declared(one, Rule(word)) for key, one in meant.items()}
+        self.all |= {key: declared(place, Rule(word)) for key, place in meant.items()}
 
 
 def _named(pattern: str, places: Iterable[Place]) -> dict[Key, Place]:
     """Return the places that match. A path names itself, also if it has brackets."""
     return {
-        (id(one.owner), one.name): one
-        for one in places
-        if one.path == pattern or fnmatchcase(one.path, pattern)
+        (id(place.owner), place.name): place
+        for place in places
+        if place.path == pattern or fnmatchcase(place.path, pattern)
     }

@@ -1,4 +1,4 @@
-"""Reads a function, and those that it calls, for the attributes that it changes.
+"""An abstract interpreter that finds the attributes that a function and its callees change.
 
 Both branches of an ``if`` are read, and the body of a loop once. Calls of layers are not followed: each layer is read by itself.
 """
@@ -32,9 +32,9 @@ from distroml.runtime.training.state.changes.terms import (
 )
 
 MAX_DEPTH = 6
-"""Calls within calls that are followed."""
+"""The maximum depth of nested calls to analyze."""
 MAX_CALLS = 200
-"""Calls that are followed from one function."""
+"""The maximum total number of calls to analyze from one entry point."""
 DIST = Term(thing=object())
 """The argument ``dist``."""
 _OF_DIST = {
@@ -47,7 +47,7 @@ _OPERATORS: dict[type, str] = {
 _GROWING = ("append", "appendleft", "extend", "insert")
 _OF_COLLECTIONS = (*_GROWING, "pop", "popleft", "clear", "update")
 _CALLING = ("checkpoint", "step", "apply")
-"""These call their first argument with the others."""
+"""Functions that call their first argument with the remaining arguments."""
 _UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
 _RANDOM = ("rand", "normal", "uniform", "bernoulli", "multinomial")
 _COLLECTIONS = (list, tuple, dict, nn.ModuleList, nn.Sequential)
@@ -59,7 +59,7 @@ _EXCHANGED = Reach.ALL_RANKS | Reach.MAYBE_ALL_RANKS
 
 
 class Call(NamedTuple):
-    """Of a method of an object that is not known."""
+    """A method call on an object that the analysis cannot identify."""
 
     name: str
     arguments: Sequence[Term]
@@ -78,52 +78,52 @@ class _Inner:
 
 @dataclass(eq=False)
 class Findings:
-    """What a function does to attributes."""
+    """The attribute reads and writes found by analyzing one function."""
 
     early: dict[Key, Term] = field(default_factory=dict)
-    """Their values at ``dist.backward``, or at the end of a function without it."""
+    """The values written up to ``dist.backward``, or up to the end of a function that does not call it."""
     late: dict[Key, Term] = field(default_factory=dict)
-    """Those that change afterwards."""
+    """The values written after ``dist.backward``."""
     used: set[Key] = field(default_factory=set)
-    """Those whose earlier value enters the outputs or the loss."""
+    """The attributes whose previous value affects the outputs or the loss."""
     conditional: set[Key] = field(default_factory=set)
-    """Those that only some calls assign."""
+    """The attributes that are assigned only on some branches."""
     after_return: set[Key] = field(default_factory=set)
-    """Those that are assigned below a ``return``, which may have been taken."""
+    """The attributes that are assigned after a possible early ``return``."""
     guarded: dict[Key, set[Key | None]] = field(default_factory=dict)
-    """What is assigned under a condition on each; None stands for a hook that is registered."""
+    """The assignments that a condition on each attribute guards. None stands for a hook registration."""
     owners: dict[int, object] = field(default_factory=dict)
     late_objects: list[object] = field(default_factory=list)
     """The modules that the code after ``dist.backward`` names."""
     calls: list[Call] = field(default_factory=list)
     exchanges: bool = False
-    """Whether it exchanges anything beside gradients with other ranks."""
+    """Whether the function exchanges anything other than gradients with other ranks."""
     takes_group: bool = False
     """Whether it uses ``dist.group``, whose collectives the runtime cannot tell from its own."""
     fed_from_all_ranks: set[int] = field(default_factory=set)
     """The ids of the layers whose input is the result of a collective."""
     reduced: set[Key] = field(default_factory=set)
-    """Those that it passes to a collective, or multiplies by the number of workers."""
+    """The attributes that are passed to a collective or multiplied by the number of workers."""
     positions: set[Key] = field(default_factory=set)
-    """Those that begin a slice or say where to write, and those that are written by a sample's position in its batch."""
+    """The attributes that serve as a slice start or write index, or are written by position in the batch."""
     handed_on: set[Key] = field(default_factory=set)
-    """Those that a function without source may change."""
+    """The attributes that are passed to a function without source, which may change them."""
     layer: nn.Module | None = None
     """The layer in whose call the function runs."""
 
 
 def updated(key: Key) -> Key:
-    """Stands for an attribute after it has been given something of the batch."""
+    """Return the key that denotes an attribute after a batch-dependent update."""
     return key[0], f"{key[1]}'"
 
 
 def _asked(key: Key) -> Key:
-    """Stands for an attribute that only decides which branch is taken."""
+    """Return the key that denotes an attribute used only in a branch condition."""
     return key[0], f"{key[1].removesuffix('?')}?"
 
 
 def sources(keys: Iterable[Key]) -> set[Key]:
-    """The attributes among the ``uses`` of a term, however it depends on them."""
+    """Return a term's ``uses`` keys, treating a use in a branch condition like any other use."""
     return {(owner, name.removesuffix("?")) for owner, name in keys}
 
 
@@ -135,7 +135,7 @@ def attributes(keys: Iterable[Key]) -> set[Key]:
 def read(
     function: Callable[..., Any], arguments: Sequence[Term], *, is_late: bool = False
 ) -> Findings:
-    """What a call does, if any further argument is data.
+    """Analyze a call of ``function``, treating parameters beyond ``arguments`` as batch data.
 
     Args:
         is_late: it is called after ``dist.backward``.
@@ -154,6 +154,8 @@ def read(
 
 
 class _Reader:
+    """The abstract interpreter, which evaluates syntax trees to ``Term`` values and records ``Findings``."""
+
     def __init__(self, is_late: bool) -> None:
         self.found, self.is_late = Findings(), is_late
         self.stored: dict[Key, Term] = {}
@@ -165,7 +167,7 @@ class _Reader:
         self._caller_may_have_returned = False
         self._calls_left = MAX_CALLS
         self._reach = Reach.OWN
-        """That of all operands of the present expression or statement so far."""
+        """The combined reach of the operands evaluated so far in the current expression or statement."""
         self._exchanged: set[object] = set()
         """The ``memory`` that a collective may have changed in place."""
         self._discarded: set[ast.expr] = set()
@@ -174,10 +176,10 @@ class _Reader:
     def follow(
         self, called: object, arguments: Sequence[Term], named: dict[str, Term], rest: Term
     ) -> Term | None:
-        """What a call returns; None if it cannot be read."""
+        """Analyze a call and return the term of its result, or None if the callee cannot be analyzed."""
         if isinstance(called, partial):
-            first = [Term(thing=one) for one in called.args]
-            more = {name: Term(thing=one) for name, one in called.keywords.items()}
+            first = [Term(thing=item) for item in called.args]
+            more = {name: Term(thing=item) for name, item in called.keywords.items()}
             return self.follow(called.func, [*first, *arguments], more | named, rest)
         function, bound = source.function_of(called)
         definition, closure = None, {}
@@ -188,11 +190,11 @@ class _Reader:
         if not (function and definition and self._calls_left) or len(self._stack) >= MAX_DEPTH:
             return None
         self._calls_left -= 1
-        given = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
+        positional = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
         named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
         outer = self._names, self._returned, self._caller_may_have_returned
         self._caller_may_have_returned = self._may_have_returned
-        self._names, self._returned = closure | _bind(definition.args, given, named, rest), []
+        self._names, self._returned = closure | _bind(definition.args, positional, named, rest), []
         self._stack.append(function)
         if isinstance(definition, ast.Lambda):
             self._returned.append(self._term(definition.body))
@@ -285,7 +287,7 @@ class _Reader:
             self.stored[key] = terms.either(term, self.stored.get(key, term))
 
     def _picks_layers(self, test: ast.expr) -> bool:
-        """As ``isinstance(layer, Cell)`` in a loop: each step gives the same results."""
+        """Return whether a condition only selects layers, like ``isinstance(layer, Cell)``, and so never varies."""
         match test:
             case ast.Call(ast.Name("isinstance" | "hasattr"), [ast.Name() as asked, _]):
                 term = self._term(asked)
@@ -305,8 +307,8 @@ class _Reader:
             case ast.Name(name):
                 self._names[name] = self._under_conditions(term)
             case ast.Tuple(targets) | ast.List(targets):
-                for one, item in zip(targets, chain(term.items, repeat(term)), strict=False):
-                    self._assign(one, item)
+                for element, item in zip(targets, chain(term.items, repeat(term)), strict=False):
+                    self._assign(element, item)
             case ast.Attribute(inner, "data"):
                 self._change(inner, self._term(inner), term)
             case ast.Attribute(inner, name):
@@ -322,7 +324,7 @@ class _Reader:
                     self.found.used |= self._under_conditions(term).uses.keys()
 
     def _change(self, node: ast.expr, old: Term, new: Term) -> Term:
-        """``node`` is changed in place."""
+        """Record an in-place change of ``node`` from ``old`` to ``new``, and return the updated term."""
         changed = replace(
             new, place=old.place, thing=old.thing, reach=self._reach, memory=old.memory
         )
@@ -339,8 +341,13 @@ class _Reader:
             self.found.after_return.add(key)
         if not self._conditions:
             self.found.conditional.discard(key)
-        if any(one.needs is Needs.VALUES and one.over is not Over.EACH for one in self._conditions):
-            over = term.over if term.needs else Over.OTHER  # a number of the batch has decided
+        if any(
+            condition.needs is Needs.VALUES and condition.over is not Over.EACH
+            for condition in self._conditions
+        ):
+            over = (
+                term.over if term.needs else Over.OTHER
+            )  # the branch depends on a batch statistic
             term = replace(term, needs=Needs.VALUES, over=over)
         self.stored[key] = replace(term.copy, place=key, reach=self._reach)
 
@@ -350,7 +357,7 @@ class _Reader:
                 self.found.guarded.setdefault(guard, set()).add(key)
 
     def _under_conditions(self, term: Term) -> Term:
-        uses = {_asked(key): Use.OTHER for one in self._conditions for key in one.uses}
+        uses = {_asked(key): Use.OTHER for condition in self._conditions for key in condition.uses}
         return replace(term, uses={**uses, **term.uses}) if uses else term
 
     def _key(self, owner: Term, name: str) -> Key | None:
@@ -379,7 +386,7 @@ class _Reader:
             self._reach |= Reach.MAYBE_ALL_RANKS
         if isinstance(node, ast.Name) or term is DIST or not (term.needs or self._reach):
             return term
-        memory = term.memory.union(*(one.memory for one in term.items))
+        memory = term.memory.union(*(item.memory for item in term.items))
         return replace(term, reach=self._reach, memory=memory or frozenset([object()]))
 
     def _evaluate(self, node: ast.expr) -> Term:
@@ -410,23 +417,23 @@ class _Reader:
                 return Term(uses=terms.opaque([self._term(left)]).uses)
             case ast.Tuple(elements) | ast.List(elements):
                 items = tuple(map(self._term, elements))
-                numbers = tuple(one.thing for one in items if isinstance(one.thing, int))
+                numbers = tuple(item.thing for item in items if isinstance(item.thing, int))
                 thing = numbers if len(numbers) == len(items) else UNKNOWN
                 return replace(terms.opaque(items), items=items, thing=thing)
             case ast.Call():
                 return self._call(node)
             case ast.ListComp() | ast.GeneratorExp() | ast.SetComp() | ast.DictComp():
-                for one in node.generators:
-                    self._loop(one.target, one.iter, lambda: None)
+                for generator in node.generators:
+                    self._loop(generator.target, generator.iter, lambda: None)
                 return self._term(node.value if isinstance(node, ast.DictComp) else node.elt)
             case ast.Lambda():
                 return Term(thing=_Inner(node, self._stack[-1], self._names))
-        inner_nodes = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr))
-        parts = [self._term(one) for one in inner_nodes]
+        inner_nodes = (child for child in ast.iter_child_nodes(node) if isinstance(child, ast.expr))
+        parts = [self._term(child) for child in inner_nodes]
         if isinstance(node, ast.Slice) and node.lower and parts[0].needs is not Needs.VALUES:
             self.found.positions |= attributes(parts[0].uses)
         contents = parts if isinstance(node, ast.Dict) else []
-        memory = frozenset(token for one in contents for token in one.memory)
+        memory = frozenset(token for part in contents for token in part.memory)
         return replace(terms.opaque(parts), memory=memory)
 
     def _note_factor(self, factor: ast.expr, other: Term) -> None:
@@ -481,15 +488,15 @@ class _Reader:
         return self._any_call(node)
 
     def _arguments(self, node: ast.expr) -> Sequence[Term]:
-        """A wrapper of ``train_step`` hands on its ``*arguments``."""
+        """Return the terms of one call argument, expanding the ``*args`` that a ``train_step`` wrapper forwards."""
         if not isinstance(node, ast.Starred):
             return [self._term(node)]
         term = self._term(node.value)
-        return term.items if any(one is DIST for one in term.items) else [terms.opaque([term])]
+        return term.items if any(item is DIST for item in term.items) else [terms.opaque([term])]
 
     def _any_call(self, node: ast.Call) -> Term:
-        arguments = [term for one in node.args for term in self._arguments(one)]
-        named = {one.arg or "**": self._term(one.value) for one in node.keywords}
+        arguments = [term for argument in node.args for term in self._arguments(argument)]
+        named = {keyword.arg or "**": self._term(keyword.value) for keyword in node.keywords}
         if isinstance(node.func, ast.Attribute):
             name, owner = node.func.attr, self._term(node.func.value)
             is_unknown = owner.thing is UNKNOWN or owner.thing is None  # as self.dist is
@@ -537,45 +544,53 @@ class _Reader:
         is_unread = self._is_worth_following(called, [])
         if is_unread and node in self._discarded:
             tensors = (
-                one
-                for one in arguments
-                if isinstance(one.thing, Tensor) and not one.thing.requires_grad
+                argument
+                for argument in arguments
+                if isinstance(argument.thing, Tensor) and not argument.thing.requires_grad
             )
-            self.found.handed_on |= {one.place for one in tensors if one.place}
+            self.found.handed_on |= {argument.place for argument in tensors if argument.place}
         is_collective = bool(_COLLECTIVE.search(name))
         is_builtin = any(hasattr(kind, name) for kind in (Tensor, list, dict))
         is_unknown = (called is UNKNOWN or called is None) and not is_builtin
-        gets_sum = any(one.over is Over.SUM for one in arguments)
-        gets_dist = any(one.thing is DIST.thing for one in arguments)
+        gets_sum = any(argument.over is Over.SUM for argument in arguments)
+        gets_dist = any(argument.thing is DIST.thing for argument in arguments)
         if is_collective or is_unread or gets_dist or (is_unknown and gets_sum):
             self._note_collective(name, arguments, Reach.MAYBE_ALL_RANKS)
 
     def _note_collective(self, name: str, arguments: list[Term], reach: Reach) -> None:
         """Note that a call combines ``arguments`` across ranks, or may do so."""
-        for one in arguments:
-            if one.needs or one.reach or (one.place and _COLLECTIVE.search(name)):
+        for argument in arguments:
+            if argument.needs or argument.reach or (argument.place and _COLLECTIVE.search(name)):
                 self._reach |= reach
-            if "gather" not in name and (one.over is not Over.EACH or "reduce" in name):
-                self._exchanged |= one.memory
+            if "gather" not in name and (argument.over is not Over.EACH or "reduce" in name):
+                self._exchanged |= argument.memory
             if _COLLECTIVE.search(name):
-                values = [each for each in one.items or [one] if each.needs is not Needs.VALUES]
+                values = [
+                    item for item in argument.items or [argument] if item.needs is not Needs.VALUES
+                ]
                 self.found.reduced |= attributes(terms.opaque(values).uses)
-                sums = (key for key, use in one.uses.items() if use is Use.ADDED)
-                self.found.reduced |= set(sums) if one.over is Over.SUM else set()
+                sums = (key for key, use in argument.uses.items() if use is Use.ADDED)
+                self.found.reduced |= set(sums) if argument.over is Over.SUM else set()
 
     def _builtin(
         self, name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
     ) -> Term:
-        """A call that is known by its name alone."""
+        """Evaluate a call of a built-in or PyTorch function, identified only by its name."""
         if name.startswith("register_") and name.endswith("hook"):
             self._note_guarded(None)
         if name in ("zip", "enumerate"):
-            items = [Term()] * (name == "enumerate") + [_element(one, None) for one in arguments]
+            items = [Term()] * (name == "enumerate") + [
+                _element(argument, None) for argument in arguments
+            ]
             return Term(items=tuple(items))
         if name in ("batch_norm", "instance_norm"):
-            for one in [*arguments[1:3], *(named[at] for at in named if at.startswith("running"))]:
+            for argument in [
+                *arguments[1:3],
+                *(named[at] for at in named if at.startswith("running")),
+            ]:
                 self._store(
-                    one.place, Term(Needs.VALUES, Over.MEAN, dict.fromkeys(one.uses, Use.SCALED))
+                    argument.place,
+                    Term(Needs.VALUES, Over.MEAN, dict.fromkeys(argument.uses, Use.SCALED)),
                 )
         is_named = len(arguments) > 1 and isinstance(arguments[1].thing, str)
         if is_named and name in ("getattr", "hasattr"):
@@ -600,7 +615,7 @@ class _Reader:
         return self._operate(plain, arguments, named)
 
     def _exchange(self, name: str, node: ast.Call, arguments: list[Term]) -> Term:
-        """A method of ``dist``. What they give is the same on all ranks."""
+        """Evaluate a call of a ``dist`` method, whose result is the same on all ranks."""
         self.found.exchanges |= name not in ("backward", "clip", "barrier")
         if name not in ("backward", "clip", "barrier", "weighted_mean"):
             self._note_collective(name, arguments[:1], Reach.ALL_RANKS)
@@ -629,37 +644,42 @@ class _Reader:
         if function.__module__.startswith("distroml."):
             return function.__qualname__.startswith("FrameworkAdapter.")
         is_own = isinstance(called, MethodType) and hasattr(bound, "state_dict")
-        has_state = any(isinstance(one.thing, Tensor) and one.place for one in arguments)
+        has_state = any(
+            isinstance(argument.thing, Tensor) and argument.place for argument in arguments
+        )
         return is_own or has_state or not source.is_library(function)
 
 
 def _collection_after(
     name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
 ) -> Term | None:
-    """What a method that returns nothing makes of the collection in the first argument; None for any other call."""
-    old, *given = [*arguments, *named.values()]
+    """Return the term for a collection after a mutating method such as ``append``, or None for other calls."""
+    old, *operands = [*arguments, *named.values()]
     if name == "clear":
         return Term()
-    if name == "setitem" and len(given) == 2:
-        return terms.indexed(old, *given)
+    if name == "setitem" and len(operands) == 2:
+        return terms.indexed(old, *operands)
     if name == "update" and type(old.thing) is dict:
         has_fixed_keys = all(
-            isinstance(one, ast.Dict) and all(isinstance(key, ast.Constant) for key in one.keys)
-            for one in nodes[1:]
+            isinstance(argument, ast.Dict)
+            and all(isinstance(key, ast.Constant) for key in argument.keys)
+            for argument in nodes[1:]
         )
-        new = terms.opaque(given)
+        new = terms.opaque(operands)
         return terms.indexed(old, Term(), new) if has_fixed_keys else terms.opaque([old, new])
     is_added = name == "add" and isinstance(old.thing, set)
-    return terms.opaque([old, *given]) if is_added or name in _GROWING else None
+    return terms.opaque([old, *operands]) if is_added or name in _GROWING else None
 
 
 def _bind(
     parameters: ast.arguments, given: Sequence[Term], named: dict[str, Term], rest: Term
 ) -> dict[str, Term]:
-    """The local names at the beginning of a call."""
-    positional = [one.arg for one in (*parameters.posonlyargs, *parameters.args)]
+    """Bind a call's arguments to parameter names, using ``rest`` for those that are unknown."""
+    positional = [parameter.arg for parameter in (*parameters.posonlyargs, *parameters.args)]
     others = (*parameters.kwonlyargs, parameters.vararg, parameters.kwarg)
-    names = dict.fromkeys([*positional, *(one.arg for one in others if one)], rest)
+    names = dict.fromkeys(
+        [*positional, *(parameter.arg for parameter in others if parameter)], rest
+    )
     if rest is not DATA and "**" not in named:
         names |= dict.fromkeys(positional[len(positional) - len(parameters.defaults) :], Term())
     if parameters.vararg and (extra := tuple(given[len(positional) :])):
@@ -668,17 +688,19 @@ def _bind(
 
 
 def _objects_by_default(function: FunctionType) -> dict[str, Term]:
-    """As in ``lambda *_, layer=layer: ...``, which is how hooks are made in a loop."""
-    defaults = ((one.name, one.default) for one in signature(function).parameters.values())
+    """Return the modules and user objects bound as default arguments, as in ``lambda *_, layer=layer: ...``."""
+    defaults = (
+        (parameter.name, parameter.default) for parameter in signature(function).parameters.values()
+    )
     return {
-        name: Term(thing=one)
-        for name, one in defaults
-        if isinstance(one, nn.Module) or not source.is_library(type(one))
+        name: Term(thing=default)
+        for name, default in defaults
+        if isinstance(default, nn.Module) or not source.is_library(type(default))
     }
 
 
 def _element(whole: Term, index: Term | None) -> Term:
-    """One of its elements; without ``index`` any."""
+    """Return the term for ``whole[index]``, or for an arbitrary element if ``index`` is None."""
     at = index.thing if index is not None and isinstance(index.thing, (int, str)) else None
     if index is None and whole.items and not whole.needs:
         return whole

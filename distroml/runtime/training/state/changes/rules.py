@@ -1,4 +1,4 @@
-"""``Rule``: how what the parts of a batch did to a value becomes what the whole batch would have done."""
+"""Rules for merging the updates from the parts of a batch into the update of the whole batch."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Term
 
 
 class Rule(StrEnum):
-    """Each part begins with the value that the step began with, unless its rule ``goes_on``."""
+    """A way to merge the values that workers and micro-batches compute for one buffer or attribute.
+
+    Each part starts from the value at the start of the step, unless the rule's ``goes_on`` is true.
+    """
 
     ONCE = "once"
-    """It does not depend on the batch, so all parts agree."""
+    """The update does not depend on the batch, so all parts agree and it applies once."""
     SUM = "sum"
-    """What the parts have added is added up."""
+    """The increments of all parts are summed."""
     MEAN = "mean"
     MAX = "max"
     MIN = "min"
     LOCAL = "local"
-    """Each worker has its own: a cache, or a figure for the log."""
+    """Each worker keeps its own value, such as a cache or a logged metric."""
     TOTAL = "total"
-    """Each part has put its own sum there."""
+    """Each part overwrites the value with its own sum, and these sums are added."""
     ELEMENTS = "elements"
     """Each part has set the elements of its samples."""
     RUNNING = "running"
-    """As torch's BatchNorm: the mean over the shards, and the first shard's integers."""
+    """Floats are averaged over the shards and integers come from the first shard, as for BatchNorm."""
     UNKNOWN = "unknown"
     """There is no rule. If shards differ, a buffer becomes their mean, and an attribute stays with its worker."""
     UNFIT = "unfit"
@@ -36,12 +39,12 @@ class Rule(StrEnum):
 
     @property
     def goes_on(self) -> bool:
-        """Whether a part begins with what the one before it has left in the same shard."""
+        """Whether a micro-batch continues from the value that the previous one in its shard left."""
         return self in (Rule.RUNNING, Rule.UNKNOWN, Rule.UNFIT, Rule.LOCAL)
 
     @property
     def is_missing(self) -> bool:
-        """Whether it stands for the lack of a rule."""
+        """Whether this member means that no rule could be inferred."""
         return self in (Rule.UNKNOWN, Rule.UNFIT)
 
     @property
@@ -61,7 +64,7 @@ class Rule(StrEnum):
 
 
 DECLARED = (Rule.ONCE, Rule.SUM, Rule.MEAN, Rule.MAX, Rule.MIN, Rule.LOCAL)
-"""Those that an adapter may name."""
+"""The rules that an adapter may declare in ``state_rules``."""
 _OF_OVERWRITTEN = {
     Over.MEAN: Rule.MEAN,
     Over.SUM: Rule.TOTAL,
@@ -71,7 +74,7 @@ _OF_OVERWRITTEN = {
 
 
 def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
-    """The rule for an attribute that is given this value.
+    """Infer the merge rule for the attribute ``key`` from the term that is assigned to it.
 
     Args:
         is_whole: it holds integers or booleans.
@@ -115,10 +118,10 @@ def joined(rules: set[Rule]) -> Rule:
 
 
 def merged(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor | None:
-    """One flat value for all ``rows``, which began with ``start``; None if the rule does not cover them.
+    """Merge ``rows``, the parts' updates of ``start``, into one flat value, or return None if the rule fails.
 
     Args:
-        shares: of each row in the samples, in float64.
+        shares: each row's fraction of the samples, in float64.
     """
     if len(rows) == 1:
         return rows[0]
@@ -145,7 +148,7 @@ def fallback(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor:
 
 
 def shares_of(samples: Sequence[float]) -> Tensor:
-    """Return the weights of parts with so many samples."""
+    """Return each part's fraction of the total number of samples."""
     shares = torch.tensor(samples, dtype=torch.float64)
     return shares / shares.sum()
 
@@ -176,7 +179,7 @@ def _sum(rows: Tensor, start: Tensor) -> Tensor:
 
 
 def last_set(rows: Tensor, start: Tensor) -> Tensor:
-    """Each element from the last row that has changed it."""
+    """Return ``start`` with each element taken from the last row that changed it."""
     result = start
     for row in rows:
         result = torch.where(_equal(row, start), result, row)
@@ -189,6 +192,6 @@ def _wide(values: Tensor) -> Tensor:
     return values.to(torch.float64 if values.is_floating_point() else torch.int64)
 
 
-def _equal(one: Tensor, other: Tensor) -> Tensor:
-    one, other = _wide(one), _wide(other)
-    return (one == other) | (one.isnan() & other.isnan())
+def _equal(tensor: Tensor, other: Tensor) -> Tensor:
+    tensor, other = _wide(tensor), _wide(other)
+    return (tensor == other) | (tensor.isnan() & other.isnan())

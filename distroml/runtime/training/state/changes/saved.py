@@ -1,4 +1,4 @@
-"""The attributes that steps change, at rest."""
+"""Saves and restores the plain attributes that steps change."""
 
 from __future__ import annotations
 
@@ -19,33 +19,37 @@ VALUE, ABSENT = "value", "absent"
 
 
 def dump(places: Places, aside: Aside) -> dict[str, Any]:
-    """Their values by path. What each worker keeps or sets up for itself is left to ``observed``."""
+    """Serialize the changing attributes by path. Per-worker values and setup flags are left to ``observed``."""
     saved: dict[str, Any] = {}
-    candidates = [one for one in places.all.values() if _is_state(one) and not places.is_own(one)]
+    candidates = [
+        place for place in places.all.values() if _is_state(place) and not places.is_own(place)
+    ]
     candidates += [
-        one
-        for one, mark in places.constants
-        if contents.mark_of(one.value) != mark and _is_state(one)
+        place
+        for place, mark in places.constants
+        if contents.mark_of(place.value) != mark and _is_state(place)
     ]
     carried = places.carried_ids() if candidates else set()
-    weights = {one.data_ptr() for one in places.model.parameters()} if candidates else set()
+    weights = (
+        {parameter.data_ptr() for parameter in places.model.parameters()} if candidates else set()
+    )
     for place in candidates:
         if place.name not in place.table:
             saved[place.path] = {ABSENT: True}
         elif contents.is_data(place.value) and not contents.marks_set_up(place, carried):
             plain, own = contents.plain_form(place, aside)
             tensors = own.tensors.values()
-            if not own.problems and not any(one.data_ptr() in weights for one in tensors):
+            if not own.problems and not any(tensor.data_ptr() in weights for tensor in tensors):
                 saved[place.path] = {VALUE: plain}
-                aside.tensors |= {name: one.detach() for name, one in own.tensors.items()}
+                aside.tensors |= {name: tensor.detach() for name, tensor in own.tensors.items()}
     return dict(sorted(saved.items()))
 
 
 def load(
     places: Places, saved: Mapping[str, Any], aside: dict[str, Tensor], device: torch.device | None
 ) -> None:
-    """Undo ``dump``. What this job's code does not change is passed over."""
-    for place in (*places.all.values(), *(one for one, _ in places.constants)):
+    """Restore the output of ``dump``, skipping attributes that this job's code does not track."""
+    for place in (*places.all.values(), *(constant for constant, _ in places.constants)):
         entry = saved.get(place.path)
         if entry is None or not _is_state(place) or not contents.is_data(place.value):
             continue
@@ -58,7 +62,7 @@ def load(
 def caches_of(places: Places, module: nn.Module) -> set[str]:
     """The attributes of a layer that describe a cache which is not saved, such as its length."""
     local = (places.get(module, name) for name in vars(module))
-    names = {one.name for one in local if one and one.rule is Rule.LOCAL}
+    names = {place.name for place in local if place and place.rule is Rule.LOCAL}
     has_saved_cache = any(places.get(module, name) for name, _ in buffer_table(module).items())
     return set() if has_saved_cache else names
 
@@ -69,7 +73,7 @@ def _is_state(place: Place) -> bool:
 
 
 def _into(old: Any, new: Any) -> Any:
-    """``new``, in the objects of ``old`` where they fit: other code may refer to them."""
+    """Copy ``new`` into the objects of ``old`` where possible, since other code may refer to them."""
     if isinstance(new, Tensor):
         fits = isinstance(old, Tensor) and (old.shape, old.dtype) == (new.shape, new.dtype)
         if fits and old.is_leaf and old.is_contiguous():
@@ -78,14 +82,14 @@ def _into(old: Any, new: Any) -> Any:
         return new.detach().clone().requires_grad_(new.requires_grad)
     if isinstance(new, dict):
         before = dict(old) if isinstance(old, dict) else {}
-        items = {key: _into(before.get(key), one) for key, one in new.items()}
+        items = {key: _into(before.get(key), item) for key, item in new.items()}
         target = old if isinstance(old, dict) else new
         target.clear()
-        for key, one in items.items():
-            target[key] = one
+        for key, item in items.items():
+            target[key] = item
         return target
     if isinstance(new, list):
         kept = old if isinstance(old, list) else []
         kept[:] = map(_into, [*kept, *[None] * len(new)], new)
         return kept
-    return tuple(_into(None, one) for one in new) if isinstance(new, tuple) else new
+    return tuple(_into(None, item) for item in new) if isinstance(new, tuple) else new

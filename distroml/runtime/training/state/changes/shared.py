@@ -25,15 +25,15 @@ from distroml.runtime.training.torch_compat import buffer_table, non_persistent_
 
 @dataclass(frozen=True)
 class Shared:
-    """A tensor. Its owner may put another one there in any forward pass."""
+    """A tensor buffer or attribute that the shards merge in every step. Any forward pass may rebind it."""
 
     place: Place
     first: Tensor
-    """What was there first. Values are put into this one: the memory of another may belong to something else."""
+    """The original tensor, which receives merged values. A replacement might alias unrelated memory."""
     form: Form
     places: Places | None
     may_be_cache: bool = False
-    """Whether another form is no reason for a warning."""
+    """Whether the tensor may change its shape or dtype without a warning."""
     _logged: set[Rule] = field(default_factory=set)
 
     @property
@@ -61,11 +61,11 @@ class Shared:
 
     @property
     def is_apart(self) -> bool:
-        """Whether ``put`` leaves it alone."""
+        """Whether the value is excluded from merging, because it is per-worker or has changed shape."""
         return self.is_own or self.is_reshaped
 
     def present(self) -> Tensor:
-        """Return what is there now, or a placeholder if that has another form."""
+        """Return the current tensor, or a placeholder if its shape or dtype has changed."""
         if not self.is_reshaped:
             tensor: Tensor = self.place.value
             return tensor
@@ -74,11 +74,11 @@ class Shared:
         return self.first.new_zeros(self.form.shape, dtype=self.form.dtype)
 
     def flat(self) -> Tensor:
-        """The same in one row, in host memory."""
+        """Return the current value, flattened and on the CPU."""
         return self.row().cpu()
 
     def row(self) -> Tensor:
-        """The same in one row, wherever it is."""
+        """Return the current value, flattened and on its own device."""
         return self.present().detach().reshape(-1)
 
     def put(self, values: Tensor) -> None:
@@ -90,11 +90,11 @@ class Shared:
         self.place.table[self.place.name] = self.first
 
     def lend(self, values: Tensor) -> None:
-        """Put a copy of ``values`` in its place, and leave the first tensor as it is."""
+        """Bind the attribute to a copy of ``values``, leaving the original tensor unchanged."""
         self.place.table[self.place.name] = values.clone()
 
     def of_parts(self, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor:
-        """Return one value for what the micro-batches of a shard have made of ``start``."""
+        """Merge the updates of ``start`` from the micro-batches of one shard."""
         if len(rows) == 1 or self.is_apart:
             return rows[-1]
         values = self._by_rule(start, rows, shares)
@@ -103,7 +103,7 @@ class Shared:
     def of_shards(
         self, start: Tensor, rows: Tensor, shares: Tensor, *, has_exchanged: bool = False
     ) -> Tensor:
-        """Return one value for what shards have made of ``start``. An attribute that no rule covers becomes ``is_own``.
+        """Merge the shards' updates of ``start``. An attribute that no rule covers becomes per-worker.
 
         Args:
             has_exchanged: the user's code has used a collective in this step.
@@ -114,8 +114,8 @@ class Shared:
         is_reduced = place.may_be_reduced and has_exchanged
         if (is_reduced or self.rule.is_missing) and rules.is_unchanged(rows, rows[0]):
             if not place.is_checked and not rules.is_unchanged(rows[:1], start):
-                tell = notices.log_reduced_by_step if is_reduced else notices.warn_of_same_change
-                tell(place)
+                report = notices.log_reduced_by_step if is_reduced else notices.warn_of_same_change
+                report(place)
             return rows[0]
         if (values := self._by_rule(start, rows, shares)) is not None:
             return values
@@ -154,12 +154,12 @@ class Shared:
 
     @property
     def _is_ignored(self) -> bool:
-        """Whether it is a figure for the log in an older job, which takes the first part's value."""
+        """Whether the value is only logged, and the job's older arithmetic takes it from the first part."""
         return not self.place.is_used and not arithmetic_flags.merges_only_certain_state()
 
 
 class _Number(Shared):
-    """A number of Python, which may become a tensor of one element."""
+    """A Python number that is exchanged as a float64 scalar. It may turn into a one-element tensor."""
 
     @property
     def is_reshaped(self) -> bool:
@@ -192,7 +192,7 @@ class _Number(Shared):
 
 
 class _Digest(Shared):
-    """Any other value, of which only a hash travels."""
+    """A value that cannot be merged, so that shards only compare its hash."""
 
     @property
     def is_reshaped(self) -> bool:
@@ -200,18 +200,18 @@ class _Digest(Shared):
 
     def present(self) -> Tensor:
         plain, aside = contents.plain_form(self.place, Aside())
-        text = repr((plain, [fingerprint(one) for one in aside.tensors.values()]))
+        text = repr((plain, [fingerprint(tensor) for tensor in aside.tensors.values()]))
         digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
         return torch.tensor(int.from_bytes(digest, signed=True))
 
     def put(self, values: Tensor) -> None:
-        """Each worker has its own."""
+        """Do nothing, because each worker keeps its own value."""
 
 
 def shared_of(modules: Mapping[str, nn.Module], places: Places | None) -> Iterator[Shared]:
-    """The buffers of ``modules`` that are no large caches, and what else of ``places`` the shards exchange."""
+    """Yield the values that shards exchange: buffers other than large caches, and shared attributes."""
     forms = places.forms if places else {}
-    inside = {id(one) for one in modules.values()}
+    inside = {id(module) for module in modules.values()}
     for prefix, module in modules.items():
         for name, tensor in buffer_table(module).items():
             rule = places.rule_of_buffer(module, name) if places else Rule.RUNNING

@@ -1,4 +1,4 @@
-"""``Snapshot``: the attributes of layers and of the adapter as a step found them, with what they hold.
+"""Copies the attributes of layers and of the adapter at the start of a step, so they can be rolled back.
 
 Tensors are copied on write. So a teacher that stays as it is costs no memory, and an average costs a copy only while it changes.
 """
@@ -37,12 +37,14 @@ from distroml.runtime.training.torch_compat import (
 )
 
 MAX_COPIED_MEMBERS = 16_384
-"""This is far more than the weight tensors of a usual model, so that a list of their averages is remembered."""
+"""The length of the longest collection that is copied. It easily fits one average per weight tensor."""
 _ABSENT = object()
 
 
 class Snapshot:
-    """What each worker keeps for itself is left out, and so is what carries over from part to part.
+    """A restorable copy of the attributes of the adapter and of the model's layers.
+
+    It omits per-worker values and values that carry over from one micro-batch to the next.
 
     Args:
         trained: the modules whose parameters and buffers others take care of.
@@ -54,7 +56,7 @@ class Snapshot:
         self._undo: list[Callable[[], object]] = [places.beside.remember()]
         self._tensors: list[tuple[Tensor, Tensor, object, Tensor]] = []
         self._trained = list(trained)
-        self._seen = {id(one) for one in (*self._trained, places.adapter)}
+        self._seen = {id(owner) for owner in (*self._trained, places.adapter)}
         self._knows_weights = False
         for owner in (*self._trained, places.adapter):
             self._tables.append((owner, dict(vars(owner))))
@@ -75,7 +77,7 @@ class Snapshot:
         return bool(self._tensors)
 
     def put_back(self) -> None:
-        """May be called any number of times."""
+        """Restore the recorded attributes and tensors. This may be called repeatedly."""
         for owner, before in self._tables:
             now = vars(owner)
             if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
@@ -89,7 +91,7 @@ class Snapshot:
                 memory.copy_(values)
 
     def release_tensors(self) -> None:
-        """From now on they change without a copy, and ``put_back`` leaves them as they are."""
+        """Drop the tensor copies, so that writes no longer trigger a copy and ``put_back`` skips tensors."""
         self._tensors = []
 
     def _put_attributes(self, owner: object, before: dict[str, Any]) -> None:
@@ -114,9 +116,9 @@ class Snapshot:
     def _add(self, values: Iterable[Any]) -> None:
         """Remember these values and what they hold."""
         if roots := self._to_enter(values, contents.MAX_NESTING):
-            view = View(lambda one: enumerate(self._remember(one.value)))
+            view = View(lambda variable: enumerate(self._remember(variable.value)))
             variables(
-                {str(at): one for at, one in enumerate(roots)}, Limits(sys.maxsize, view=view)
+                {str(at): root for at, root in enumerate(roots)}, Limits(sys.maxsize, view=view)
             )
 
     def _to_enter(self, values: Iterable[Any], depth: int) -> list[Any]:
@@ -147,7 +149,9 @@ class Snapshot:
         elif isinstance(value, nn.Module):
             held = list(value.children())
             for table in (parameter_table(value), buffer_table(value)):
-                own = {n: one for n, one in table.items() if _is_kept(self._places.get(value, n))}
+                own = {
+                    n: tensor for n, tensor in table.items() if _is_kept(self._places.get(value, n))
+                }
                 self._undo.append(partial(_put_into, table, own))
                 held += own.values()
             return self._remember_attributes(value, depth) + self._to_enter(held, depth)
@@ -173,9 +177,11 @@ class Snapshot:
         if not self._knows_weights:
             self._knows_weights = True
             tables = (
-                table(one) for one in self._trained for table in (parameter_table, buffer_table)
+                table(module)
+                for module in self._trained
+                for table in (parameter_table, buffer_table)
             )
-            self._seen |= {id(one) for table in tables for one in table.values()}
+            self._seen |= {id(weight) for table in tables for weight in table.values()}
         if id(tensor) in self._seen or nn.parameter.is_lazy(tensor) or why_not_storable(tensor):
             return
         self._seen.add(id(tensor))
@@ -185,7 +191,7 @@ class Snapshot:
 
 
 def _is_kept(place: Place | None) -> bool:
-    """The tensors that shards merge are put back with the running statistics."""
+    """Return whether ``Snapshot`` restores an attribute. Merged tensors are restored with the running statistics."""
     if place is None or place.is_reset_late:
         return True
     return not (place.rule.goes_on or (place.is_shared and not place.holds_number))
@@ -209,7 +215,11 @@ def _truncate(collection: list[Any] | dict[Any, Any], length: int) -> None:
 
 
 def _may_differ(memory: Tensor, values: Tensor) -> bool:
-    """On an accelerator a copy is cheaper than the wait for a comparison, but an expanded tensor cannot take one."""
+    """Return whether ``memory`` needs to be restored from ``values``.
+
+    Accelerator tensors are assumed to differ, because copying is cheaper than waiting for a comparison. Expanded
+    tensors are always compared, since they cannot be copied into.
+    """
     return (not memory.is_cpu and 0 not in memory.stride()) or not memory.equal(values)
 
 

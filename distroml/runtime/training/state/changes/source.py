@@ -1,4 +1,4 @@
-"""The syntax trees of functions, and the objects that names in them stand for. No code of the user's is run."""
+"""Looks up the syntax trees of functions and resolves their names, without running user code."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from distroml.runtime.training.torch_compat import buffer_table, module_table, p
 
 Definition = ast.FunctionDef | ast.Lambda
 UNKNOWN: Final = object()
-"""Stands for an object that only a run would show."""
+"""A sentinel for an object that static analysis cannot determine."""
 MAX_PARSED_FILES = 8
 _LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 _parsing = threading.Lock()
 
 
 def definition_of(function: FunctionType) -> Definition | None:
-    """None if its source is not there."""
+    """Return a function's syntax tree, or None if its source is unavailable."""
     code = function.__code__
     linecache.lazycache(code.co_filename, function.__globals__)
     return _definitions(code.co_filename).get((code.co_firstlineno, code.co_name))
@@ -37,22 +37,25 @@ def definition_of(function: FunctionType) -> Definition | None:
 
 @lru_cache(MAX_PARSED_FILES)
 def _definitions(file: str) -> dict[tuple[int, str], Definition]:
-    found: dict[tuple[int, str], Definition] = {}
+    definitions: dict[tuple[int, str], Definition] = {}
     with suppress(SyntaxError, ValueError):
         waiting: list[ast.AST] = [_parsed("".join(linecache.getlines(file)))]
         while waiting:
             node = waiting.pop()
             if isinstance(node, ast.FunctionDef):
-                first = min([node.lineno, *(one.lineno for one in node.decorator_list)])
-                found[first, node.name] = node
+                first = min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)])
+                definitions[first, node.name] = node
             elif isinstance(node, ast.Lambda):
-                found[node.lineno, "<lambda>"] = node
+                definitions[node.lineno, "<lambda>"] = node
             waiting += ast.iter_child_nodes(node)
-    return found
+    return definitions
 
 
 def _parsed(text: str) -> ast.Module:
-    """Python 3.11 counts the depth of all parses in one place, and fails if another runs during a garbage collection in this one."""
+    """Parse source code under a lock, retrying once on ``SystemError``.
+
+    Python 3.11 shares one depth counter among all parses, and fails if a garbage collection triggers another parse.
+    """
     with _parsing:
         with suppress(SystemError):
             return ast.parse(text)
@@ -79,12 +82,12 @@ def is_library(thing: FunctionType | type) -> bool:
 
 
 def is_torch(thing: FunctionType | type) -> bool:
-    """Whether it belongs to torch itself."""
+    """Return whether a function or class is defined in PyTorch."""
     return (thing.__module__ or "").partition(".")[0] == "torch"
 
 
 def outer_name(function: FunctionType, name: str) -> object:
-    """What a name that is no local one stands for in ``function``."""
+    """Resolve a non-local name in a function's closure, globals or builtins, or return ``UNKNOWN``."""
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     if name in cells:
         with suppress(ValueError):  # it has no value yet
@@ -93,7 +96,7 @@ def outer_name(function: FunctionType, name: str) -> object:
 
 
 def table_of(owner: object, name: str) -> dict[str, Any]:
-    """Where an attribute of that name is kept."""
+    """Return the dict that stores an attribute: a module's buffers, parameters or children, or ``__dict__``."""
     if isinstance(owner, nn.Module):
         for table in (buffer_table(owner), parameter_table(owner), module_table(owner)):
             if name in table:
@@ -102,7 +105,7 @@ def table_of(owner: object, name: str) -> dict[str, Any]:
 
 
 def attribute_of(owner: object, name: str) -> object:
-    """As ``getattr``, but no property is called."""
+    """Look up an attribute without calling properties. Return ``UNKNOWN`` if it cannot be resolved."""
     if owner is UNKNOWN:
         return UNKNOWN
     if not isinstance(owner, type) and name in (table := table_of(owner, name)):

@@ -39,7 +39,9 @@ MAX_HELPER_DEPTH = 3
 
 
 class Survey:
-    """Of ``train_step``, the layers' ``forward``, the hooks of layers and optimizers, and ``evaluate``.
+    """A static analysis of the buffers and attributes that a job's code changes.
+
+    It covers ``train_step``, the layers' ``forward``, layer and optimizer hooks, ``evaluate`` and ``set_up``.
 
     Args:
         beside: the adapter's attributes that have a ``state_dict``.
@@ -54,25 +56,25 @@ class Survey:
     ) -> None:
         plain = plain_names(model)
         self._adapter, self._model = adapter, model
-        self._layers = {id(one): (plain(name), one) for name, one in model.named_modules()}
+        self._layers = {id(module): (plain(name), module) for name, module in model.named_modules()}
         self._others = {
-            id(one): (f"{OF_ADAPTER}.{name}.{path}".rstrip("."), one)
+            id(module): (f"{OF_ADAPTER}.{name}.{path}".rstrip("."), module)
             for name, thing in beside.items()
             if isinstance(thing, nn.Module) and not keeps_own_sums(thing)
-            for path, one in thing.named_modules()
-            if id(one) not in self._layers
+            for path, module in thing.named_modules()
+            if id(module) not in self._layers
         }
         modules = self._others | self._layers
         self._owners: dict[int, tuple[str, Any]] = {**modules, id(adapter): (OF_ADAPTER, adapter)}
         state = Term(thing=SimpleNamespace(model=model, module=model))
-        hooks = (hook for one in optimizers.values() for hook in _hooks(one, "step"))
+        hooks = (hook for optimizer in optimizers.values() for hook in _hooks(optimizer, "step"))
         of_step = [read(adapter.train_step, [state, DATA, DIST])]
         of_step += [read(hook, [Term()] * 3, is_late=True) for hook in hooks]
         self.reads_model_late = any(
-            id(one) in self._layers for found in of_step for one in found.late_objects
+            id(module) in self._layers for found in of_step for module in found.late_objects
         )
-        self._findings = [*of_step, *_read_layers([one for _, one in modules.values()])]
-        self._findings += [more for one in self._findings for more in self._read_calls(one)]
+        self._findings = [*of_step, *_read_layers([module for _, module in modules.values()])]
+        self._findings += [more for finding in self._findings for more in self._read_calls(finding)]
         self._of_evaluation = read(adapter.evaluate, [state, DIST], is_late=True)
         for function in (
             adapter.forward,
@@ -89,7 +91,7 @@ class Survey:
         return [*self._findings, self._of_evaluation, self._of_set_up]
 
     def attributes(self) -> Iterator[Place]:
-        """All buffers and attributes that there are."""
+        """Yield every buffer and attribute of the layers, the adapter and its helper objects."""
         for key, (_, owner) in self._owners.items():
             buffers = buffer_table(owner).keys() if isinstance(owner, nn.Module) else ()
             yield from (self._place((key, name)) for name in {*vars(owner), *buffers} - MODULE_OWN)
@@ -98,20 +100,22 @@ class Survey:
         """Yield the attributes of the user's other objects, such as those in dicts, closures and globals."""
         found = variables({"": self._model, OF_ADAPTER: self._adapter})
         plain = plain_names(self._model)
-        for one in found:
-            owner, name = one.owner, str(one.path[-1])
+        for variable in found:
+            owner, name = variable.owner, str(variable.path[-1])
             if id(owner) not in self._owners and _may_help(owner) and name in vars(owner):
-                yield Place(owner, name, one.name if one.path[0] else plain(one.name[1:]))
+                yield Place(
+                    owner, name, variable.name if variable.path[0] else plain(variable.name[1:])
+                )
 
     def places(self) -> list[Place]:
-        """Those that change, in an order that is the same on all workers."""
+        """Return the buffers and attributes that change, with their rules, sorted identically on all workers."""
         changes: dict[Key, list[tuple[Findings, Key]]] = defaultdict(list)
         for found in self._findings:
             for key in {**found.early, **found.late}:
                 for meant in self._meant_by(key, found):
                     changes[meant].append((found, key))
         used = _used(self._findings)
-        exchanges = any(one.exchanges for one in (*self._findings, self._of_evaluation))
+        exchanges = any(finding.exchanges for finding in (*self._findings, self._of_evaluation))
         # Of a class that changes nothing only one layer was read.
         kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
         steering = self._steering(used)
@@ -122,17 +126,19 @@ class Survey:
             is_log = isinstance(place.value, (list, dict, deque))
             is_used = (kind, key[1]) in kinds or (source.is_torch(kind) and not is_log)
             place = replace(place, is_used=is_used, guards=self._guards(by))
-            known = [Change(*one, self._is_constant(*one, changes)) for one in by]
+            known = [Change(*change, self._is_constant(*change, changes)) for change in by]
             places[key] = judged(place, known, exchanges=exchanges, steers=key[1] in steering)
         places |= dict(self._of_copies(places))
         for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
-            on_purpose = {one for key in found.late for one in self._meant_by(key, found)}
+            on_purpose = {
+                other_key for key in found.late for other_key in self._meant_by(key, found)
+            }
             for key in places.keys() & on_purpose:
                 places[key] = replace(places[key], changes_in_evaluation=True)
-        return sorted(places.values(), key=lambda one: one.path)
+        return sorted(places.values(), key=lambda place: place.path)
 
     def in_the_loss(self) -> Iterator[Place]:
-        """The attributes that enter the loss, but for what each process sets up for itself."""
+        """Yield the attributes that affect the loss, except those that ``set_up`` assigns in each process."""
         for key in _used(self._findings) - self._of_set_up.early.keys():
             if key[0] in self._owners and not self._place(key).is_buffer:
                 yield self._place(key)
@@ -142,11 +148,11 @@ class Survey:
         return Place(owner, key[1], f"{path}.{key[1]}".lstrip("."))
 
     def _within(self, found: Findings) -> Iterator[nn.Module]:
-        """The layers that its code may reach."""
+        """Return the layers that the analyzed function may reach."""
         return (self._model if found.layer is None else found.layer).modules()
 
     def _read_calls(self, found: Findings) -> Iterator[Findings]:
-        """The methods that it calls on layers in a loop: those of that name in any layer."""
+        """Analyze method calls on unknown layers, as in a loop, by reading that method of every reachable layer."""
         for call in found.calls:
             for layer in self._within(found):
                 function, _ = source.function_of(source.attribute_of(layer, call.name))
@@ -158,15 +164,17 @@ class Survey:
 
     def _find_helpers(self) -> None:
         """Add the objects of the user's whose attributes a step changes."""
-        changed = {owner for one in self._findings for owner, _ in (*one.early, *one.late)}
-        seen = {key for one in self._findings for key in one.owners}
+        changed = {
+            owner for finding in self._findings for owner, _ in (*finding.early, *finding.late)
+        }
+        seen = {key for finding in self._findings for key in finding.owners}
 
         def helpers_in(variable: Variable) -> list[tuple[str, object]]:
             held = vars(variable.value) if len(variable.path) <= MAX_HELPER_DEPTH else {}
             return [
-                (name, one)
-                for name, one in reversed(held.items())
-                if id(one) in seen and _may_help(one)
+                (name, value)
+                for name, value in reversed(held.items())
+                if id(value) in seen and _may_help(value)
             ]
 
         # In reverse, since checkpoints have a helper under the last of its shortest paths.
@@ -174,10 +182,10 @@ class Survey:
         roots = {
             str(at): owner for at, (_, owner) in enumerate(known)
         }  # a wrapper shares its layer's path
-        for one in variables(roots, Limits(view=View(helpers_in))):
-            if id(one.value) in changed:
-                path = ".".join(map(str, (known[int(one.path[0])][0], *one.path[1:])))
-                self._owners.setdefault(id(one.value), (path.lstrip("."), one.value))
+        for variable in variables(roots, Limits(view=View(helpers_in))):
+            if id(variable.value) in changed:
+                path = ".".join(map(str, (known[int(variable.path[0])][0], *variable.path[1:])))
+                self._owners.setdefault(id(variable.value), (path.lstrip("."), variable.value))
 
     def _meant_by(self, key: Key, found: Findings) -> list[Key]:
         at, name = key
@@ -185,10 +193,14 @@ class Survey:
             layers = self._within(found)
             # In a layer's code it may as well be an object that was made for this call.
             table = buffer_table if found.layer is not None else partial(source.table_of, name=name)
-            keys = [(id(one), name) for one in layers if name in table(one)]
+            keys = [(id(layer), name) for layer in layers if name in table(layer)]
         else:
             keys = [key] if at in self._owners else []
-        return [one for one in keys if name not in MODULE_OWN and not self._is_weight(one)]
+        return [
+            other_key
+            for other_key in keys
+            if name not in MODULE_OWN and not self._is_weight(other_key)
+        ]
 
     def _is_weight(self, key: Key) -> bool:
         _, owner = self._owners.get(key[0], ("", None))
@@ -196,18 +208,18 @@ class Survey:
 
     def _is_constant(self, found: Findings, key: Key, changed: Mapping[Key, Any]) -> bool:
         uses = sources(found.early.get(key, DATA).uses) - {key}
-        return not any(one in changed or self._is_weight(one) for one in uses)
+        return not any(other_key in changed or self._is_weight(other_key) for other_key in uses)
 
     def _guards(self, by: list[tuple[Findings, Key]]) -> tuple[tuple[Any, str] | None, ...]:
         return tuple(
-            None if one is None else (self._owners[one[0]][1], one[1])
+            None if other_key is None else (self._owners[other_key[0]][1], other_key[1])
             for found, key in by
-            for one in found.guarded.get(key, ())
-            if one is None or (one != key and one[0] in self._owners)
+            for other_key in found.guarded.get(key, ())
+            if other_key is None or (other_key != key and other_key[0] in self._owners)
         )
 
     def _steering(self, used: set[Key]) -> set[str]:
-        """The names of the attributes from which code after ``dist.backward`` derives more than the adapter's log."""
+        """Return the names of attributes that feed state, other than logging, after ``dist.backward``."""
         return {
             name
             for found in self._findings
@@ -217,15 +229,18 @@ class Survey:
         }
 
     def _changed_by_evaluation(self, used: set[Key]) -> Iterator[Key]:
-        """Numbers such as the best loss so far."""
+        """Yield the numeric attributes that ``evaluate`` updates and later code reads, such as the best loss."""
         for key, new in self._of_evaluation.late.items():
             is_read = key in used or key in new.uses or key in self._of_evaluation.guarded
             if key[0] in self._owners and is_read and is_number(self._place(key).value):
                 yield key
 
     def _of_copies(self, places: Mapping[Key, Place]) -> Iterator[tuple[Key, Place]]:
-        """The buffers of a teacher or an average. Whatever follows the model may overwrite them, so nothing is added up."""
-        kinds = {type(one) for _, one in self._layers.values()}
+        """Yield the statistics buffers of teacher or averaged models with the rule ``MEAN``.
+
+        They may be overwritten from the main model, so they must not be summed.
+        """
+        kinds = {type(module) for _, module in self._layers.values()}
         for at, (_, owner) in self._others.items():
             for name, tensor in buffer_table(owner).items():
                 place = places.get((at, name)) or self._place((at, name))
@@ -235,10 +250,12 @@ class Survey:
 
 
 def _used(findings: list[Findings]) -> set[Key]:
-    """The attributes that enter the loss, also by way of others."""
-    used = {key for one in findings for key in one.used}
-    stored = [item for one in findings for item in (*one.early.items(), *one.late.items())]
-    guarded = [item for one in findings for item in one.guarded.items()]
+    """Return the attributes that affect the loss, directly or through other attributes."""
+    used = {key for finding in findings for key in finding.used}
+    stored = [
+        item for finding in findings for item in (*finding.early.items(), *finding.late.items())
+    ]
+    guarded = [item for finding in findings for item in finding.guarded.items()]
     count = -1
     while count != len(used):
         count = len(used)
@@ -259,15 +276,17 @@ def _read_layers(layers: list[nn.Module]) -> Iterator[Findings]:
             found.append(read(layer.forward, []))
             if not found[-1].early:
                 without_changes.add(type(layer))
-        for one in found:
-            one.layer = layer
-            yield one
+        for finding in found:
+            finding.layer = layer
+            yield finding
 
 
 def _hooks(owner: object, around: str) -> list[Any]:
     """The user's hooks of a module or an optimizer."""
     tables = (
-        one for name, one in vars(owner).items() if name.endswith(HOOKS_SUFFIX) and around in name
+        table
+        for name, table in vars(owner).items()
+        if name.endswith(HOOKS_SUFFIX) and around in name
     )
     return [hook for table in tables if isinstance(table, dict) for hook in table.values()]
 

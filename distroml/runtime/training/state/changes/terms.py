@@ -1,4 +1,4 @@
-"""``Term``: what is known of an expression without running it, and what torch's operations make of that."""
+"""Abstract values for the static analysis of a step, and the effect of PyTorch operations on them."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class Needs(IntEnum):
 
 
 class Over(Enum):
-    """What it is over the samples of that batch."""
+    """The reduction that an expression applies over the samples of a batch."""
 
     EACH = auto()
-    """Not reduced, as far as is known."""
+    """No known reduction."""
     MEAN = auto()
     SUM = auto()
     MAX = auto()
@@ -43,7 +43,7 @@ class Use(Enum):
     MAX = auto()
     MIN = auto()
     INDEXED = auto()
-    """With the elements replaced that the batch selects."""
+    """The old value, with the elements that the batch selects replaced."""
     OTHER = auto()
 
 
@@ -52,16 +52,16 @@ class Reach(Flag):
 
     OWN = 0
     ALL_RANKS = auto()
-    """It was computed from the result of a collective."""
+    """The value was computed from the result of a collective."""
     MAYBE_ALL_RANKS = auto()
-    """It was in only one branch, through an alias, or possibly in a function that cannot be read."""
+    """The value may come from a collective: in one branch, through an alias or in an unreadable function."""
     TIMES_RANKS = auto()
-    """It was multiplied by the number of workers."""
+    """The value was multiplied by the number of workers."""
 
 
 @dataclass(frozen=True)
 class Term:
-    """One expression."""
+    """The abstract value of an expression: how it depends on the batch, on attributes and on other ranks."""
 
     needs: Needs = Needs.NOTHING
     over: Over = Over.EACH
@@ -71,7 +71,7 @@ class Term:
     thing: Any = UNKNOWN
     """The object itself, where it is known."""
     items: tuple[Term, ...] = ()
-    """What unpacking gives."""
+    """The terms that unpacking this value yields."""
     is_transposed: bool = False
     reach: Reach = Reach.OWN
     memory: frozenset[object] = frozenset()
@@ -84,7 +84,7 @@ class Term:
 
     @property
     def copy(self) -> Term:
-        """The same values in other memory."""
+        """The term for a copy of this value, which aliases nothing."""
         return Term(self.needs, self.over, self.uses, is_transposed=self.is_transposed)
 
 
@@ -123,21 +123,21 @@ _SCATTERED = {"sum": "index_add", "add": "index_add", "amax": "maximum", "amin":
 
 
 def opaque(terms: Iterable[Term]) -> Term:
-    """Any function of them."""
+    """Return the term for an unknown function of ``terms``."""
     terms = list(terms)
     over = _common(terms)
     return Term(
-        max((one.needs for one in terms), default=Needs.NOTHING),
+        max((term.needs for term in terms), default=Needs.NOTHING),
         over if over in (Over.EACH, Over.MEAN) else Over.OTHER,
-        {key: Use.OTHER for one in terms for key in one.uses},
+        {key: Use.OTHER for term in terms for key in term.uses},
     )
 
 
 def added(left: Term, right: Term) -> Term:
-    """Their sum."""
+    """Return the term for ``left + right``."""
     uses = {}
     for key in {*left.uses, *right.uses}:
-        found = [one.uses[key] for one in (left, right) if key in one.uses]
+        found = [term.uses[key] for term in (left, right) if key in term.uses]
         if any(use not in LINEAR for use in found):
             uses[key] = Use.OTHER
         else:
@@ -146,13 +146,15 @@ def added(left: Term, right: Term) -> Term:
 
 
 def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
-    """Their product, or their quotient."""
+    """Return the term for ``left * right``, or for ``left / right`` if ``divides`` is set."""
     uses = {}
-    for one, other in ((left, right), (right, left)):
-        for key, use in one.uses.items():
-            is_factor = not other.needs and key not in other.uses and not (divides and one is right)
+    for term, other in ((left, right), (right, left)):
+        for key, use in term.uses.items():
+            is_factor = (
+                not other.needs and key not in other.uses and not (divides and term is right)
+            )
             uses[key] = Use.SCALED if use in LINEAR and is_factor else Use.OTHER
-    overs = [one.over for one in (left, right) if one.needs]
+    overs = [term.over for term in (left, right) if term.needs]
     if Over.EACH in overs or not overs:
         over = Over.EACH
     elif divides and right.needs and right.over is not Over.MEAN:
@@ -165,17 +167,17 @@ def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
 
 
 def extreme(use: Use, terms: Sequence[Term]) -> Term:
-    """The larger or the smaller of them, element by element."""
+    """Return the term for the element-wise maximum or minimum of ``terms``."""
     uses = {
         key: use if found in (Use.SAME, Use.SCALED, use) else Use.OTHER
-        for one in terms
-        for key, found in one.uses.items()
+        for term in terms
+        for key, found in term.uses.items()
     }
-    return Term(max(one.needs for one in terms), _common(terms), uses)
+    return Term(max(term.needs for term in terms), _common(terms), uses)
 
 
 def indexed(old: Term, index: Term, new: Term) -> Term:
-    """``old`` with the elements at ``index`` replaced."""
+    """Return the term for ``old`` after ``old[index] = new``."""
     if not index.needs:  # what is known of the new elements holds, and the others stay
         over = _common([old, new])
         rest = dict.fromkeys(old.uses, Use.OTHER) if over is Over.SUM else {}
@@ -185,24 +187,24 @@ def indexed(old: Term, index: Term, new: Term) -> Term:
     return Term(mixed.needs, Over.EACH, {**mixed.uses, **kept})
 
 
-def either(one: Term, other: Term) -> Term:
-    """What two branches give."""
-    if one is other:
-        return one
-    uses = dict(one.uses)
+def either(term: Term, other: Term) -> Term:
+    """Return the term for a value that comes from either of two branches."""
+    if term is other:
+        return term
+    uses = dict(term.uses)
     for key, use in other.uses.items():
         both = {use, uses.get(key, use)} - {Use.SAME} or {Use.SAME}
         uses[key] = both.pop() if len(both) == 1 else Use.OTHER
-    reach = one.reach | other.reach
-    if Reach.ALL_RANKS in one.reach ^ other.reach:
+    reach = term.reach | other.reach
+    if Reach.ALL_RANKS in term.reach ^ other.reach:
         reach |= Reach.MAYBE_ALL_RANKS
-    needs, over = max(one.needs, other.needs), _common([one, other])
-    memory = one.memory | other.memory
-    return Term(needs, over, uses, one.place or other.place, reach=reach, memory=memory)
+    needs, over = max(term.needs, other.needs), _common([term, other])
+    memory = term.memory | other.memory
+    return Term(needs, over, uses, term.place or other.place, reach=reach, memory=memory)
 
 
 def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term:
-    """What a function or method of torch or Python gives; a method's object is the first argument."""
+    """Return the term for a call of a PyTorch or built-in function. A method's receiver is the first argument."""
     everything = [*arguments, *named.values()]
     if not everything:
         return Term()
@@ -281,7 +283,7 @@ def _reduction(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) 
 
 
 def _has_batch(dimension: object) -> bool:
-    """Whether the first dimension may be among these."""
+    """Return whether a ``dim`` argument may include the batch dimension."""
     if isinstance(dimension, (tuple, range)):
         return 0 in dimension
     return not isinstance(dimension, int) or dimension == 0
@@ -292,7 +294,7 @@ def _text(term: Term) -> str:
 
 
 def _common(terms: Iterable[Term]) -> Over:
-    overs = {one.over for one in terms if one.needs}
+    overs = {term.over for term in terms if term.needs}
     if Over.EACH in overs or not overs:
         return Over.EACH
     return overs.pop() if len(overs) == 1 else Over.OTHER

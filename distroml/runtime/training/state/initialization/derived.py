@@ -1,4 +1,4 @@
-"""What the user's code has made of a new model's weights: reference models, averages, master weights, anchors."""
+"""Finds tensors derived from a new model's weights, such as reference models, averages and master weights."""
 
 from __future__ import annotations
 
@@ -25,98 +25,104 @@ from distroml.runtime.training.state.values.variables.search import Limits, View
 from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
 
 MAX_SEARCHED = 1_000_000
-"""Variables that are looked at for the names of tensors, the nearest ones first."""
+"""The maximum number of variables that the breadth-first search for tensor names visits."""
 _OURS = tuple(
-    f"distroml.runtime.training.{one}"
-    for one in ("batches.", "checkpointing.", "state.", "step.dist")
+    f"distroml.runtime.training.{suffix}"
+    for suffix in ("batches.", "checkpointing.", "state.", "step.dist")
 )
-"""Objects that an adapter may keep, but whose contents are the runtime's."""
+"""Module prefixes of runtime objects that the search does not enter, even if an adapter holds them."""
 _WRAPPERS = tuple(
-    f"distroml.runtime.training.state.{one}" for one in ("changes.", "modules.replaced_forward")
+    f"distroml.runtime.training.state.{suffix}"
+    for suffix in ("changes.", "modules.replaced_forward")
 )
-"""Except these, which hold the user's objects."""
+"""Module prefixes of runtime objects that are searched anyway, because they wrap the user's objects."""
 _CODE = (type, ModuleType, FunctionType)
 
 
 class Copy(NamedTuple):
-    """Where a copy is from."""
+    """The source of a copied tensor."""
 
     source: Tensor
     is_earlier: bool
-    """Whether the source was converted afterwards, and may have fewer digits."""
+    """Whether the source was cast after the copy was taken, and so may have lost precision."""
 
 
 @dataclass
 class Relations:
-    """How tensors depend on those of a model, as ``build_model`` has left them. They may be the model's too."""
+    """The dependencies of tensors, inside or outside a model, on its weights when ``build_model`` returns."""
 
     copies: dict[Tensor, Copy] = field(default_factory=dict)
-    """Each after its source."""
+    """The source of each copied tensor, ordered so that a copy follows its source."""
     computed: dict[Tensor, Origin] = field(default_factory=dict)
-    """Those that depend on them in another way."""
+    """The tensors that were computed from the weights other than by copying."""
     origins: dict[Tensor, list[Origin]] = field(default_factory=dict)
-    """Of each of the model's tensors, also from before it was converted."""
+    """The origins of each model tensor, including those from before a cast or device move."""
     constants: dict[Tensor, Any] = field(default_factory=dict)
-    """What a constructor has filled them with after their own layer had initialized them."""
+    """The constant that a constructor wrote into a tensor after its own layer had initialized it."""
 
 
 def relations_of(model: nn.Module, origins: Origins, adapter: object) -> Relations:
-    """Call it before the model's tensors get other memory."""
-    found, own = Relations(), weights_of(model)
+    """Determine which tensors derive from the model's weights. Call this before their storage is replaced."""
+    relations, own = Relations(), weights_of(model)
     owners: dict[Part, Copy] = {}
     for tensor in own:
         owners.setdefault(origins.part_of(tensor), Copy(tensor, is_earlier=False))
     for tensor in own:
         for part, is_converted in origins.sources_of(tensor):
             if part.origin.constant is not None:
-                found.constants[tensor] = part.origin.constant
+                relations.constants[tensor] = part.origin.constant
             if is_converted:
                 owners.setdefault(part, Copy(tensor, is_earlier=True))
-                found.origins.setdefault(tensor, []).append(part.origin)
+                relations.origins.setdefault(tensor, []).append(part.origin)
     roots = {part.origin for part in owners}
     beside = derived_from(roots, model, origins, [adapter])
-    inputs = {one for tensor in own for one in found.origins[tensor][-1].inputs}
+    inputs = {origin for tensor in own for origin in relations.origins[tensor][-1].inputs}
     inside = descendants(inputs, roots)
-    for tensor in sorted([*own, *beside], key=lambda one: origins.of(one).number):
+    for tensor in sorted([*own, *beside], key=lambda tensor: origins.of(tensor).number):
         sources = (owners.get(part) for part, _ in origins.sources_of(tensor))
-        first = found.origins.get(tensor, [origins.of(tensor)])[-1]
-        if copy := next((one for one in sources if one and one.source is not tensor), None):
-            found.copies[tensor] = copy
-        elif tensor not in found.origins or inside.intersection(first.inputs):
-            found.computed[tensor] = first
-    return found
+        first = relations.origins.get(tensor, [origins.of(tensor)])[-1]
+        if copy := next(
+            (candidate for candidate in sources if candidate and candidate.source is not tensor),
+            None,
+        ):
+            relations.copies[tensor] = copy
+        elif tensor not in relations.origins or inside.intersection(first.inputs):
+            relations.computed[tensor] = first
+    return relations
 
 
 def weights_of(model: nn.Module) -> list[Tensor]:
-    """Its parameters and buffers, as far as they can be followed."""
+    """Return the model's parameters and buffers whose origins can be tracked."""
     return [tensor for _, tensor in tensors_of(model) if is_followed(tensor)]
 
 
 def derived_from(
     roots: Collection[Origin], model: nn.Module, origins: Origins, owners: Collection[Any]
 ) -> list[Tensor]:
-    """The tensors beside the model that depend on these values, in the order in which they were made.
+    """Return the tensors outside the model that depend on ``roots``, in creation order.
 
     Args:
         owners: where most of them will be. The others, such as those in closures, take longer to find.
     """
-    own = {one.untyped_storage() for one in weights_of(model)}
-    chosen = descendants({one for at, one in origins.alive().items() if at not in own}, roots)
+    own = {tensor.untyped_storage() for tensor in weights_of(model)}
+    chosen = descendants({origin for at, origin in origins.alive().items() if at not in own}, roots)
     if not chosen:
         return []
 
     def storages() -> set[UntypedStorage]:
-        return {at for at, one in origins.alive().items() if one in chosen} - own
+        return {at for at, origin in origins.alive().items() if origin in chosen} - own
 
     def among(things: Iterable[Any], wanted: set[UntypedStorage]) -> list[Tensor]:
-        return [one for one in things if is_followed(one) and one.untyped_storage() in wanted]
+        return [item for item in things if is_followed(item) and item.untyped_storage() in wanted]
 
-    found = among((one for _, one in kept_by({"": [model, *owners]})), storages())
-    if len({one.untyped_storage() for one in found}) < len(storages()):
+    tensors = among((value for _, value in kept_by({"": [model, *owners]})), storages())
+    if len({tensor.untyped_storage() for tensor in tensors}) < len(storages()):
         gc.collect()  # garbage would differ from worker to worker
-        rest = storages() - {one.untyped_storage() for one in found}
-        found += among(gc.get_objects(), rest) if rest else []
-    return sorted(found, key=lambda one: (origins.of(one).number, *origins.part_of(one)[1:]))
+        rest = storages() - {tensor.untyped_storage() for tensor in tensors}
+        tensors += among(gc.get_objects(), rest) if rest else []
+    return sorted(
+        tensors, key=lambda tensor: (origins.of(tensor).number, *origins.part_of(tensor)[1:])
+    )
 
 
 def kept_by(owners: Mapping[str, Any], *, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
@@ -125,7 +131,9 @@ def kept_by(owners: Mapping[str, Any], *, without: Iterable[Any] = ()) -> Iterat
     Checkpoints have tensors under these paths, so they must never change.
     """
     skipped = set(map(id, without))
-    view = View(lambda one: () if id(one.value) in skipped else _named_members(one.value))
+    view = View(
+        lambda variable: () if id(variable.value) in skipped else _named_members(variable.value)
+    )
     found = variables(owners, Limits(MAX_SEARCHED, view=view))
     for path in found.exhausted.values():
         guesses.decided(
@@ -133,29 +141,29 @@ def kept_by(owners: Mapping[str, Any], *, without: Iterable[Any] = ()) -> Iterat
             f"The search for copies of the initial weights ended after {MAX_SEARCHED:,} variables, at {spelled(path)}. "
             "Copies that set_up keeps beyond that are not saved.",
         )
-    for one in found:
-        if id(one.value) not in skipped and not found.is_alias(one):
-            yield ".".join(map(format, one.path)), one.value
+    for variable in found:
+        if id(variable.value) not in skipped and not found.is_alias(variable):
+            yield ".".join(map(format, variable.path)), variable.value
 
 
-def _named_members(one: Any) -> Iterator[tuple[object, Any]]:
-    module = type(one).__module__
+def _named_members(owner: Any) -> Iterator[tuple[object, Any]]:
+    module = type(owner).__module__
     is_ours = module.startswith(_OURS) and not module.startswith(_WRAPPERS)
-    if is_ours or issubclass(type(one), (Tensor, *_CODE)):
+    if is_ours or issubclass(type(owner), (Tensor, *_CODE)):
         return
-    if isinstance(one, MethodType):
-        yield "__self__", one.__self__
-    elif isinstance(one, dict):
-        for place, (key, value) in enumerate(dict.items(one)):
+    if isinstance(owner, MethodType):
+        yield "__self__", owner.__self__
+    elif isinstance(owner, dict):
+        for place, (key, value) in enumerate(dict.items(owner)):
             yield key if isinstance(key, str) else place, value
-    elif isinstance(one, (list, tuple, deque)):
-        yield from (member for member in enumerate(one) if not _is_only_text(member[1]))
-    elif isinstance(one, nn.Module):  # so that paths are the usual names
-        yield from {**parameter_table(one), **buffer_table(one), **module_table(one)}.items()
+    elif isinstance(owner, (list, tuple, deque)):
+        yield from (member for member in enumerate(owner) if not _is_only_text(member[1]))
+    elif isinstance(owner, nn.Module):  # so that paths are the usual names
+        yield from {**parameter_table(owner), **buffer_table(owner), **module_table(owner)}.items()
     with suppress(TypeError):  # it has no attributes of its own
-        yield from list(vars(one).items())
+        yield from list(vars(owner).items())
 
 
 def _is_only_text(value: Any) -> bool:
-    """Whether it is a tuple of strings, like each of a tokenizer's merges. Entering those would take up to seconds."""
+    """Return whether a value is a tuple of strings. Searching a tokenizer's many merges would take seconds."""
     return type(value) is tuple and all(type(item) is str for item in value)

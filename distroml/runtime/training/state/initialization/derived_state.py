@@ -1,4 +1,4 @@
-"""Keeps what was derived from the initial weights equal on all workers, also on those that never see these weights."""
+"""Keeps tensors derived from the initial weights identical on all workers, even those that join later."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from distroml.runtime.training.state.train_state import TrainState, optimizers_o
 from distroml.runtime.training.state.values.memory_layout import once
 
 ATTRIBUTE = "_distroml_derived"
-"""Of the adapter, and so the name of ``_Saved`` in checkpoints."""
+"""The adapter attribute that holds ``_Saved``, which is also its name in checkpoints."""
 
 
 class _Saved:
@@ -39,7 +39,7 @@ class _Saved:
         self.is_on = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of the adapter, such as that of a loader's process, has no use for it."""
+        """Pickle as None, since copies of the adapter, such as in a data loader process, do not need this."""
         return type(None), ()
 
     def turn_on(self) -> None:
@@ -47,7 +47,7 @@ class _Saved:
         self._on_saving()
 
     def state_dict(self) -> dict[str, Any]:
-        tensors = {name: once(one.detach()) for name, one in self._tensors.items()}
+        tensors = {name: once(tensor.detach()) for name, tensor in self._tensors.items()}
         return {"tensors": tensors} if self.is_on else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -58,27 +58,27 @@ class _Saved:
 
 
 class DerivedState:
-    """What was derived while ``state`` was built becomes a part of it, unless each worker makes the same by itself."""
+    """Adds tensors derived from the initial weights to the training state, unless every worker can rebuild them."""
 
     def __init__(
         self, adapter: ModelBuilder, first: FirstWeights, carried: Carried, state: TrainState
     ) -> None:
         self._adapter, self._first, self._carried, self._state = adapter, first, carried, state
         self._from_set_up: set[str] = set()
-        """Attributes of the adapter in which ``set_up`` has left something derived."""
+        """The adapter attributes in which ``set_up`` has stored derived tensors."""
         self._unsaved: list[str] = []
-        """The tensors among that which are no part of the state."""
-        found = self._not_in_optimizers(self._search())
-        self._models, others = self._sorted(found)
+        """The names of tensors derived in ``set_up`` that are not part of the training state."""
+        derived = self._not_in_optimizers(self._search())
+        self._models, others = self._sorted(derived)
         listed = state.built.model.unlisted if state.built else {}
         plain = plain_names(state.model)
         self._buffers = {
-            plain(name): one
-            for name, one in tensors_of(state.model)
-            if plain(name) in listed and first.is_copy(one)
+            plain(name): tensor
+            for name, tensor in tensors_of(state.model)
+            if plain(name) in listed and first.is_copy(tensor)
         }
         self._names = [*(f"self.{name}" for name in self._models), *others, *self._buffers]
-        self._tensors = [*found, *self._buffers.values()]
+        self._tensors = [*derived, *self._buffers.values()]
         self._saved = _Saved(others, self._save_models)
         vars(adapter).pop(ATTRIBUTE, None)
         if self._names:
@@ -90,39 +90,43 @@ class DerivedState:
     def _search(self) -> list[Tensor]:
         first, state = self._first, self._state
         owners = (self._adapter, state.optimizer, state.scheduler)
-        found = derived_from(first.used, state.model, first.origins, owners)
-        return [one for one in found if not one.is_meta]
+        derived = derived_from(first.used, state.model, first.origins, owners)
+        return [tensor for tensor in derived if not tensor.is_meta]
 
     def _not_in_optimizers(self, tensors: list[Tensor]) -> list[Tensor]:
         if not tensors:
             return []
-        theirs = [(one.state, one.param_groups) for one in optimizers_of(self._state).values()]
-        saved = {id(one) for _, one in kept_by({"": theirs})}
-        # What is left of a forward pass is no weight.
+        optimizer_states = [
+            (optimizer.state, optimizer.param_groups)
+            for optimizer in optimizers_of(self._state).values()
+        ]
+        saved = {id(value) for _, value in kept_by({"": optimizer_states})}
+        # Skip activations left over from a forward pass.
         return [
-            one
-            for one in tensors
-            if id(one) not in saved and (one.grad_fn is None or self._first.origins.of(one).copy_of)
+            tensor
+            for tensor in tensors
+            if id(tensor) not in saved
+            and (tensor.grad_fn is None or self._first.origins.of(tensor).copy_of)
         ]
 
     def _sorted(self, tensors: list[Tensor]) -> tuple[list[str], dict[str, Tensor]]:
-        """The adapter's attributes with a ``state_dict`` that have some of them, and the others by name."""
+        """Return the stateful adapter attributes that own any of ``tensors``, and the remaining tensors by name."""
         if not tensors:
             return [], {}
-        state, left, owners = self._state, {id(one): one for one in tensors}, []
-        for name, thing in self._carried.beside(state).items():
-            parts = kept_by({"": thing}, without=[self._adapter, *state.model.modules()])
-            saved = tensors_of(thing) if isinstance(thing, nn.Module) else parts
-            storages = {one.untyped_storage() for _, one in saved if is_followed(one)}
-            ids = {key for key, one in left.items() if one.untyped_storage() in storages}
+        state, left, owners = self._state, {id(tensor): tensor for tensor in tensors}, []
+        for name, component in self._carried.beside(state).items():
+            parts = kept_by({"": component}, without=[self._adapter, *state.model.modules()])
+            saved = tensors_of(component) if isinstance(component, nn.Module) else parts
+            storages = {value.untyped_storage() for _, value in saved if is_followed(value)}
+            ids = {key for key, tensor in left.items() if tensor.untyped_storage() in storages}
             if ids:
                 owners.append(name)
-                left = {key: one for key, one in left.items() if key not in ids}
+                left = {key: tensor for key, tensor in left.items() if key not in ids}
         roots = {"model": state.model, "optimizer": state.optimizer, "scheduler": state.scheduler}
         paths = (*kept_by(roots), *self._first.names(state.model.modules()))
-        names = {id(one): path for path, one in paths if id(one) in left}
+        names = {id(value): path for path, value in paths if id(value) in left}
         numbered = enumerate(left.items())
-        return owners, {names.get(key, f"tensor {at}"): one for at, (key, one) in numbered}
+        return owners, {names.get(key, f"tensor {at}"): tensor for at, (key, tensor) in numbered}
 
     def _save_models(self) -> None:
         self._carried.save_always(self._models)
@@ -134,28 +138,36 @@ class DerivedState:
 
     @contextmanager
     def first_set_up(self) -> Iterator[None]:
-        """Wraps ``set_up`` while this process has no part in the run yet."""
+        """Wrap ``set_up`` before this process has joined the run, and record what it derives from the weights."""
         first = self._first
         known = set(first.origins.alive().values())
         with first.readable(for_good=False):
             yield
-        made = {id(one): one for one in self._search() if first.origins.of(one) not in known}
-        if not made:
+        derived = {
+            id(tensor): tensor for tensor in self._search() if first.origins.of(tensor) not in known
+        }
+        if not derived:
             return
-        kept = {at: one for at, one in first.names(self._state.model.modules()) if id(one) in made}
-        self._from_set_up |= {path.split(".")[1] for path in kept}
-        models, others = self._sorted(list(kept.values()))
+        by_path = {
+            at: value
+            for at, value in first.names(self._state.model.modules())
+            if id(value) in derived
+        }
+        self._from_set_up |= {path.split(".")[1] for path in by_path}
+        models, others = self._sorted(list(by_path.values()))
         self._carried.save_always(models)
         self._unsaved = [name for name in others if name not in self._names]
 
     @contextmanager
     def later_set_up(self) -> Iterator[None]:
-        """Wraps it after that. The model has trained, or is hollow, so what it derives once more is dropped."""
+        """Wrap a later ``set_up`` and discard what it derives again, since the weights are now trained or sharded."""
         own, model = vars(self._adapter), self._state.model
         things = {name: own[name] for name in self._from_set_up if name in own}
-        parts = [one for _, one in kept_by(things, without=[self._adapter, *model.modules()])]
-        tensors = [(one, once(one.detach()).clone()) for one in parts if isinstance(one, Tensor)]
-        filled = [(one, copy.copy(one)) for one in parts if type(one) in (dict, list)]
+        parts = [value for _, value in kept_by(things, without=[self._adapter, *model.modules()])]
+        tensors = [
+            (part, once(part.detach()).clone()) for part in parts if isinstance(part, Tensor)
+        ]
+        filled = [(part, copy.copy(part)) for part in parts if type(part) in (dict, list)]
         try:
             yield
         finally:
@@ -171,21 +183,23 @@ class DerivedState:
     # --- when the ranks have met -------------------------------------------------------------------------------
 
     def compare(self, gather: Callable[[int], list[int]]) -> None:
-        """At the beginning of a run: the model gets the weights of one rank, so its copies must too. All ranks call it.
+        """Add the derived tensors to the state if they differ between ranks at the start of a run.
+
+        The model receives one rank's weights, so its copies must too. All ranks must call this.
 
         Args:
-            gather: gives the number of each rank.
+            gather: an all-gather of one integer.
         """
         if self._names and self._adapter.spec.init_from is None:
-            mine = hash(tuple(map(fingerprint, self._tensors)))
-            if len(set(gather(mine))) > 1:
+            local_hash = hash(tuple(map(fingerprint, self._tensors)))
+            if len(set(gather(local_hash))) > 1:
                 self._saved.turn_on()
 
     def check(self) -> None:
-        """This process has taken over the run's state. Warn if something stems from weights that the run never had.
+        """Warn, after the run's state is loaded, about values derived from weights that the run never had.
 
         Raises:
-            DistroMLError: something does, and the job is strict.
+            DistroMLError: there is such a tensor, and the job is strict.
         """
         first, start = self._first, self._adapter.spec.init_from
         self._tensors = []

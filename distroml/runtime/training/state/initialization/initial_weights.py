@@ -1,8 +1,8 @@
-"""The weights that a run begins with. They are in the model before anything is derived from them.
+"""Loads a run's initial weights into the model before user code derives anything from them.
 
-The model is built first, so the weights of ``init_from`` come later, and the parameters of a model that fits on no rank
-stay hollow. Both are made up for at the moment when the user's code reads a weight; most never does. Copies that
-``build_model`` has made get the same weights as the model.
+The model is built before the weights of ``init_from`` are read, and the parameters of a model that is too large for one
+rank stay hollow (without memory). In both cases the values are supplied lazily when user code reads a weight, which
+most code never does. Copies created in ``build_model`` get the same weights as the model.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ from distroml.runtime.training.state.train_state import TrainState, optimizers_o
 CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
 OURS = "_distroml_"
-"""What the runtime's attributes of an adapter begin with."""
+"""The name prefix of the attributes that the runtime adds to an adapter."""
 OnBuilt = Callable[[ModelBuilder, nn.Module], None]
-"""Is shown a new model before it is moved to its device, and before tensors of the meta device get memory."""
+"""A callback that inspects a new model before it is moved to its device or its meta tensors are allocated."""
 OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
-"""Gives weights for a model by the names in its ``state_dict``, each read when it is asked for."""
+"""A callback that returns lazily read weights for a model, keyed by ``state_dict`` name."""
 
 
 class FirstWeights:
-    """Those of the model that an adapter has built last."""
+    """Builds an adapter's model, and supplies initial weights to the most recently built model and its copies."""
 
     # Searches of the adapter's attributes, such as that for generators, do not look into slots.
     __slots__ = (
@@ -71,14 +71,14 @@ class FirstWeights:
     def __init__(self, adapter: ModelBuilder) -> None:
         self._adapter = adapter
         self.of_job: OtherWeights | None = None
-        """Those of ``init_from.weights_only``, while the run is to begin with them."""
+        """The source of the weights of ``init_from.weights_only``, if the run is going to start from them."""
         self.on_built: OnBuilt | None = None
         self.derived: DerivedStateHooks | None = None
-        """Of the state that the process has built for the run, if ``FrameworkAdapter.new_state`` did that."""
+        """The tracker of derived tensors, set when ``FrameworkAdapter.new_state`` builds the run's state."""
         self._forget(nn.Module())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of the adapter, such as that of a loader's process, has no use for it."""
+        """Pickle as None, since copies of the adapter, such as in a data loader process, do not need this."""
         return type(None), ()
 
     def _forget(self, model: nn.Module) -> None:
@@ -95,20 +95,20 @@ class FirstWeights:
         """Tensors of the meta device that wait for ``init_from``."""
         self._has_tried = False
         self._count: int | None = None
-        """Of the tensors in the file, once they are in the model permanently."""
+        """The number of tensors loaded from the file, or None if the file still has to be loaded."""
 
     def close(self) -> None:
-        """The run has its state. Let go of files and notes."""
+        """Release weight files and tracking data once the run has its state."""
         self.of_job = None
         self._forget(nn.Module())
 
     # --- building ----------------------------------------------------------------------------------------------
 
     def build_model(self) -> nn.Module:
-        """What the adapter's ``build_model`` makes, ready for ``build_optimizer``.
+        """Call the adapter's ``build_model``, and prepare the model for ``build_optimizer``.
 
-        Where the strategy cuts the model, only its buffers go to the device. Parameters wait on the host until they are cut, and
-        those of the meta device become hollow.
+        If the strategy shards the model, only buffers move to the device. Parameters stay on the host until they are
+        sharded, and meta parameters become hollow.
         """
         adapter, origins = self._adapter, Origins()
         with origins if arithmetic_flags.tracks_derived_state() else nullcontext():
@@ -125,13 +125,13 @@ class FirstWeights:
             self._initializer = Initializer(adapter, model, self._relations.constants)
             self._refuse_tied_copies(built)
         is_whole = adapter.spec.distributed.kind not in CUT_THE_MODEL
-        has_used_meta = any(one.device.type == "meta" for one in origins.alive())
+        has_used_meta = any(storage.device.type == "meta" for storage in origins.alive())
         self._leave_meta(is_whole)
         if arithmetic_flags.tracks_derived_state():
             self._serve_copies()
         if has_used_meta:
             beside = self.names(without=model.modules())
-            guard_meta_modules({at: one for at, one in beside if isinstance(one, nn.Module)})
+            guard_meta_modules({at: value for at, value in beside if isinstance(value, nn.Module)})
         if is_whole:
             return model.to(adapter.device)
         for buffer in model.buffers():
@@ -139,7 +139,7 @@ class FirstWeights:
         return model
 
     def _refuse_tied_copies(self, built: Mapping[str, Tensor]) -> None:
-        copied = {one.source for one in self._relations.copies.values()}
+        copied = {copy.source for copy in self._relations.copies.values()}
         for name, parameter in self.model.named_parameters(remove_duplicate=False):
             if parameter is not built[name] and built[name] in copied:
                 raise InvalidSpec(
@@ -169,26 +169,30 @@ class FirstWeights:
                 weights.add(tensor)
         # Other tensors, such as tables of positions, are the same wherever the model is built.
         self._copies = weights - listed
-        self.used = {one for tensor in listed for one in relations.origins.get(tensor, ())}
-        results = {origin for one, origin in relations.computed.items() if one not in listed}
-        # What TorchScript does is not seen.
-        is_scripted = any(isinstance(one, ScriptModule) for one in self.model.modules())
+        self.used = {origin for tensor in listed for origin in relations.origins.get(tensor, ())}
+        results = {origin for tensor, origin in relations.computed.items() if tensor not in listed}
+        # Operations inside TorchScript cannot be tracked.
+        is_scripted = any(isinstance(module, ScriptModule) for module in self.model.modules())
         if self._copies or is_scripted or descendants(results | self.origins.as_numbers, self.used):
             self.ensure_loaded()
         self._follow(set())
-        # In the order of their making: those of the meta device get new origins, which number them in checkpoints.
-        self.used |= {self.origins.of(one) for one in relations.copies if one in self._copies}
+        # Keep creation order: meta tensors get new origins here, and their numbers identify them in checkpoints.
+        self.used |= {
+            self.origins.of(tensor) for tensor in relations.copies if tensor in self._copies
+        }
 
     @contextmanager
     def readable(self, *, for_good: bool) -> Iterator[None]:
-        """Meanwhile whatever reads a tensor of the model finds its initial weights.
+        """Supply the initial weights on demand to any code that reads a model tensor within the context.
 
         Args:
-            for_good: whether what is done to the weights meanwhile stays; else a file is loaded once more.
+            for_good: whether changes to the weights persist. If False, the weights file is loaded again later.
         """
         origins, count = self.origins, self._count
         listed = self._listed()
-        weights = [one for one in weights_of(self.model) if one in listed or is_hollow(one)]
+        weights = [
+            tensor for tensor in weights_of(self.model) if tensor in listed or is_hollow(tensor)
+        ]
         on_demand = OnDemand(weights, origins, self.ensure_loaded, self._value, self.used)
         origins.before_use = on_demand.before_use
         try:
@@ -200,7 +204,7 @@ class FirstWeights:
             self._count = self._count if for_good else count
 
     def is_copy(self, tensor: Tensor) -> bool:
-        """Whether ``build_model`` made it as a copy of one in the model's ``state_dict``, and is not in there itself."""
+        """Return whether ``tensor`` is outside the ``state_dict`` and was copied from it by ``build_model``."""
         return tensor in self._copies
 
     def placeholders(self) -> dict[str, Tensor]:
@@ -218,15 +222,15 @@ class FirstWeights:
         return {name: tensor.detach() for tensor, name in names.items()}
 
     def names(self, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
-        """What the adapter keeps, by the names that its code has for it."""
+        """Yield the objects reachable from the adapter's attributes, with paths such as ``self.ema.weight``."""
         own = vars(self._adapter).items()
-        roots = {f"self.{name}": one for name, one in own if not name.startswith(OURS)}
+        roots = {f"self.{name}": value for name, value in own if not name.startswith(OURS)}
         return kept_by(roots, without=[self._adapter, *without])
 
     # --- the weights of init_from ------------------------------------------------------------------------------
 
     def load(self, state: TrainState, file: str) -> int:
-        """Make the weights of ``file`` those that the run begins with, and count them.
+        """Load ``file`` as the run's initial weights, and return the number of tensors loaded.
 
         Raises:
             InvalidSpec: it cannot be read, or does not fit.
@@ -246,7 +250,10 @@ class FirstWeights:
         return count
 
     def ensure_loaded(self) -> None:
-        """The weights are about to be used. A process that cannot load them continues, since it may be given a later state."""
+        """Try once to load the weights of ``init_from`` before they are used.
+
+        If they are unavailable, this only sets ``has_missed``, since the process may receive a later state anyway.
+        """
         start = self._adapter.spec.init_from
         if start is None or self._has_tried:
             return
@@ -262,19 +269,21 @@ class FirstWeights:
             self._load()
 
     def _open(self) -> Mapping[str, Any]:
-        """The weights that come from elsewhere. A job that resumes from another's step begins as that one did."""
+        """Open and cache the weights of ``init_from``. They are empty for a job that resumes another job's step."""
         if self._given is None:
             start = self._adapter.spec.init_from
-            given: Mapping[str, Any] = {}
+            weights: Mapping[str, Any] = {}
             if start is not None and start.file is not None:
-                given = weights_for(self.model, start.file)
+                weights = weights_for(self.model, start.file)
             elif self.of_job is not None:
-                given = self.of_job(self.model)
+                weights = self.of_job(self.model)
             listed = self.model.state_dict(keep_vars=True).items()
             self._given_as = {
-                one: name for name, one in listed if name in given and isinstance(one, Tensor)
+                entry: name
+                for name, entry in listed
+                if name in weights and isinstance(entry, Tensor)
             }
-            self._given = given
+            self._given = weights
         return self._given
 
     def _load(self) -> int:
@@ -293,15 +302,15 @@ class FirstWeights:
         if start.file is not None:
             self._count = load_weights(self.model, start.file)
         else:
-            given = self._open()
+            weights = self._open()
             for tensor, name in self._given_as.items():
                 if not is_hollow(tensor):
-                    _put(tensor, given[name])
+                    _put(tensor, weights[name])
         self._follow(changed)
         return self._count or 0
 
     def _follow(self, changed: set[Tensor]) -> None:
-        """Give copies the values of their sources, where they have none or those have ``changed``."""
+        """Refresh the copies that have no values yet or whose source is in ``changed``."""
         for tensor, (source, is_earlier) in self._relations.copies.items():
             is_due = tensor.is_meta or source in changed
             if not is_due or tensor in self._given_as or is_hollow(tensor):
@@ -317,19 +326,21 @@ class FirstWeights:
                 _put(tensor, values)
 
     def _check_derived(self) -> None:
-        """Warn of what ``build_model`` has made of weights that are about to be replaced."""
+        """Warn about tensors that ``build_model`` computed from weights that ``init_from`` will replace."""
         relations = self._relations
-        replaced = {one for tensor in self._given_as for one in relations.origins.get(tensor, ())}
+        replaced = {
+            origin for tensor in self._given_as for origin in relations.origins.get(tensor, ())
+        }
         stale = descendants(set(relations.computed.values()), replaced)
-        found = {one for one, origin in relations.computed.items() if origin in stale}
-        found -= self._given_as.keys()
-        if not found:
+        stale_tensors = {tensor for tensor, origin in relations.computed.items() if origin in stale}
+        stale_tensors -= self._given_as.keys()
+        if not stale_tensors:
             return
         plain, modules = plain_names(self.model), list(self.model.modules())
-        beside = [(at, one) for at, one in self.names(modules) if isinstance(one, Tensor)]
-        inside = [(f"'{plain(at)}'", one) for at, one in tensors_of(self.model)]
+        beside = [(at, value) for at, value in self.names(modules) if isinstance(value, Tensor)]
+        inside = [(f"'{plain(at)}'", tensor) for at, tensor in tensors_of(self.model)]
         for name, tensor in (*inside, *beside):
-            if tensor in found and tensor not in self._zeroed:
+            if tensor in stale_tensors and tensor not in self._zeroed:
                 guesses.unsure(
                     f"the initial value of {name}",
                     f"build_model computes {name} from weights that init_from replaces afterwards.",
@@ -338,17 +349,25 @@ class FirstWeights:
                 )
                 break  # a model may have hundreds of them
         for path, module in self.model.named_modules():
-            for leaf, one in vars(module).items():
-                if isinstance(one, Tensor) and one in found and not is_recomputed(module, leaf):
+            for leaf, value in vars(module).items():
+                if (
+                    isinstance(value, Tensor)
+                    and value in stale_tensors
+                    and not is_recomputed(module, leaf)
+                ):
                     name = plain(f"{path}.{leaf}".lstrip("."))
                     say(f"'{name}' stays as build_model computed it, before init_from was read.")
 
     def _tell_of_twins(self) -> None:
-        """Name the models that equal this one without being known as its copies: their weights may be meant to stay."""
+        """Log the adapter's models that equal the main model but are not known copies, and so keep their weights."""
         own = list(self.model.parameters())
         for name, other in vars(self._adapter).items():
-            theirs = list(other.parameters()) if isinstance(other, nn.Module) else []
-            if own and len(theirs) == len(own) and all(map(self._is_twin, theirs, own)):
+            other_parameters = list(other.parameters()) if isinstance(other, nn.Module) else []
+            if (
+                own
+                and len(other_parameters) == len(own)
+                and all(map(self._is_twin, other_parameters, own))
+            ):
                 say(
                     f"self.{name} has the weights that build_model gave the model, and keeps them. For those of init_from, "
                     "make it by copy.deepcopy(model) in build_optimizer."
@@ -362,7 +381,7 @@ class FirstWeights:
     # --- values for tensors without any ------------------------------------------------------------------------
 
     def of_hollow(self, parameters: Collection[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Values for hollow parameters, one at a time."""
+        """Yield each hollow parameter with its initial values, one at a time."""
         if parameters:
             self._open()
         return self._values(parameters)
@@ -378,7 +397,7 @@ class FirstWeights:
     ) -> Iterator[tuple[Tensor, Tensor]]:
         left, copies = set(wanted), self._relations.copies
         if self._given is not None:
-            for tensor in [one for one in self._given_as if one in left]:
+            for tensor in [tensor for tensor in self._given_as if tensor in left]:
                 left.remove(tensor)
                 yield tensor, self._given[self._given_as[tensor]].detach().to(tensor.dtype)
         elif self._adapter.spec.init_from is not None:
@@ -389,36 +408,38 @@ class FirstWeights:
                 start_progress.advanced()
                 yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype, device=zeros_on)
         yield from self._initializer.values(left - copies.keys(), self._may_stay_unset)
-        for tensor in [one for one in copies if one in left]:
+        for tensor in [tensor for tensor in copies if tensor in left]:
             yield tensor, self._value(copies[tensor].source).to(tensor.dtype, copy=True)
 
     def _may_stay_unset(self, tensor: Tensor) -> bool:
-        """A job that resumes from another's step needs no first values for what the checkpoint has."""
+        """Return whether a tensor may stay uninitialized because another job's checkpoint will overwrite it."""
         start = self._adapter.spec.init_from
-        goes_on = start is not None and start.file is None and not start.weights_only
-        may = goes_on and tensor in self._listed()
+        resumes = start is not None and start.file is None and not start.weights_only
+        may = resumes and tensor in self._listed()
         self.has_missed |= may
         return may
 
     def _listed(self) -> set[Tensor]:
         entries = self.model.state_dict(keep_vars=True).values()
-        return {one for one in entries if isinstance(one, Tensor)}
+        return {entry for entry in entries if isinstance(entry, Tensor)}
 
 
 def first_weights_of(adapter: ModelBuilder) -> FirstWeights:
-    """The one that belongs to an adapter."""
+    """Return the adapter's ``FirstWeights``, creating it on first use."""
     name = f"{OURS}first_weights"
-    found: FirstWeights = vars(adapter).get(name) or FirstWeights(adapter)
-    vars(adapter)[name] = found
-    return found
+    weights: FirstWeights = vars(adapter).get(name) or FirstWeights(adapter)
+    vars(adapter)[name] = weights
+    return weights
 
 
 def first_weights(
     adapter: ModelBuilder, model: nn.Module, wanted: Collection[nn.Parameter] | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """The ``wanted`` parameters of a new model (None: all) with their values. Copy what is needed before the next one."""
+    """Yield the ``wanted`` parameters (default: all) with their initial values. Copy each before advancing."""
     parameters = list(model.parameters() if wanted is None else wanted)
-    yield from ((one, one.detach()) for one in parameters if not is_hollow(one))
+    yield from (
+        (parameter, parameter.detach()) for parameter in parameters if not is_hollow(parameter)
+    )
     yield from first_weights_of(adapter).of_hollow(list(filter(is_hollow, parameters)))
 
 
@@ -427,9 +448,11 @@ def _warn_of_master_weights(state: TrainState) -> None:
         for parameter, slots in optimizer.state.items():
             if not isinstance(parameter, Tensor) or not isinstance(slots, dict):
                 continue
-            for slot, one in slots.items():
-                is_like = isinstance(one, Tensor) and one.shape == parameter.shape and one.any()
-                if is_like and torch.equal(one.to(parameter), parameter):
+            for slot, value in slots.items():
+                is_like = (
+                    isinstance(value, Tensor) and value.shape == parameter.shape and value.any()
+                )
+                if is_like and torch.equal(value.to(parameter), parameter):
                     guesses.unsure(
                         f"the optimizer's {slot!r}",
                         f"The optimizer's {slot!r} seems to be a copy of the weights that the adapter's own new_state has made.",

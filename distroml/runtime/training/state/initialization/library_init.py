@@ -1,4 +1,4 @@
-"""How ``transformers`` and ``peft`` initialize a module: not by a method of its own, but by one of the model around it."""
+"""Reproduces the weight initialization of ``transformers`` and ``peft``, which the parent model performs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ancestors: ContextVar[tuple[nn.Module, ...]] = ContextVar("around", default=())
 
 @contextmanager
 def initializing(model: nn.Module, path: str) -> Iterator[None]:
-    """Meanwhile ``initialize`` knows where the module at ``path`` and those around it are."""
+    """Make the ancestors of the module at ``path`` available to ``initialize`` within the context."""
     modules = [model]
     for leaf in filter(None, path.split(".")):
         modules.append(modules[-1].get_submodule(leaf))
@@ -31,19 +31,19 @@ def initializing(model: nn.Module, path: str) -> Iterator[None]:
 
 
 def initialize(module: Any) -> None:
-    """Do to a module what these libraries do to it when they build it; nothing if it is not theirs."""
+    """Initialize a module as ``transformers`` or ``peft`` would, if it belongs to one of their models."""
     around = _ancestors.get()
     if module not in around or not arithmetic_flags.initializes_like_libraries():
         return
     owner: Any = None
     configs: dict[str, Any] = {}
     outer: Any = None
-    for one in around[: around.index(module) + 1]:
-        if is_instance(one, hugging_face.MODEL):
-            owner = one
-        elif is_instance(outer, lora.LAYER) and one is not outer.base_layer:
+    for ancestor in around[: around.index(module) + 1]:
+        if is_instance(ancestor, hugging_face.MODEL):
+            owner = ancestor
+        elif is_instance(outer, lora.LAYER) and ancestor is not outer.base_layer:
             owner = None  # it was added when the model had been initialized
-        configs, outer = vars(one).get("peft_config", configs), one
+        configs, outer = vars(ancestor).get("peft_config", configs), ancestor
     if is_instance(module, lora.LORA_LAYER):
         for name in module.r.keys() & configs.keys():
             how = getattr(configs[name], "init_lora_weights", False)

@@ -38,10 +38,9 @@ _CONSTANT = "_distroml_constant"
 
 
 def reset(module: nn.Module) -> None:
-    """Initialize a module by its own method, under either of the names that torch's layers have for it, and then as
-    ``transformers`` or ``peft`` would.
+    """Initialize a module with its ``reset_parameters``, and then as ``transformers`` or ``peft`` would.
 
-    What a constructor has filled with one number afterwards, such as the second matrix of LoRA, gets that number again.
+    Tensors that a constructor later filled with a constant, such as LoRA's second matrix, get that constant again.
     """
     method = getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)
     if method is not None:
@@ -68,7 +67,7 @@ class Initializer:
     def values(
         self, wanted: Collection[Tensor], may_stay_unset: Callable[[Tensor], bool]
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Values for tensors that have none. One that is tied belongs to the first module that has it.
+        """Yield each ``wanted`` tensor with initial values. The first module that has a tied tensor initializes it.
 
         Raises:
             DistroMLError: nothing sets one of them; names it.
@@ -99,8 +98,8 @@ class Initializer:
                         _through_parametrization(model, path),
                         library_init.initializing(model, path),
                     ):
-                        for name, one in around.items():
-                            adapter.init_module(name, one)
+                        for name, ancestor in around.items():
+                            adapter.init_module(name, ancestor)
                 except RuntimeError as error:
                     if "meta" not in str(error):
                         raise
@@ -108,11 +107,11 @@ class Initializer:
                         f"The initialization of '{plain(path)}' needs the values of another module, but on the meta device "
                         f"one module at a time has memory. Build this part on the CPU. Torch reported: {error}"
                     ) from error
-                made = _own(module)
+                initialized = _own(module)
             start_progress.advanced()
             for tensor, leaf in own.items():
-                if _is_set(made[leaf], blanks[tensor]):
-                    yield tensor, made[leaf].detach().to(tensor.dtype)
+                if _is_set(initialized[leaf], blanks[tensor]):
+                    yield tensor, initialized[leaf].detach().to(tensor.dtype)
                 elif may_stay_unset(tensor):
                     yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
                 else:
@@ -121,13 +120,15 @@ class Initializer:
                         "it. Set it in a method reset_parameters of its module, or in the adapter's "
                         "init_module(self, name, module)."
                     )
-            del blanks, made
+            del blanks, initialized
 
 
 @contextmanager
 def _through_parametrization(model: nn.Module, path: str) -> Iterator[None]:
-    """A layer initializes the weight that ``weight_norm`` and its like compute. If the module at ``path`` has the tensors
-    that it is computed from, these get the values that give that weight."""
+    """Propagate the initialization of a parametrized weight, as under ``weight_norm``, to its original tensors.
+
+    This does nothing unless the module at ``path`` holds such originals.
+    """
     originals = model.get_submodule(path)
     if not isinstance(originals, parametrize.ParametrizationList):
         yield
@@ -135,19 +136,21 @@ def _through_parametrization(model: nn.Module, path: str) -> Iterator[None]:
     *owner, _, leaf = path.split(".")
     with parametrize.cached():
         yield
-        if not all(one.isnan().all() for one in _own(originals).values()):
+        if not all(tensor.isnan().all() for tensor in _own(originals).values()):
             return
         weight = getattr(model.get_submodule(".".join(owner)), leaf)
     if weight.is_meta or weight.isnan().any():
         return
-    if all(hasattr(one, "right_inverse") for one in originals):
+    if all(hasattr(parametrization, "right_inverse") for parametrization in originals):
         originals.right_inverse(weight)
-    elif originals.is_tensor and not any(hasattr(one, "right_inverse") for one in originals):
+    elif originals.is_tensor and not any(
+        hasattr(parametrization, "right_inverse") for parametrization in originals
+    ):
         _own(originals)["original"].copy_(weight)
 
 
 def _outwards(path: str) -> list[str]:
-    """A module and those around it: as in constructors, an outer one has the last word."""
+    """Return a module's path and those of its ancestors, innermost first, so outer initializers take precedence."""
     parts = path.split(".") if path else []
     return [".".join(parts[:length]) for length in range(len(parts), -1, -1)]
 
@@ -162,24 +165,27 @@ def _blank(like: Tensor, device: str) -> Tensor:
     blank = torch.full(like.shape, value, dtype=like.dtype, device=device)
     if isinstance(like, nn.Parameter):
         blank = nn.Parameter(blank, like.requires_grad)
-    # The user's marks; libraries have private ones that say "initialized already".
-    vars(blank).update({name: one for name, one in vars(like).items() if not name.startswith("_")})
+    # Copy only public attributes. Libraries use private ones to mark a tensor as already initialized.
+    vars(blank).update(
+        {name: value for name, value in vars(like).items() if not name.startswith("_")}
+    )
     return blank
 
 
 class _StandIns:
-    """Meta tensors for all those of a model, so that an outer module's method can change only the module in hand."""
+    """Meta placeholders for a model's tensors, so that a parent's initializer affects only the current module."""
 
     def __init__(self, model: nn.Module, on_meta: Mapping[Tensor, Tensor]) -> None:
         self._tables: list[dict[str, Any]] = [
             table
-            for one in model.modules()
-            for table in (parameter_table(one), buffer_table(one))
+            for module in model.modules()
+            for table in (parameter_table(module), buffer_table(module))
             if table
         ]
         self._real = [dict(table) for table in self._tables]
         self._on_meta = [
-            {leaf: on_meta.get(one, one) for leaf, one in table.items()} for table in self._tables
+            {leaf: on_meta.get(original, original) for leaf, original in table.items()}
+            for table in self._tables
         ]
         self._places: dict[Tensor, list[tuple[dict[str, Any], str]]] = defaultdict(list)
         for table in self._tables:
@@ -188,7 +194,7 @@ class _StandIns:
 
     @contextmanager
     def but_for(self, blanks: dict[Tensor, Tensor]) -> Iterator[None]:
-        """Meanwhile the model has ``blanks`` in the place of some tensors, and stand-ins for the others."""
+        """Temporarily replace the keys of ``blanks`` with its values, and all other tensors with meta placeholders."""
         self._put(self._on_meta)
         for tensor, blank in blanks.items():
             for table, leaf in self._places[tensor]:
@@ -203,12 +209,12 @@ class _StandIns:
             table.update(entries)
 
 
-def _is_set(made: Tensor, blank: Tensor) -> bool:
-    if made.is_meta or made.shape != blank.shape:
+def _is_set(initialized: Tensor, blank: Tensor) -> bool:
+    if initialized.is_meta or initialized.shape != blank.shape:
         return False
-    if made.is_floating_point():
-        return not made.isnan().any()
-    return made is not blank or version_of(made) > 0 or bool(made.any())
+    if initialized.is_floating_point():
+        return not initialized.isnan().any()
+    return initialized is not blank or version_of(initialized) > 0 or bool(initialized.any())
 
 
 def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
@@ -231,9 +237,14 @@ def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
             if is_recomputed(module, leaf) or any(value is table for table in tables):
                 continue
             inner = value.values() if isinstance(value, dict) else value
-            for one in inner if isinstance(value, (dict, list, tuple)) else [value]:
-                if isinstance(one, Tensor) and one.is_meta and one not in own and one not in known:
-                    _report_loose(plain(f"{path}.{leaf}".lstrip(".")), is_nested=one is not value)
+            for item in inner if isinstance(value, (dict, list, tuple)) else [value]:
+                if (
+                    isinstance(item, Tensor)
+                    and item.is_meta
+                    and item not in own
+                    and item not in known
+                ):
+                    _report_loose(plain(f"{path}.{leaf}".lstrip(".")), is_nested=item is not value)
 
 
 def _report_loose(name: str, *, is_nested: bool) -> None:
@@ -255,13 +266,13 @@ def guard_meta_modules(modules: Mapping[str, nn.Module]) -> None:
     for name, module in modules.items():
         if isinstance(module, AveragedModel) and module.n_averaged.is_meta:
             module.n_averaged = torch.zeros_like(module.n_averaged, device="cpu")
-        if any(one.is_meta for one in _own(module).values()):
+        if any(tensor.is_meta for tensor in _own(module).values()):
             module.register_forward_pre_hook(partial(_check_has_values, name))
 
 
 def _check_has_values(name: str, module: nn.Module, args: tuple[Any, ...]) -> None:
-    is_tracing = any(isinstance(one, Tensor) and one.is_meta for one in args)
-    if not is_tracing and any(one.is_meta for one in _own(module).values()):
+    is_tracing = any(isinstance(argument, Tensor) and argument.is_meta for argument in args)
+    if not is_tracing and any(tensor.is_meta for tensor in _own(module).values()):
         raise DistroMLError(
             f"{name} is called, but it is on the meta device and has no values. Only the model that build_model returns, and "
             "copies of it, are initialized: build other models on the CPU."

@@ -1,4 +1,4 @@
-"""Gives hollow parameters their values while code reads them, and takes the memory back when it has gone on to others."""
+"""Materializes hollow parameters while code reads them, and frees them when it moves on to others."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _WITHOUT_GRAPH = frozenset(("__deepcopy__", "__get__", "detach"))
 
 
 class OnDemand:
-    """For ``Origins.before_use``.
+    """An ``Origins.before_use`` hook that loads each weight just before its first use.
 
     Args:
         weights: the model's tensors, hollow or not.
@@ -34,9 +34,11 @@ class OnDemand:
         used: set[Origin],
     ) -> None:
         self._origins, self._on_read, self._value_of, self._used = origins, on_read, value_of, used
-        self._unread: dict[UntypedStorage, Tensor] = {one.untyped_storage(): one for one in weights}
+        self._unread: dict[UntypedStorage, Tensor] = {
+            weight.untyped_storage(): weight for weight in weights
+        }
         self._lent: dict[nn.Parameter, tuple[Origin, int]] = {}
-        """With their origins and the numbers of references to their memory, when they got it."""
+        """The materialized parameters, each with its origin and storage reference count at that time."""
 
     def before_use(self, function: str, tensors: list[Tensor]) -> None:
         for tensor in tensors:
@@ -50,10 +52,12 @@ class OnDemand:
                 self._used.add(self._origins.of(weight))
         if self._lent and torch.is_grad_enabled() and function not in _WITHOUT_GRAPH:
             kept = set(tensors)
-            self._lent = {one: at for one, at in self._lent.items() if one not in kept}
+            self._lent = {
+                parameter: at for parameter, at in self._lent.items() if parameter not in kept
+            }
 
     def take_back(self, but: Iterable[Tensor] = ()) -> None:
-        """Make those hollow again that are unchanged and have no views."""
+        """Free the materialized parameters, other than ``but``, that are unmodified and have no views."""
         for weight in self._lent.keys() - but:
             if self._state_of(weight) == self._lent[weight]:
                 del self._lent[weight]

@@ -1,6 +1,6 @@
-"""Notes which tensors are copies of others, or were computed from them, while the user's code builds something.
+"""Tracks which tensors are copied or computed from others while user code builds a model or optimizer.
 
-Values are followed by their storages, so views and ``Parameter(...)`` need no note. It works on the meta device too.
+Values are tracked by storage, so views and ``Parameter(...)`` need no record. This also works on the meta device.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.guards import uses_values
 
 MAX_ORIGINS = 1_000_000
-"""Values that are noted. A model has some thousand; code that makes more is training one."""
+"""The maximum number of tracked values. Building a model creates thousands; only training creates this many."""
 
 _COPIES = frozenset(("__deepcopy__", "clone"))
 _CONVERSIONS = frozenset(
@@ -31,11 +31,11 @@ _WITHOUT_VALUES = frozenset(
     ("detach_", "get_device", "grad_fn", "is_contiguous", "is_meta", "is_quantized", "ndimension", "nelement", "retains_grad",
      "set_", "share_memory_")
 )  # fmt: skip
-"""Beside those that ``uses_values`` knows."""
+"""Functions that do not touch tensor elements, in addition to those that ``uses_values`` knows."""
 
 
 class Part(NamedTuple):
-    """The elements of a value that one tensor has."""
+    """The view of a tracked value that one tensor covers."""
 
     origin: Origin
     offset: int
@@ -45,7 +45,7 @@ class Part(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Origin:
-    """How a storage came by the value that it has, or once had."""
+    """A node in the provenance graph, recording how one value of a storage was produced."""
 
     number: int
     inputs: tuple[Origin, ...] = ()
@@ -59,7 +59,7 @@ class Origin:
 
 
 class Origins(TorchFunctionMode):
-    """Takes its notes in the thread that has entered it."""
+    """A thread-local torch function mode that records the provenance of every tensor value."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class Origins(TorchFunctionMode):
         self._count = 0
 
     def of(self, tensor: Tensor) -> Origin:
-        """Of a tensor that ``is_followed``."""
+        """Return the origin of a tensor's current value. The tensor must satisfy ``is_followed``."""
         storage = tensor.untyped_storage()
         if storage not in self._now:
             self._now[storage] = self._new()
@@ -82,7 +82,7 @@ class Origins(TorchFunctionMode):
         return Part(self.of(tensor), offset, tuple(tensor.shape), tensor.stride())
 
     def sources_of(self, tensor: Tensor) -> Iterator[tuple[Part, bool]]:
-        """Its own elements, those that they are a copy of, and so on; with whether only conversions lie between."""
+        """Yield a tensor's view and its chain of copy sources, each with whether only conversions lie between."""
         part, is_converted = self.part_of(tensor), True
         yield part, True
         while (source := part.origin.copy_of) and (source.shape, 0) == (part.shape, part.offset):
@@ -110,16 +110,16 @@ class Origins(TorchFunctionMode):
         if name in _NUMBERS:
             self.as_numbers.add(self.of(inputs[0]))
         elif name == "__setitem__" or (name.endswith("_") and not name.endswith("__")):
-            given = [*args, *kwargs.values()]
-            for target in _followed(given[0]):
-                self._now[target.untyped_storage()] = self._written(name, target, given[1:])
+            arguments = [*args, *kwargs.values()]
+            for target in _followed(arguments[0]):
+                self._now[target.untyped_storage()] = self._written(name, target, arguments[1:])
         else:
-            outs = {id(one) for one in _followed(kwargs.get("out"))}
-            read = [one for one in inputs if id(one) not in outs]
-            viewed = {one.untyped_storage() for one in read}
-            for made in _followed(result):
-                if made.untyped_storage() not in viewed:
-                    self._now[made.untyped_storage()] = self._made(name, read)
+            outs = {id(tensor) for tensor in _followed(kwargs.get("out"))}
+            read = [tensor for tensor in inputs if id(tensor) not in outs]
+            viewed = {tensor.untyped_storage() for tensor in read}
+            for output in _followed(result):
+                if output.untyped_storage() not in viewed:
+                    self._now[output.untyped_storage()] = self._made(name, read)
 
     def _made(self, name: str, read: list[Tensor]) -> Origin:
         if not read or name not in _COPIES | _CONVERSIONS:
@@ -153,27 +153,27 @@ class Origins(TorchFunctionMode):
 
 
 def descendants(origins: Collection[Origin], roots: Collection[Origin]) -> set[Origin]:
-    """Those of ``origins`` that are among the ``roots`` or depend on one."""
+    """Return the ``origins`` that are in ``roots`` or transitively depend on one of them."""
     seen, waiting = set(origins), list(origins)
     users: dict[Origin, list[Origin]] = {}
     while waiting:
         origin = waiting.pop()
-        for one in origin.inputs:
-            users.setdefault(one, []).append(origin)
-            if one not in seen:
-                seen.add(one)
-                waiting.append(one)
-    found = seen.intersection(roots)
-    waiting = list(found)
+        for parent in origin.inputs:
+            users.setdefault(parent, []).append(origin)
+            if parent not in seen:
+                seen.add(parent)
+                waiting.append(parent)
+    reached = seen.intersection(roots)
+    waiting = list(reached)
     while waiting:
-        new = set(users.get(waiting.pop(), ())) - found
-        found |= new
+        new = set(users.get(waiting.pop(), ())) - reached
+        reached |= new
         waiting += new
-    return found.intersection(origins)
+    return reached.intersection(origins)
 
 
 def is_followed(value: object) -> bool:
-    """Whether it is a tensor with a storage of its own. Subclasses with other ways are left alone."""
+    """Return whether a value can be tracked: a dense tensor with storage and without custom dispatch."""
     if not issubclass(type(value), Tensor):
         return False
     tensor: Any = value
@@ -201,9 +201,9 @@ def _uses_values(func: Any) -> bool:
 
 
 def _followed(*values: Any) -> list[Tensor]:
-    """Those among the arguments or results of one of torch's functions."""
-    flat = (one for value in values for one in _items(value))
-    return [one for one in flat if is_followed(one)]
+    """Return the trackable tensors among a PyTorch function's arguments or results."""
+    flat = (item for value in values for item in _items(value))
+    return [item for item in flat if is_followed(item)]
 
 
 def _items(value: Any) -> Collection[Any]:

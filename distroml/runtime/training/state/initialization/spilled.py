@@ -29,9 +29,9 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 )
 
 IN_MEMORY_BYTES = 32 * 1024 * 1024
-"""So much of a copy may always be in memory: it is little beside torch itself."""
+"""The size up to which a copy may always stay in memory, which is small compared with PyTorch itself."""
 MAX_SHARE_OF_FREE = 0.25
-"""Of the disk's free space, which other workers and the node need too."""
+"""The largest share of free disk space that one copy may use, since the node and other workers need it too."""
 
 _directory: str | None = None
 
@@ -44,14 +44,14 @@ def spill_to(directory: str) -> None:
 
 @dataclass(frozen=True)
 class Spilled:
-    """Copies, which keep their file for as long as they live."""
+    """Tensor copies backed by a temporary file that exists as long as they do."""
 
     tensors: list[TensorBytes]
     mapping: mmap.mmap | None = None
-    """None: they are in memory after all."""
+    """The file mapping, or None if the copies are in memory."""
 
     def page_out(self) -> None:
-        """To be called now and then while they are read, or they would all become resident. Their contents stay."""
+        """Release resident pages without losing data. Call this periodically while reading the copies."""
         if self.mapping is not None:
             self.mapping.madvise(mmap.MADV_DONTNEED)
 
@@ -71,7 +71,10 @@ def spilled(tensors: dict[str, Tensor]) -> Spilled:
 def split_at(
     tensors: Mapping[str, Tensor], room_bytes: int
 ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Those whose copies fit into so much memory, and the others. A copy from a GPU takes no GPU memory, so it always fits."""
+    """Split tensors into those whose copies fit in ``room_bytes`` and the rest.
+
+    GPU tensors always fit, because their copies take no GPU memory.
+    """
     fitting, others = {}, {}
     for name, tensor in tensors.items():
         size_bytes = tensor.nbytes if tensor.device.type == "cpu" else 0

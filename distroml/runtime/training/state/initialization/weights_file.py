@@ -1,4 +1,4 @@
-"""Weights of a file that a new run begins with: what the model's own loader would take of it.
+"""Loads a run's initial weights from a file, with the same result as the model's own ``load_state_dict``.
 
 The parts are in ``pretrained``. ``reading`` maps the tensors, ``placing`` gives them the model's names, ``own_loader`` shows what the
 model's loader does with them, and ``verdict`` tells a new head from a wrong file.
@@ -45,7 +45,7 @@ from distroml.runtime.training.state.initialization.pretrained.verdict import Di
 NAMES_PER_LINE = 20
 
 _logged: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
-"""What the log has about each model; a file is opened for each piece of it."""
+"""The notes already logged for each model, since a file is reopened for each part of it."""
 
 
 def load_weights(model: nn.Module, file: str) -> int:
@@ -58,7 +58,7 @@ def load_weights(model: nn.Module, file: str) -> int:
 
 
 def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
-    """The weights of ``file``, by their names in the model's ``state_dict``. Each is read when it is asked for.
+    """Return a lazy mapping of the weights in ``file``, keyed by the model's ``state_dict`` names.
 
     Tensors missing from the file, such as a new head, and unused ones in it are logged.
 
@@ -69,7 +69,7 @@ def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
 
 
 def new_in(model: nn.Module, file: str) -> list[str]:
-    """The model's tensors that ``file`` has no values for, such as those of a new head. Logs nothing.
+    """Return the names of the model's tensors that ``file`` does not provide, such as a new head's.
 
     Raises:
         InvalidSpec: as ``weights_for``.
@@ -79,21 +79,23 @@ def new_in(model: nn.Module, file: str) -> list[str]:
 
 
 def untie(model: nn.Module, file: str) -> None:
-    """Part the tied weights of a model of Hugging Face that differ in ``file``, as ``from_pretrained`` does.
+    """Untie the weights of a Hugging Face model that differ in ``file``, as ``from_pretrained`` does.
 
-    A worker that cannot read the file would load a checkpoint's two tensors into one. That shows if the optimizer has both. So
-    frozen ones are only parted where such a worker can tell that it needs the file.
+    A worker that cannot read the file would load two checkpoint tensors into one. For trainable weights, the optimizer
+    state reveals that. Frozen weights are therefore untied only in models that are known to need the file.
 
     Raises:
-        InvalidSpec: it needs the file, and cannot read it.
+        InvalidSpec: the model is known to need the file, and it cannot be read.
     """
     if not arithmetic_flags.loads_like_from_pretrained() or not any(
-        is_instance(one, hugging_face.MODEL) for one in model.modules()
+        is_instance(module, hugging_face.MODEL) for module in model.modules()
     ):
         return
     path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
-    scopes = {outline.prefixes[at]: one for at, one in outline.transformers.items()}
-    in_doubt = tuple(at for at, one in scopes.items() if hugging_face.leaves_ties_to_file(one))
+    scopes = {outline.prefixes[at]: module for at, module in outline.transformers.items()}
+    in_doubt = tuple(
+        at for at, module in scopes.items() if hugging_face.leaves_ties_to_file(module)
+    )
     try:
         adapter_file = adapter_at(path, model)
         base = path if adapter_file is None else SavedAdapter(outline, adapter_file).base()
@@ -143,7 +145,7 @@ def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
             notes.insert(0, f"the base is that of {base}")
         values |= adapter.load(writes=writes)
     new = [name for name in _missing(outline, values) if not name.endswith("num_batches_tracked")]
-    new += [name for name, one in model.named_parameters() if nn.parameter.is_lazy(one)]
+    new += [name for name, parameter in model.named_parameters() if nn.parameter.is_lazy(parameter)]
     notes += _listed("not from the file, so as the model initializes them", new)
     if _logged.get(model) != notes:
         _logged[model] = notes
@@ -159,10 +161,10 @@ def _added_by_peft(outline: Outline) -> list[str]:
 
 def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
     """The values in the file of a whole model or of its base, and the notes to log."""
-    given, own = placed(outline, path), outline.own
-    mapped = given.values.copy()
-    vars(mapped).update(vars(given.values))
-    for name, value in given.values.items():
+    placement, own = placed(outline, path), outline.own
+    mapped = placement.values.copy()
+    vars(mapped).update(vars(placement.values))
+    for name, value in placement.values.items():
         if isinstance(value, Computed):
             del mapped[name]
         elif name in own and _sort(value) != _sort(own[name]):
@@ -173,12 +175,14 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
         loaded.missing, loaded.unexpected = set(own) - set(loaded.copied), set(mapped) - set(own)
     if loaded.errors:
         raise unfit(path, loaded.errors)
-    values, found = _compared(outline, given, loaded)
-    if wrong := Verdict(outline, given.roots, found).wrong():
-        names = dict.fromkeys([*wrong, *found.unexpected, *found.mismatched, *found.missing])
-        raise unfit(path, [_describe(name, own, given, found) for name in names])
-    if arithmetic_flags.checks_tied_weights() and (pair := next(_not_tied(own, given), None)):
-        both = " and ".join(given.origins[name] for name in pair)
+    values, differences = _compared(outline, placement, loaded)
+    if wrong := Verdict(outline, placement.roots, differences).wrong():
+        names = dict.fromkeys(
+            [*wrong, *differences.unexpected, *differences.mismatched, *differences.missing]
+        )
+        raise unfit(path, [_describe(name, own, placement, differences) for name in names])
+    if arithmetic_flags.checks_tied_weights() and (pair := next(_not_tied(own, placement), None)):
+        both = " and ".join(placement.origins[name] for name in pair)
         guesses.unsure(
             "tied weights",
             f"{FIELD}: {both} differ in the file {path}, and are one tensor here.",
@@ -192,47 +196,51 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
                 if isinstance(value, Computed) and has_memory(own[name]):
                     own[name].copy_(value.make())
                     start_progress.advanced()
-    notes = [f"the state_dict is {given.key} of the file"] if given.key else []
-    parts = (root for root in given.roots if not all(name.startswith(root) for name in own))
+    notes = [f"the state_dict is {placement.key} of the file"] if placement.key else []
+    parts = (root for root in placement.roots if not all(name.startswith(root) for name in own))
     notes += [f"the file is for '{root[:-1]}' of the model" for root in parts]
-    notes += [_describe(name, own, given, found) for name in found.mismatched]
+    notes += [_describe(name, own, placement, differences) for name in differences.mismatched]
     taken = mapped.keys() - loaded.unexpected - outline.model.state_dict().keys()
-    notes += _listed("left to the model's own loader", sorted(str(given.origins[n]) for n in taken))
-    unused = {given.origins.get(name, name) for name in loaded.unexpected}
+    notes += _listed(
+        "left to the model's own loader", sorted(str(placement.origins[n]) for n in taken)
+    )
+    unused = {placement.origins.get(name, name) for name in loaded.unexpected}
     return values, notes + _listed("not used", sorted(map(str, unused)))
 
 
 def _compared(
-    outline: Outline, given: Placed, loaded: Loaded
+    outline: Outline, placement: Placed, loaded: Loaded
 ) -> tuple[dict[str, Any], Differences]:
     """The values that the model gets, and where it differs from the file."""
     own = outline.own
-    offered = {name: one for name, one in given.values.items() if name in own}
+    offered = {name: value for name, value in placement.values.items() if name in own}
     absent = loaded.missing | loaded.unseen
     mismatched = {
-        name: like(one) for name, one in offered.items() if _kind(one) != _kind(own[name])
+        name: like(value) for name, value in offered.items() if _kind(value) != _kind(own[name])
     }
     for name, shape in loaded.mismatched.items():
         mismatched.setdefault(name, torch.empty(shape, device="meta"))
     # A copy into a tensor is one into all that are tied to it.
     renamed = {
-        name: one for name, one in loaded.copied.items() if name in offered or name not in absent
+        name: value
+        for name, value in loaded.copied.items()
+        if name in offered or name not in absent
     }
     for name in renamed.keys() - loaded.mismatched.keys():
         mismatched.pop(name, None)  # a hook has made it fit
     # A hook may take a tensor out of what the loader is given.
     withheld = {name for name in loaded.missing if isinstance(offered.get(name), Tensor)}
     withheld |= mismatched.keys()
-    values = {name: one for name, one in offered.items() if name not in withheld}
-    values |= {name: one for name, one in renamed.items() if name not in mismatched}
+    values = {name: value for name, value in offered.items() if name not in withheld}
+    values |= {name: value for name, value in renamed.items() if name not in mismatched}
     missing = [
         name
         for name in _missing(outline, values)
         if name in absent and name not in mismatched and not name.endswith("num_batches_tracked")
     ]
     unexpected = {
-        name: like(given.values.get(name, torch.empty(1, device="meta")))
-        for name in sorted(loaded.unexpected - given.ignored)
+        name: like(placement.values.get(name, torch.empty(1, device="meta")))
+        for name in sorted(loaded.unexpected - placement.ignored)
     }
     return values, Differences(values.keys(), missing, mismatched, unexpected)
 
@@ -240,23 +248,23 @@ def _compared(
 def _missing(outline: Outline, values: Collection[str]) -> list[str]:
     """The model's tensors that get no value; a file may have only one of several that are tied."""
     present = {place_of(outline.own[name]) for name in values}
-    return [name for name, one in outline.own.items() if place_of(one) not in present]
+    return [name for name, value in outline.own.items() if place_of(value) not in present]
 
 
-def _not_tied(own: Mapping[str, Any], given: Placed) -> Iterator[tuple[str, str]]:
+def _not_tied(own: Mapping[str, Any], placement: Placed) -> Iterator[tuple[str, str]]:
     """Pairs of names of one tensor of the model, for which the file has different values."""
     firsts: dict[object, str] = {}
     for name in own:
-        if not isinstance(value := given.values.get(name), Tensor):
+        if not isinstance(value := placement.values.get(name), Tensor):
             continue
         first = firsts.setdefault(place_of(own[name]), name)
-        other = given.values[first]
+        other = placement.values[first]
         if place_of(other) != place_of(value) and not torch.equal(value, other.to(value.dtype)):
             yield first, name
 
 
 def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[str, Computed]:
-    """What peft has computed from the weights that the base had before."""
+    """Return DoRA magnitudes recomputed from the loaded base weights. Reject other base-dependent PEFT values."""
     if all(name in values for name in _added_by_peft(outline)):
         return {}
     if setting := lora.derived_from_base(outline.model):
@@ -288,11 +296,13 @@ def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[st
     }
 
 
-def _describe(name: str, own: Mapping[str, Any], given: Placed, found: Differences) -> str:
-    if name in found.unexpected:
-        return f"{given.origins.get(name, name)} is only in the file"
-    if name in found.mismatched:
-        return f"{name} is {_kind(found.mismatched[name])} in the file and {_kind(own[name])} here"
+def _describe(
+    name: str, own: Mapping[str, Any], placement: Placed, differences: Differences
+) -> str:
+    if name in differences.unexpected:
+        return f"{placement.origins.get(name, name)} is only in the file"
+    if name in differences.mismatched:
+        return f"{name} is {_kind(differences.mismatched[name])} in the file and {_kind(own[name])} here"
     return f"{name} is only in this job's model"
 
 
@@ -305,7 +315,7 @@ def _listed(what: str, names: list[str]) -> list[str]:
 
 
 def _sort(value: Any) -> str:
-    """What sort of numbers: floats of any precision will do for each other."""
+    """Return a value's numeric category. Floats of all precisions count as compatible."""
     if not isinstance(value, Tensor):
         return "no tensor"
     return "float" if value.is_floating_point() else "complex" if value.is_complex() else "integer"

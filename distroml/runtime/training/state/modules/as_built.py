@@ -42,7 +42,7 @@ class Form(NamedTuple):
 
 @dataclass(frozen=True)
 class AsBuilt:
-    """A model as ``build_model`` made it."""
+    """The initial structure of a model, against which checkpoints record changes."""
 
     sha256: bytes
     """SHA-256 of the names, shapes and types of the tensors in its ``state_dict``, not of their values."""
@@ -72,7 +72,7 @@ class AsBuilt:
 
     @classmethod
     def usual(cls, model: nn.Module, attributes: Attributes | None = None) -> AsBuilt:
-        """Describe a model that trains all parameters in all modules, for models that nobody saw when they were new.
+        """Describe a model whose initial state is unknown, assuming it was fully trainable and in training mode.
 
         Args:
             attributes: those that it had then, if they are known; else they count as unchanged.
@@ -92,7 +92,7 @@ class AsBuilt:
 def changes(model: nn.Module, built: AsBuilt, plain: Names) -> dict[str, Any]:
     """The changes that make a freshly built model match ``model``, for ``apply_forms`` and
     ``apply_flags``."""
-    found: dict[str, Any] = {
+    differences: dict[str, Any] = {
         "forms": {
             name: [form.dtype, list(form.shape), list(form.strides)]
             for name, form in _forms(model, plain).items()
@@ -102,7 +102,7 @@ def changes(model: nn.Module, built: AsBuilt, plain: Names) -> dict[str, Any]:
         "training": _differing(_training(model, plain), built.training),
         "attributes": _changed_attributes(attributes_of(model, plain), built.attributes),
     }
-    return {what: changed for what, changed in found.items() if changed}
+    return {what: changed for what, changed in differences.items() if changed}
 
 
 def added(model: nn.Module, built: AsBuilt) -> list[str]:
@@ -111,7 +111,7 @@ def added(model: nn.Module, built: AsBuilt) -> list[str]:
 
 
 def apply_forms(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> None:
-    """Give the tensors their types, shapes and memory formats; their elements are to be loaded afterwards."""
+    """Restore the dtypes, shapes and strides of the model's tensors. Their values must be loaded afterwards."""
     plain = plain_names(model)
     saved = {name: Form(form[0], *map(tuple, form[1:])) for name, form in changed.items()}
     owners = dict(model.named_modules())
@@ -128,7 +128,7 @@ def apply_forms(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> No
 
 
 def apply_flags(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> None:
-    """Train and freeze the same parameters, put the same modules into training mode, and give them the same attributes."""
+    """Restore the saved ``requires_grad`` flags, training modes and plain module attributes."""
     plain = plain_names(model)
     trained = {**built.trained, **changed.get("trained", {})}
     for name, parameter in model.named_parameters():
@@ -145,23 +145,22 @@ def apply_flags(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> No
 
 
 def attributes_of(model: nn.Module, plain: Names) -> Attributes:
-    """The public attributes of its modules that are numbers, text or None."""
+    """Return each module's public attributes that are numbers, strings or None."""
     modules = _unwrapped(model, plain).items()
-    found = {name: _attributes(one, _caches(model, one)) for name, one in modules}
+    found = {name: _attributes(module, _caches(model, module)) for name, module in modules}
     return {name: attributes for name, attributes in found.items() if attributes}
 
 
 def tensors_of(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """The model's parameters and buffers, each once, as far as they exist already."""
+    """Yield the model's named parameters and buffers once each, skipping uninitialized lazy ones."""
     for name, tensor in (*model.named_parameters(), *model.named_buffers()):
         if not nn.parameter.is_lazy(tensor):
             yield name, tensor
 
 
 def unlisted(model: nn.Module, entries: Mapping[str, Any], plain: Names) -> dict[str, Tensor]:
-    """Tensors that are not among the ``entries`` of its ``state_dict``: buffers that are not persistent, and what a
-    ``state_dict`` of its own drops."""
-    listed = {id_of(one) for one in entries.values() if isinstance(one, Tensor)}
+    """Return the model's tensors that its ``state_dict`` omits, such as non-persistent buffers."""
+    listed = {id_of(entry) for entry in entries.values() if isinstance(entry, Tensor)}
     return {
         plain(name): tensor
         for name, tensor in tensors_of(model)
@@ -170,7 +169,7 @@ def unlisted(model: nn.Module, entries: Mapping[str, Any], plain: Names) -> dict
 
 
 def id_of(tensor: Tensor) -> tuple[int, torch.Size]:
-    """Equal for a tensor and what ``detach`` makes of it."""
+    """Return an identity key that a tensor shares with its detached views."""
     return (
         (id(tensor), torch.Size())
         if why_not_storable(tensor)
@@ -179,9 +178,7 @@ def id_of(tensor: Tensor) -> tuple[int, torch.Size]:
 
 
 def fingerprint(tensor: Tensor) -> int:
-    """A value that changes whenever an element changes, except for rare collisions. A version counter would miss fused
-    optimizers.
-    """
+    """Return a cheap checksum of a tensor's values. A version counter would miss fused optimizers."""
     if why_not_storable(tensor) or not tensor.numel():
         return 0
     flat = once(tensor.detach()).resolve_conj().resolve_neg().contiguous().reshape(-1)
@@ -204,11 +201,11 @@ def _forms(model: nn.Module, plain: Names) -> dict[str, Form]:
 
 
 def _trained(model: nn.Module, plain: Names) -> dict[str, bool]:
-    return {plain(name): one.requires_grad for name, one in model.named_parameters()}
+    return {plain(name): parameter.requires_grad for name, parameter in model.named_parameters()}
 
 
 def _training(model: nn.Module, plain: Names) -> dict[str, bool]:
-    return {plain(name): one.training for name, one in model.named_modules()}
+    return {plain(name): module.training for name, module in model.named_modules()}
 
 
 def _form(tensor: Tensor) -> Form:
@@ -251,7 +248,7 @@ def _attributes(module: nn.Module, caches: set[str]) -> dict[str, Any]:
 
 
 def _changed_attributes(now: Attributes, built: Attributes) -> Attributes:
-    """Those that are new or differ, as JSON can hold them."""
+    """Return the attributes that are new or changed, encoded as JSON data."""
     changed = {}
     for module, attributes in now.items():
         before = built.get(module, {})
@@ -277,6 +274,6 @@ def _set_attributes(module: nn.Module, wanted: dict[str, Any], caches: set[str])
             own[name] = value
 
 
-def _same(one: Any, other: Any) -> bool:
+def _same(value: Any, other: Any) -> bool:
     """Equality that holds for NaN, but not for 1 and True, nor for 0.0 and -0.0."""
-    return type(one) is type(other) and repr(one) == repr(other)
+    return type(value) is type(other) and repr(value) == repr(other)

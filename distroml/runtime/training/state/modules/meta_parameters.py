@@ -18,7 +18,7 @@ _storages: WeakSet[torch.UntypedStorage] = WeakSet()
 
 
 def hollow(parameter: nn.Parameter, device: torch.device) -> None:
-    """Free the parameter's memory. It stays the same object."""
+    """Free a parameter's memory in place, keeping its identity, shape and dtype."""
     has_nan = parameter.is_floating_point() or parameter.is_complex()
     element = torch.full((), math.nan if has_nan else 0, dtype=parameter.dtype, device=device)
     _storages.add(element.untyped_storage())
@@ -26,7 +26,7 @@ def hollow(parameter: nn.Parameter, device: torch.device) -> None:
 
 
 def is_hollow(tensor: Tensor) -> bool:
-    """Whether it is a hollow parameter, or a view of one."""
+    """Return whether a tensor is a parameter whose memory ``hollow`` has freed, or a view of one."""
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
     return is_plain and tensor.untyped_storage() in _storages
 

@@ -25,7 +25,7 @@ INSIDE = "model/"
 def dump(
     model: nn.Module, built: AsBuilt, aside: Aside
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The tensors by the names of the plain model, and all else that differs from a model that was built alike.
+    """Serialize a model into tensors, named without wrappers, and values that describe all other changes.
 
     Args:
         aside: takes the tensors that are inside of values, and those that its ``state_dict`` leaves out.
@@ -40,9 +40,11 @@ def dump(
         if as_built.fingerprint(tensor) != built.unlisted.get(name)
     }
     values = {
-        EXTRA: {name: to_plain(one, INSIDE + name, aside) for name, one in extra.items()},
+        EXTRA: {name: to_plain(entry, INSIDE + name, aside) for name, entry in extra.items()},
         CHANGED: as_built.changes(model, built, plain),
-        UNLISTED: {name: to_plain(one, INSIDE + name, aside) for name, one in left_out.items()},
+        UNLISTED: {
+            name: to_plain(tensor, INSIDE + name, aside) for name, tensor in left_out.items()
+        },
     }
     return tensors, {what: value for what, value in values.items() if value}
 
@@ -59,7 +61,7 @@ def load(
     values: Mapping[str, Any],
     aside: dict[str, Tensor],
 ) -> None:
-    """Put back, in place, what ``dump`` took out of a model that was built alike.
+    """Restore the output of ``dump``, in place, into a model that was built the same way.
 
     Raises:
         DistroMLError: it was another model; names what differs.
@@ -67,13 +69,15 @@ def load(
     changed = values.get(CHANGED, {})
     as_built.apply_forms(model, built, changed.get("forms", {}))
     device = next((tensor.device for _, tensor in as_built.tensors_of(model)), None)
-    extra = {name: from_plain(one, aside, device) for name, one in values.get(EXTRA, {}).items()}
+    extra = {
+        name: from_plain(entry, aside, device) for name, entry in values.get(EXTRA, {}).items()
+    }
     plain = plain_names(model)
     own = {plain(name): name for name in model.state_dict()}
     entries = fitted({**tensors, **extra}, own)
     spread = _gather_spread(model)
     try:
-        _load_entries(model, {own.get(name, name): one for name, one in entries.items()})
+        _load_entries(model, {own.get(name, name): entry for name, entry in entries.items()})
     except RuntimeError as error:
         raise DistroMLError(
             f"The checkpoint does not fit the model that build_model made: {error}"
@@ -82,7 +86,7 @@ def load(
         for owner, leaf, strides in spread:
             buffer_table(owner)[leaf] = laid_out(buffer_table(owner)[leaf], strides)
     left_out = {
-        name: from_plain(one, aside, device) for name, one in values.get(UNLISTED, {}).items()
+        name: from_plain(entry, aside, device) for name, entry in values.get(UNLISTED, {}).items()
     }
     with torch.no_grad():
         for name, tensor in as_built.tensors_of(model):
@@ -102,9 +106,7 @@ def _load_entries(model: nn.Module, entries: dict[str, Any]) -> None:
 
 
 def _gather_spread(model: nn.Module) -> list[tuple[nn.Module, str, tuple[int, ...]]]:
-    """Give each element of buffers that ``expand`` made its own memory, since torch cannot copy into them otherwise.
-    Returns these buffers.
-    """
+    """Make expanded buffers contiguous so they can be loaded, and return their owners, names and old strides."""
     spread = []
     for owner in model.modules():
         for leaf, buffer in buffer_table(owner).items():

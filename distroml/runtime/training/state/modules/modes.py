@@ -1,4 +1,4 @@
-"""Whether each module of a model trains or evaluates: the user's choice, kept like the weights.
+"""Sets and preserves the train/eval mode of each module, which is part of the training state.
 
 A layer in eval mode is frozen in a way that no tensor shows: BatchNorm keeps its statistics, dropout lets all through.
 """

@@ -1,4 +1,4 @@
-"""Names of a model's parts as the plain model has them, whatever was put around it or around one of its layers."""
+"""Canonical names for modules and tensors, without the prefixes that wrappers add."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED
 
 PARALLEL = "module."
-"""What data parallel wrappers put into names."""
+"""The name component that ``DataParallel`` and ``DistributedDataParallel`` add."""
 
 T = TypeVar("T")
 
@@ -44,22 +44,22 @@ def plain_names(model: nn.Module) -> Callable[[str], str]:
 
 
 def parameters_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Its parameters, each by its first name in the plain model."""
+    """Return the model's parameters, each under its first name with wrapper prefixes removed."""
     plain = plain_names(model)
     return {plain(name): parameter for name, parameter in model.named_parameters()}
 
 
 def own_names(saved: Iterable[str], own: Collection[str]) -> dict[str, str]:
-    """From names that were saved, maybe of a wrapped model, to those of the plain one, of which ``own`` are some.
+    """Map saved names, which may have wrapper prefixes, to the unwrapped model's names in ``own``.
 
     Earlier versions saved the names that wrappers make, and files from elsewhere have those of data parallel ones.
     """
-    found = {}
+    mapping = {}
     for name in saved:
         bare = unwrapped(name)
         likely = (bare, bare.removeprefix(PARALLEL), PARALLEL + bare)
-        found[name] = next((one for one in likely if one in own), bare)
-    return found
+        mapping[name] = next((candidate for candidate in likely if candidate in own), bare)
+    return mapping
 
 
 def fitted(saved: Mapping[str, T], own: Collection[str]) -> dict[str, T]:

@@ -1,4 +1,4 @@
-"""What a model computes in: ``precision`` of the job's specification."""
+"""Mixed precision: autocast contexts and dynamic loss scaling."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ GROWTH_STEPS = 2000
 
 
 def computing_in(precision: str, device_type: str) -> AbstractContextManager[object]:
-    """A region whose forward passes compute in ``precision`` (torch.autocast)."""
+    """Return the ``torch.autocast`` context for ``precision``, or a no-op for full precision."""
     if precision not in _DTYPES:
         return nullcontext()
     return torch.autocast(device_type, dtype=_DTYPES[precision])
@@ -30,7 +30,7 @@ def gathered_dtype(parameter: torch.Tensor, param_dtype: str | None) -> torch.dt
 
 
 def at_full_precision(device_type: str) -> AbstractContextManager[object]:
-    """A region for what must not be computed in lower precision, such as a backward pass."""
+    """Return a context that disables autocast, for example around a backward pass."""
     if not torch.is_autocast_enabled(device_type):
         return nullcontext()
     return torch.autocast(device_type, enabled=False)
@@ -38,14 +38,15 @@ def at_full_precision(device_type: str) -> AbstractContextManager[object]:
 
 @dataclass
 class LossScale:
-    """Keeps small gradients from vanishing in float16: the loss is scaled up before backward, the gradients down after it.
+    """A dynamic loss scale that keeps small float16 gradients from underflowing.
 
-    It doubles now and then, and halves where gradients overflow; that step then changes no parameter.
+    The loss is scaled up before the backward pass, and the gradients are scaled down after it. The scale doubles after
+    ``GROWTH_STEPS`` steps without overflow. An overflow halves it, and that step updates no parameter.
     """
 
     scale: float = FIRST_SCALE
     good_steps: int = 0
-    """Since the scale last changed."""
+    """The number of steps without overflow since the scale last changed."""
 
     def note(self, *, finite: bool) -> None:
         """Record whether a step's gradients were finite."""

@@ -1,4 +1,4 @@
-"""Puts another function in the place of a module's ``forward``, unseen by code that inspects it.
+"""Temporarily replaces a module's ``forward`` while preserving its signature for introspection.
 
 Models choose the arguments for a layer by its signature, and so do ``generate`` and ``Trainer`` of transformers.
 """
@@ -15,7 +15,7 @@ from torch import nn
 
 @contextmanager
 def forwarding(module: nn.Module, call: Callable[..., Any]) -> Iterator[None]:
-    """Meanwhile calls of ``module`` go to ``call``."""
+    """Redirect calls of ``module`` to ``call`` within the context."""
     own = vars(module).get("forward")
     vars(module)["forward"] = _Forward(module.forward, call)
     try:
@@ -32,7 +32,7 @@ def is_forwarded(owner: object) -> bool:
 
 
 class _Forward:
-    """Has all attributes of the original. ``functools.wraps`` would leave out ``__code__``, ``__func__`` and ``__self__``."""
+    """A callable proxy that, unlike ``functools.wraps``, also exposes ``__code__``, ``__func__`` and ``__self__``."""
 
     def __init__(self, original: Callable[..., Any], call: Callable[..., Any]) -> None:
         self.__wrapped__, self.__doc__, self._call = original, original.__doc__, call

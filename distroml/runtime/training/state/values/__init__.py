@@ -1,1 +1,1 @@
-"""Tensors and nested Python values as bytes, and back."""
+"""Serialization of tensors and nested Python values."""

@@ -1,4 +1,4 @@
-"""How tensors lie in memory: their bytes say nothing of it, and the next step may depend on it.
+"""Preserves tensor strides, which serialized bytes lose and exact results may depend on.
 
 A fused optimizer pairs the elements of a parameter and its slots by their places in memory, and a sum over a transposed
 tensor adds in another order.
@@ -19,7 +19,7 @@ preserved."""
 
 
 def usual_strides(shape: Sequence[int]) -> tuple[int, ...]:
-    """Those of a new tensor: row by row."""
+    """Return the strides of a contiguous row-major tensor of this shape."""
     strides, step = [], 1
     for size in reversed(shape):
         strides.append(step)
@@ -28,7 +28,7 @@ def usual_strides(shape: Sequence[int]) -> tuple[int, ...]:
 
 
 def kept_strides(tensor: Tensor) -> tuple[int, ...]:
-    """Its strides, or the usual ones where it is a slice of something much larger, which is not to come back with it."""
+    """Return the strides to save for a tensor: its own, or contiguous ones if it slices a much larger tensor."""
     if tensor.layout != torch.strided:
         return ()
     if tensor.is_contiguous():
@@ -40,19 +40,19 @@ def kept_strides(tensor: Tensor) -> tuple[int, ...]:
 
 
 def laid_out(tensor: Tensor, strides: Sequence[int]) -> Tensor:
-    """``tensor`` with these strides: itself where it has them, else a copy."""
+    """Return ``tensor`` with the given strides, copying it only if necessary."""
     if tensor.stride() == tuple(strides):
         return tensor
-    made = torch.empty_strided(
+    result = torch.empty_strided(
         tensor.shape, tuple(strides), dtype=tensor.dtype, device=tensor.device
     )
     with torch.no_grad():
-        once(made).copy_(once(tensor, strides))
-    return made
+        once(result).copy_(once(tensor, strides))
+    return result
 
 
 def once(tensor: Tensor, strides: Sequence[int] | None = None) -> Tensor:
-    """``tensor`` without the repetitions that ``expand`` has made: each place in memory once."""
+    """Return a view with expanded (stride 0) dimensions narrowed to size 1, so that it can be written to."""
     for dim, stride in enumerate(strides or tensor.stride()):
         if stride == 0 and tensor.shape[dim] > 1:
             tensor = tensor.narrow(dim, 0, 1)
@@ -60,7 +60,7 @@ def once(tensor: Tensor, strides: Sequence[int] | None = None) -> Tensor:
 
 
 def is_spread(tensor: Tensor) -> bool:
-    """Whether several of its elements are one place in memory, as ``expand`` makes them."""
+    """Return whether a tensor has an expanded dimension, whose elements share one memory location."""
     if tensor.layout != torch.strided or is_lazy(tensor):
         return False
     return once(tensor).shape != tensor.shape

@@ -1,4 +1,4 @@
-"""Copies of an accelerator's tensors in pinned host memory, which it fills at full speed and without a wait for each."""
+"""Fast asynchronous copies of accelerator tensors into pinned host memory."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ BLOCK_BYTES = 2**32
 
 
 class PinnedMemory:
-    """Memory for one set of copies at a time: each overwrites the one before.
+    """A reusable pinned buffer for device-to-host copies. Each ``copy`` overwrites the previous result.
 
     Args:
-        slower: what the user is told is slower if memory cannot be pinned.
+        slower: the operations to name in the warning if memory cannot be pinned.
     """
 
     def __init__(self, slower: str) -> None:
@@ -34,14 +34,14 @@ class PinnedMemory:
         self._pins = True
         self._forms: list[tuple[torch.Size, torch.dtype]] = []
         self._views: list[Tensor] = []
-        """Of the blocks, one for each form."""
+        """One view into the blocks for each entry of ``_forms``."""
 
     def make_room(self, tensors: Sequence[Tensor]) -> None:
-        """Pin what ``copy`` will need, which takes far longer than the copies."""
-        forms = [(one.shape, one.dtype) for one in tensors]
+        """Allocate the pinned memory for ``tensors`` in advance, which takes much longer than copying them."""
+        forms = [(tensor.shape, tensor.dtype) for tensor in tensors]
         if forms == self._forms:
             return
-        sizes = [one.nbytes for one in tensors]
+        sizes = [tensor.nbytes for tensor in tensors]
         block_sizes, places = pack(sizes, [len(block) for block in self._blocks])
         self._blocks += map(self._new_block, block_sizes[len(self._blocks) :])
         self._forms, self._views = (
@@ -55,10 +55,11 @@ class PinnedMemory:
     def copy(self, tensors: Sequence[Tensor], *, waits: bool = True) -> list[Tensor]:
         """Return contiguous copies, after one wait for each device. Without ``waits`` they are only queued on its current stream."""
         self.make_room(tensors)
-        for view, one in zip(self._views, tensors, strict=True):
-            view.copy_(one.detach(), non_blocking=True)
-        # Not a group's wait, which a failure ends early. No exchange is queued between steps.
-        for device in {one.device for one in tensors if waits}:
+        for view, tensor in zip(self._views, tensors, strict=True):
+            view.copy_(tensor.detach(), non_blocking=True)
+        # Wait on the stream directly, since a group's wait returns early on failure. No collective is queued between
+        # steps.
+        for device in {tensor.device for tensor in tensors if waits}:
             torch.accelerator.current_stream(device).synchronize()
         return list(self._views)
 
@@ -76,19 +77,21 @@ class PinnedMemory:
 
 
 def by_memory(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Those of the host, and those of accelerators."""
-    on_host = {name: one for name, one in tensors.items() if one.is_cpu}
-    return on_host, {name: one for name, one in tensors.items() if name not in on_host}
+    """Split tensors into those on the CPU and those on accelerators."""
+    on_host = {name: tensor for name, tensor in tensors.items() if tensor.is_cpu}
+    return on_host, {name: tensor for name, tensor in tensors.items() if name not in on_host}
 
 
 def copies_to_write(
     tensors: Mapping[str, Tensor], buffer: Callable[[int], memoryview], pinned: PinnedMemory
 ) -> list[TensorBytes]:
-    """Copies in the same order: the host's tensors in a ``buffer`` of the size that they need, the others in ``pinned``."""
-    on_host, apart = by_memory(tensors)
-    copies = {one.name: one for one in copy_into(buffer(buffer_bytes(on_host)), on_host)}
-    for name, one in zip(apart, pinned.copy([*apart.values()]), strict=True):
-        copies[name] = TensorBytes(name, dtype_name(one.dtype), tuple(one.shape), tensor_view(one))
+    """Copy CPU tensors into ``buffer(size)`` and device tensors into ``pinned``, and return them in order."""
+    on_host, on_device = by_memory(tensors)
+    copies = {copy.name: copy for copy in copy_into(buffer(buffer_bytes(on_host)), on_host)}
+    for name, tensor in zip(on_device, pinned.copy([*on_device.values()]), strict=True):
+        copies[name] = TensorBytes(
+            name, dtype_name(tensor.dtype), tuple(tensor.shape), tensor_view(tensor)
+        )
     return [copies[name] for name in tensors]
 
 
@@ -103,7 +106,7 @@ def pack(sizes: Sequence[int], blocks: Sequence[int]) -> tuple[list[int], list[t
     aligned = [max(1, -(-size // ALIGNMENT)) * ALIGNMENT for size in sizes]
     blocks, used, left = list(blocks), [0] * len(blocks), sum(aligned)
     places = [(0, 0)] * len(sizes)
-    for index, size in sorted(enumerate(aligned), key=lambda one: -one[1]):
+    for index, size in sorted(enumerate(aligned), key=lambda item: -item[1]):
         fitting = (block for block, room in enumerate(blocks) if used[block] + size <= room)
         block = next(fitting, len(blocks))
         if block == len(blocks):

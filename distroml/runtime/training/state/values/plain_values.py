@@ -1,4 +1,4 @@
-"""Nested values as JSON-able ones, exactly: types that JSON does not have are tagged, and tensors are stored separately by name.
+"""Lossless JSON encoding of nested values, with tags for non-JSON types and tensors stored separately.
 
 JSON has no infinities, no tuples, no keys that are numbers and no certain order of keys; optimizers, schedulers and users
 keep all of these. A tag is a dict with one key, such as ``{"$tuple": [1, 2]}``.
@@ -34,9 +34,9 @@ EXACT = "$exact"
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set, bool, tuple)}
 """The supported factories of a ``defaultdict``; others are functions, which cannot be saved."""
 _DATED = {kind.__name__: kind for kind in (datetime, date, time, timedelta, UUID, Decimal)}
-"""Kinds that msgspec writes as text and reads back."""
+"""Types that msgspec converts to and from strings."""
 MAX_NAME_CHARS = 512
-"""Longest name of a tensor that was put aside. A longer one is cut, and numbered if another one has it."""
+"""The maximum length of an extracted tensor's name. Longer names are truncated, and numbered on collision."""
 
 _TAGGED: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     tuple: ("$tuple", list, tuple),
@@ -63,7 +63,7 @@ _TAGGED: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     torch.device: ("$device", str, torch.device),
     torch.Size: ("$size", list, torch.Size),
 }
-"""By type: its tag, what is written in its place, and the way back."""
+"""The tag, encoder and decoder of each type."""
 _UNTAGGED: dict[str, Callable[[Any], Any]] = {tag: back for tag, _, back in _TAGGED.values()} | {
     "$float": float,
     "$list": list,
@@ -87,7 +87,7 @@ class Aside:
     def __init__(self, prefix: str = "") -> None:
         self.tensors: dict[str, Tensor] = {}
         self.problems: list[str] = []
-        """What has no plain form, in words; the values have None in its place."""
+        """Descriptions of the values that could not be encoded and were replaced by None."""
         self.prefix = prefix
         self._names: dict[int, str] = {}
 
@@ -104,7 +104,7 @@ class Aside:
 
 
 def to_plain(value: Any, name: str, aside: Aside) -> Any:
-    """``value`` as JSON can hold it.
+    """Encode ``value`` as JSON-compatible data.
 
     Dataclasses and what else msgspec can write become dicts, lists and text.
 
@@ -125,7 +125,7 @@ def to_plain(value: Any, name: str, aside: Aside) -> Any:
     if isinstance(value, Tensor):
         return {_TENSOR: _described(value, aside.put(value, name))}
     if kind is list:
-        return [to_plain(one, f"{name}/{at}", aside) for at, one in enumerate(value)]
+        return [to_plain(item, f"{name}/{at}", aside) for at, item in enumerate(value)]
     if kind in _TAGGED:
         tag, written, _ = _TAGGED[kind]
         return {tag: to_plain(written(value), name, aside)}
@@ -147,7 +147,7 @@ def to_plain(value: Any, name: str, aside: Aside) -> Any:
 
 
 def is_plain(value: Any) -> bool:
-    """Whether JSON gives ``value`` back as it is, but for the order of keys."""
+    """Return whether ``value`` survives a JSON round trip unchanged, apart from key order."""
     if isinstance(value, list):
         return type(value) is list and all(map(is_plain, value))
     if isinstance(value, dict):
@@ -166,7 +166,7 @@ def from_plain(
         device: where those go that were on an accelerator; None: all stay on the CPU.
     """
     if isinstance(value, list):
-        return [from_plain(one, tensors, device) for one in value]
+        return [from_plain(item, tensors, device) for item in value]
     if not isinstance(value, dict):
         return value
     tag, encoded = next(iter(value.items())) if len(value) == 1 else ("", None)
@@ -178,32 +178,32 @@ def from_plain(
         return dict(from_plain(encoded, tensors, device))
     if tag in _UNTAGGED:
         return _UNTAGGED[tag](from_plain(encoded, tensors, device))
-    return {key: from_plain(one, tensors, device) for key, one in value.items()}
+    return {key: from_plain(item, tensors, device) for key, item in value.items()}
 
 
 def untagged(plain: Any) -> Any:
-    """What ``to_plain`` made, as versions before the tags wrote it: JSON loses the order of keys and which lists are tuples."""
+    """Convert the output of ``to_plain`` to the older untagged format, which loses key order and tuples."""
     if isinstance(plain, list):
-        return [untagged(one) for one in plain]
+        return [untagged(item) for item in plain]
     if not isinstance(plain, dict):
         return plain
     if plain.keys() == {_ITEMS} and all(type(key) is str for key, _ in plain[_ITEMS]):
-        return {key: untagged(one) for key, one in plain[_ITEMS]}
+        return {key: untagged(item) for key, item in plain[_ITEMS]}
     if plain.keys() == {"$tuple"}:
         return untagged(plain["$tuple"])
-    return {key: untagged(one) for key, one in plain.items()}
+    return {key: untagged(item) for key, item in plain.items()}
 
 
 def _plain_dict(value: dict[Any, Any], name: str, aside: Aside) -> Any:
     """Encode a dict as a JSON object if that loses nothing; checkpoints sort the keys."""
     items = [
-        (key, to_plain(one, f"{name}/{key}" if name else str(key), aside))
-        for key, one in value.items()
+        (key, to_plain(item, f"{name}/{key}" if name else str(key), aside))
+        for key, item in value.items()
     ]
     keys = [key for key, _ in items]
     if all(type(key) is str and key not in _TAGS for key in keys) and keys == sorted(keys):
         return dict(items)
-    return {_ITEMS: [[to_plain(key, name, aside), one] for key, one in items]}
+    return {_ITEMS: [[to_plain(key, name, aside), item] for key, item in items]}
 
 
 def _described(tensor: Tensor, name: str) -> Any:
@@ -250,7 +250,7 @@ def _array(encoded: Any, tensors: dict[str, Tensor]) -> np.ndarray[Any, Any]:
 
 
 def _dtype(encoded: Any) -> np.dtype[Any]:
-    """JSON has made lists of the tuples in which numpy describes fields."""
+    """Decode a NumPy dtype description whose tuples JSON has turned into lists."""
     fields = [tuple(field) for field in encoded] if isinstance(encoded, list) else encoded
     return np.lib.format.descr_to_dtype(fields)
 

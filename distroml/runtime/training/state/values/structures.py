@@ -1,4 +1,4 @@
-"""Batches and outputs as plain data and tensors, to be sent to another rank.
+"""Flattens batches and model outputs into plain data and tensors for sending to another rank.
 
 Pickle would run whatever code the bytes name. Here the only classes that can be made are containers which the process has
 loaded anyway: named tuples, dataclasses and mappings.
@@ -21,9 +21,9 @@ from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
 
 def flatten(
-    value: Any, whole: Callable[[Tensor], Tensor] = lambda one: one
+    value: Any, whole: Callable[[Tensor], Tensor] = lambda tensor: tensor
 ) -> tuple[Any, dict[str, Tensor]]:
-    """The structure of ``value`` as plain data, and its tensors under names that depend on the structure alone.
+    """Split ``value`` into a plain structure and its tensors, whose names depend only on that structure.
 
     Args:
         whole: gives the plain tensor for each one in ``value``.
@@ -58,7 +58,9 @@ def _items_of(container: Any) -> list[Any]:
     if isinstance(container, dict | UserDict):
         return list(container.items())
     if dataclasses.is_dataclass(container):
-        return [(one.name, getattr(container, one.name)) for one in dataclasses.fields(container)]
+        return [
+            (field.name, getattr(container, field.name)) for field in dataclasses.fields(container)
+        ]
     return list(container)
 
 
@@ -86,14 +88,14 @@ def _filled(kind: Any, items: list[Any]) -> Any:
         return tuple.__new__(kind, items)
     if kind is list:
         return items
-    made = object.__new__(kind)  # its __post_init__ has done its work already
+    instance = object.__new__(kind)  # its __post_init__ has done its work already
     for name, value in items:
-        object.__setattr__(made, name, value)
-    return made
+        object.__setattr__(instance, name, value)
+    return instance
 
 
 def _container(module: str, name: str) -> type | None:
-    """The loaded class of that name, if it is one whose items fully describe it."""
+    """Return the named class if it is already imported and is a supported container, else None."""
     kind: Any = reduce(
         lambda at, part: getattr(at, part, None), name.split("."), sys.modules.get(module)
     )

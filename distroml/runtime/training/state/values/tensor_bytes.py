@@ -1,4 +1,4 @@
-"""The edge between tensors and bytes: names of dtypes, copies into a buffer, tensors over a buffer."""
+"""Conversion between tensors and raw bytes, with safetensors dtype names."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _NAMES = {
     torch.float8_e8m0fnu: "F8_E8M0",
 }
 _PAIRS = frozenset((torch.complex128, torch.complex32))
-"""Complex numbers that safetensors does not know."""
+"""Complex dtypes that safetensors does not support, which are stored as pairs of reals."""
 _DTYPES = {name: dtype for dtype, name in _NAMES.items()}
 ALIGNMENT = 64
 """Each tensor starts at a multiple of this in a buffer: whole cache lines, any dtype."""
 
 
 def dtype_name(dtype: torch.dtype) -> str:
-    """The dtype as safetensors calls it.
+    """Return the safetensors name of a dtype.
 
     Raises:
         DistroMLError: it cannot be saved.
@@ -58,7 +58,7 @@ def dtype_of(name: str) -> torch.dtype:
 
 
 def as_stored(name: str, tensor: Tensor) -> Tensor:
-    """``tensor`` as a checkpoint can hold it: the same memory, and complex numbers of other sizes as pairs.
+    """Return a view of ``tensor`` that a checkpoint can store, with unsupported complex dtypes as real pairs.
 
     Raises:
         DistroMLError: it is not a plain dense tensor; names it and its kind.
@@ -99,7 +99,7 @@ def all_from_stored(stored: dict[str, Tensor], dtypes: dict[str, str]) -> dict[s
 
 
 def why_not_storable(tensor: Tensor) -> str:
-    """What keeps the tensor from being saved as its bytes; empty: nothing."""
+    """Return the reason why a tensor cannot be saved as raw bytes, or an empty string if it can."""
     if is_lazy(tensor):
         return "not initialized yet (a lazy module's; give build_model's model one batch first)"
     if torch_compat.is_wrapper_subclass(tensor):
@@ -112,7 +112,7 @@ def why_not_storable(tensor: Tensor) -> str:
 
 
 def is_storable(tensor: Tensor) -> bool:
-    """Whether its bytes, in the usual order, make the same tensor again."""
+    """Return whether a tensor can be rebuilt from its row-major bytes without any conversion."""
     is_plain = not (why_not_storable(tensor) or tensor.is_conj() or tensor.is_neg())
     return is_plain and tensor.dtype in _NAMES
 
@@ -123,7 +123,7 @@ def tensor_view(tensor: Tensor) -> memoryview:
 
 
 def flat_bytes(tensor: Tensor) -> Tensor:
-    """The same as a tensor, on its device."""
+    """Return a tensor's row-major bytes as a flat uint8 tensor on the same device."""
     # Not reshape, which leaves the stride of a single element that was cut from a column as it is.
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
@@ -142,15 +142,19 @@ def copy_into(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorByte
 
 
 def offsets_of(tensors: dict[str, Tensor]) -> list[int]:
-    """Where each begins in a buffer."""
-    return list(accumulate((_aligned(one.nbytes) for one in tensors.values()), initial=0))[:-1]
+    """Return each tensor's aligned byte offset in a packed buffer."""
+    return list(accumulate((_aligned(tensor.nbytes) for tensor in tensors.values()), initial=0))[
+        :-1
+    ]
 
 
 def views_in(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
-    """Their places in ``buffer``."""
+    """Return the slice of ``buffer`` that each tensor occupies, without copying data."""
     return [
-        TensorBytes(name, dtype_name(one.dtype), tuple(one.shape), buffer[at : at + one.nbytes])
-        for at, (name, one) in zip(offsets_of(tensors), tensors.items(), strict=True)
+        TensorBytes(
+            name, dtype_name(tensor.dtype), tuple(tensor.shape), buffer[at : at + tensor.nbytes]
+        )
+        for at, (name, tensor) in zip(offsets_of(tensors), tensors.items(), strict=True)
     ]
 
 

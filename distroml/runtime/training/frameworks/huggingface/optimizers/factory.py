@@ -94,9 +94,9 @@ def _ignored_argument(model: nn.Module, knobs: Hyperparameters, args: Arguments)
         default = getattr(defaults, name)
         if getattr(args, name) != default and options_with(**{name: default}) == actual:
             return name
-    given = optim_args_of(args)
-    for key in given:
-        others = [f"{name}={value}" for name, value in given.items() if name != key]
+    optim_args = optim_args_of(args)
+    for key in optim_args:
+        others = [f"{name}={value}" for name, value in optim_args.items() if name != key]
         # Leaving it out proves nothing if it has its default value.
         variants = (others, [*others, f"{key}=?"])
         if all(options_with(optim_args=",".join(pairs)) == actual for pairs in variants):

@@ -19,17 +19,19 @@ from distroml.spec.frameworks.fine_tunes.schedule import warmup_steps
 from distroml.spec.frameworks.huggingface_section import Arguments
 
 _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
-"""Trainer has these in a method, and importing it takes seconds."""
+"""Name patterns exempt from weight decay. They match Trainer's, which takes seconds to import."""
 
 
 def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> Optimizer:
     """Build the job's optimizer. Biases and the weights of norms do not decay."""
     decayed = set(get_parameter_names(model, [nn.LayerNorm], _NOT_DECAYED))
-    trained = [(name, one) for name, one in model.named_parameters() if one.requires_grad]
+    trained = [
+        (name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad
+    ]
     groups = [
         {"params": members, "weight_decay": knobs.weight_decay if decays else 0.0}
         for decays in (True, False)
-        if (members := [one for name, one in trained if (name in decayed) == decays])
+        if (members := [parameter for name, parameter in trained if (name in decayed) == decays])
     ]
     if args.optim not in TORCH_OPTIMIZERS or args.optim_args or args.optim_target_modules:
         optimizer = factory.build(model, groups, knobs, args)

@@ -17,7 +17,7 @@ from distroml.runtime.checkpoint.format.manifest import OPTIMIZER_PREFIX
 
 @contextmanager
 def averaged_weights(optimizer: Any) -> Iterator[None]:
-    """Give the model its averaged weights, in memory of their own, if the optimizer keeps an average."""
+    """Temporarily switch the model to a copy with averaged weights, if the optimizer is schedule-free."""
     if not hasattr(optimizer, "eval"):
         yield
         return

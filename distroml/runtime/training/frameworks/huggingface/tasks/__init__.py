@@ -1,1 +1,1 @@
-"""For each task: how samples become a batch, and what its loss is."""
+"""The fine-tuning tasks, each of which defines how samples are batched and how the loss is computed."""

@@ -33,7 +33,7 @@ TRAINING_LIMIT_S: Final = 30.0
 HELD_OUT_LIMIT_S: Final = 10.0
 """How long each rank checks its share of the samples before the first step."""
 MAX_EPOCHS: Final = 3
-"""How many are checked if one epoch may leave samples out."""
+"""The number of epochs to check if a single epoch may skip samples."""
 MAX_NAMED: Final = 5
 _REPORT_EVERY_S: Final = 1.0
 _READ_AT_ONCE: Final = 256
@@ -81,19 +81,22 @@ def first_useful_sample(task: Task, dataset: Dataset) -> Sample:
 
 
 class Preflight:
-    """Checks this rank's share of what the job will read. It needs no other rank, and changes no result."""
+    """Validates this rank's share of the samples before training, without collectives or effects on results."""
 
     def __init__(self, task: Task, spec: JobSpec, dist: Dist) -> None:
         self._task, self._spec, self._dist = task, spec, dist
 
     def check_held_out(self, dataset: Dataset) -> None:
-        """Raises InvalidDataset."""
+        """Check held-out samples up to a time limit, and raise ``InvalidDataset`` if any is unusable."""
         samples = self._within(HELD_OUT_LIMIT_S, dataset, self._share_of(dataset))
         if problem := _describe_bad(self._task, dataset, samples):
             raise InvalidDataset(problem)
 
     def check_steps(self, dataset: Dataset, schedule: Schedule, steps: range) -> None:
-        """Raises InvalidDataset, unless the job may end before it reaches the sample."""
+        """Check the samples of upcoming steps up to a time limit, and raise ``InvalidDataset`` if any is unusable.
+
+        If the job may stop early, before it reaches the sample, the problem is only logged.
+        """
         spec, per_epoch = self._spec, schedule.batches_per_epoch
         leaves_out = len(dataset.members) > 1 or schedule.drop_last or given_skips(spec)
         steps = steps[: per_epoch * (MAX_EPOCHS if leaves_out or steps.start % per_epoch else 1)]
@@ -147,7 +150,7 @@ class Preflight:
 
 
 def _describe_bad(task: Task, dataset: Dataset, samples: Numbered) -> str:
-    """Say what is wrong with the first bad sample, and name a few more; empty if all are good."""
+    """Return a message that explains the first bad sample and names a few more, or '' if all are valid."""
     bad = ((number, why) for number, sample in samples if (why := task.why_unfit(sample)))
     if not (found := sorted(islice(bad, MAX_NAMED))):
         return ""

@@ -1,4 +1,4 @@
-"""What the tasks have in common."""
+"""The base class and shared helpers of the fine-tuning tasks."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ Row = dict[str, Any]
 
 LABELS: Final = "labels"
 TRIED_SAMPLES: Final = 64
-"""A dataset does not fit a job if so many of its first samples have nothing to learn."""
+"""The number of leading samples to inspect. If none has a training target, the dataset is rejected."""
 _UNLIMITED: Final = 10**9
-"""A tokenizer without a limit states a larger one."""
+"""The length that stands for no limit. Unlimited tokenizers report an even larger number."""
 
 
 class Task:
-    """One that predicts tokens, unless it overrides ``count``.
+    """Base class that tokenizes and batches samples and computes the loss, by default per predicted token.
 
     Args:
         config: the model's; a task may complete it.
@@ -58,11 +58,11 @@ class Task:
         return self._companions.tokenizer
 
     def usual_length(self) -> int:
-        """The most tokens that the model is meant for. RoBERTa has more positions than that, and T5 no limit on them."""
+        """Return the model's intended maximum length. RoBERTa has more positions than that, and T5 has no limit."""
         return min(self.positions, _positive(self.tokenizer.model_max_length))
 
     def limit(self, name: str, wanted: int | None) -> int:
-        """The value of an argument for a length. Raises InvalidSpec if the model has too few positions."""
+        """Resolve the length argument ``name``. Raise ``InvalidSpec`` if it exceeds the model's positions."""
         if wanted is None or wanted == DEFAULT_MAX_LENGTH:
             return min(wanted or _UNLIMITED, self.usual_length())
         if wanted > self.positions:
@@ -73,11 +73,11 @@ class Task:
         return wanted
 
     def rows(self, sample: Sample) -> list[Row]:
-        """Raises ``Unfit``."""
+        """Tokenize a sample into batch rows. Raise ``Unfit`` if the task cannot use it."""
         raise NotImplementedError
 
     def is_surely_fit(self, sample: Sample) -> bool:
-        """Return True if a sample can be seen to be good at much less cost than that of ``why_unfit``."""
+        """Return True if a check much cheaper than ``why_unfit`` proves that the sample is valid."""
         return False
 
     def why_unfit(self, sample: Sample) -> str:
@@ -97,7 +97,7 @@ class Task:
         return any(label != IGNORED for label in row[LABELS])
 
     def joined(self, rows: list[Row]) -> Batch:
-        """Padded on the right, and masked by length: the pad token may be the one that ends a text."""
+        """Collate rows into a right-padded batch. The mask is based on length, since the pad token may be EOS."""
         batch = self.padded(rows)
         batch["attention_mask"] = _padded([[1] * len(row["input_ids"]) for row in rows], 0)
         return batch
@@ -118,7 +118,7 @@ class Task:
             )
 
     def count(self, batch: Batch) -> Tensor | int:
-        """What the loss of ``batch`` is the mean over."""
+        """Return the number of targets that the loss of ``batch`` averages over."""
         return (batch[LABELS] != IGNORED).sum()
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
@@ -132,24 +132,24 @@ class Task:
         return {}
 
     def stop_tokens(self, sample: Sample) -> list[int]:
-        """Those that end what the model learns to generate from such samples, if its configuration may lack them."""
+        """Return the tokens that end a response in samples like this one, for the generation config."""
         return []
 
 
 def field_of(sample: Sample, named: str, usual: Sequence[str], option: str) -> str:
-    """The field that the job has ``named``, or else the first ``usual`` one. Raises ``Unfit``."""
+    """Return the field ``named``, or else the first ``usual`` field present. Raise ``Unfit`` if it is missing."""
     wanted = [named] if named else usual
-    found = next((name for name in wanted if sample.get(name) is not None), None)
-    if found is None:
+    field = next((name for name in wanted if sample.get(name) is not None), None)
+    if field is None:
         present = ", ".join(name for name, value in sample.items() if value is not None)
         raise Unfit(
             f"has no {' or '.join(map(repr, wanted))} (it has: {present or 'nothing'}). Name the field in dataset_options.{option}"
         )
-    return found
+    return field
 
 
 def text_of(sample: Sample, named: str, usual: Sequence[str], option: str = "inputs") -> str:
-    """Raises ``Unfit``."""
+    """Return the string in the field that ``field_of`` selects. Raise ``Unfit`` if there is none."""
     value = sample[name := field_of(sample, named, usual, option)]
     if not isinstance(value, str):
         raise Unfit(f"has no text in {name!r}, but {value!r:.60}")
@@ -162,4 +162,4 @@ def _positive(limit: int | None) -> int:
 
 def _padded(lists: list[list[int]], filler: int) -> Tensor:
     longest = max(1, *map(len, lists))
-    return torch.tensor([[*one, *[filler] * (longest - len(one))] for one in lists])
+    return torch.tensor([[*row, *[filler] * (longest - len(row))] for row in lists])

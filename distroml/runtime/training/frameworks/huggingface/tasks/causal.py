@@ -1,4 +1,4 @@
-"""Predicting the next token: of texts, prompts with completions, chats, Alpaca rows, or tokens that were prepared. As in TRL's SFTTrainer."""
+"""Causal language modeling on text, completions, chats, Alpaca rows or tokens, as in TRL's SFTTrainer."""
 
 from __future__ import annotations
 
@@ -62,13 +62,15 @@ _USUAL: Final = (packed.INPUT_IDS, "tokens", *USUAL_FIELDS, "prompt", "text")
 
 
 class CausalTask(Task):
-    """The ``labels`` of its rows are shifted: each is the token that follows."""
+    """The next-token prediction task. Its ``labels`` are already shifted by one position."""
 
     def __init__(
         self, spec: JobSpec, config: Any, companions: ChatCompanions, dataset: Dataset
     ) -> None:
         super().__init__(spec, config, companions, dataset)
-        self._has_structs = any(one.index.summary.format in WITH_STRUCTS for one in dataset.members)
+        self._has_structs = any(
+            member.index.summary.format in WITH_STRUCTS for member in dataset.members
+        )
         self._known_chats: Chats | None = None
         text = config.get_text_config()
         has_router = hasattr(text, "output_router_logits")
@@ -101,7 +103,7 @@ class CausalTask(Task):
     @property
     def _chats(self) -> Chats:
         chats, template = self._known_chats, self._companions.training_template
-        # A state may have brought others.
+        # Restoring a state may have replaced the tokenizer or the template.
         if chats is None or (chats.tokenizer, chats.training_template) != (
             self.tokenizer,
             template,
@@ -167,15 +169,15 @@ class CausalTask(Task):
         eos = self.tokenizer.eos_token_id
         ids: list[int] = []
         learned: list[bool] = []
-        # Apart, as in axolotl: the prompt then has the tokens that it has when the model generates.
+        # Tokenize separately, as axolotl does, so that the prompt has the same tokens as at generation time.
         for prompt, response in alpaca.as_prompts(sample):
-            asked = self._encoded(prompt, add_special_tokens=not ids)
-            if asked[-1] == eos:  # some tokenizers end each text with it
-                asked.pop()
-            answered = self._encoded(response, add_special_tokens=False)
-            answered += [eos] * (answered[-1:] != [eos])
-            ids += asked + answered
-            learned += [not self._masks_alpaca] * len(asked) + [True] * len(answered)
+            prompt_ids = self._encoded(prompt, add_special_tokens=not ids)
+            if prompt_ids[-1] == eos:  # some tokenizers end each text with it
+                prompt_ids.pop()
+            response_ids = self._encoded(response, add_special_tokens=False)
+            response_ids += [eos] * (response_ids[-1:] != [eos])
+            ids += prompt_ids + response_ids
+            learned += [not self._masks_alpaca] * len(prompt_ids) + [True] * len(response_ids)
         return ids, learned
 
     def _field(self, sample: Sample) -> str:
@@ -280,7 +282,7 @@ class CausalTask(Task):
         return super().joined([document for row in rows for document in _documents(row)])
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
-        inputs = {name: one for name, one in batch.items() if name not in (LABELS, LEARNED)}
+        inputs = {name: tensor for name, tensor in batch.items() if name not in (LABELS, LEARNED)}
         more = {"output_router_logits": True} if self._router_weight else {}
         with logits_only_at(batch.get(LEARNED), model, batch[LABELS]):
             return model(**inputs, **more, use_cache=False)

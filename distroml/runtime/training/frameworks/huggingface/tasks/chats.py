@@ -1,4 +1,4 @@
-"""The tokens of a chat, and which of them are learned."""
+"""Tokenizes chats and computes their loss masks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from distroml.spec.frameworks.fine_tunes.fields import ARGS
 from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 Tokens = tuple[list[int], list[bool]]
-"""Their ids, and for each whether it is learned."""
+"""Token IDs, and for each token whether it contributes to the loss."""
 
 _FIELDS_FOR_FLAGS: Final = {
     "--chat-template": f"{ARGS}.chat_template_path",
@@ -32,7 +32,7 @@ _FIELDS_FOR_FLAGS: Final = {
     "Give --split-turns": "Use 'distroml dataset prepare --chat --split-turns'",
 }
 DEFAULT_DATE: Final = "2026-01-01"
-"""What a template is told when it asks for the date. The real one would differ between workers and between runs."""
+"""The date passed to chat templates. The real date would differ between workers and between runs."""
 _PROBE: Final = "DistroML0probe"
 _PROBE_CHAT: Final = Chat(
     [{"role": "user", "content": "?"}, {"role": ASSISTANT, "content": _PROBE}], [1], {}
@@ -143,7 +143,7 @@ class Chats:
         ]
 
     def _completion(self, chat: Chat, messages: int) -> Tokens:
-        """Learn nothing before the last ``messages`` of a chat."""
+        """Tokenize a chat, excluding everything before its last ``messages`` messages from the loss."""
         only_responses = self._args.assistant_only_loss
         if only_responses and not self.training_template:
             return self._tokens(chat, only_responses=True)
@@ -231,12 +231,12 @@ class Chats:
 
 
 def _with_all_answers(chat: Chat) -> Chat:
-    """Count the responses in a prompt too."""
+    """Return the chat with every assistant message of nonzero weight marked as a response, even in the prompt."""
     numbered = enumerate(chat.messages)
-    said = [
+    responses = [
         at for at, message in numbered if message["role"] == ASSISTANT and message.get("weight", 1)
     ]
-    return replace(chat, answers=said)
+    return replace(chat, answers=responses)
 
 
 def _in_parts(chat: Chat) -> Chat:
@@ -249,9 +249,9 @@ def _in_parts(chat: Chat) -> Chat:
 
 
 def after_prompt(prompt: list[int], ids: list[int]) -> Tokens:
-    """A token that joins the end of the prompt with the completion is learned."""
+    """Return ``ids`` with a loss mask that excludes the prompt. A token spanning the boundary is trained on."""
     pairs = enumerate(zip(prompt, ids, strict=False))
-    shared = next((at for at, (one, other) in pairs if one != other), len(prompt))
+    shared = next((at for at, (token, other) in pairs if token != other), len(prompt))
     return ids, [at >= shared for at in range(len(ids))]
 
 

@@ -1,4 +1,4 @@
-"""A class, several classes or a score for a text, or for a pair of texts."""
+"""The sequence classification task: single-label, multi-label or regression, on a text or a text pair."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ class ClassificationTask(Task):
             ]
         )
         is_classifier = any(
-            one.endswith("ForSequenceClassification") for one in config.architectures or ()
+            architecture.endswith("ForSequenceClassification")
+            for architecture in config.architectures or ()
         )
         known = [name for _, name in sorted(config.id2label.items())] if is_classifier else []
         classes = dataset.classes.get(self._field, ())
@@ -100,7 +101,7 @@ class ClassificationTask(Task):
         return True
 
     def joined(self, rows: list[Row]) -> Batch:
-        texts = [{name: one for name, one in row.items() if name != LABELS} for row in rows]
+        texts = [{name: values for name, values in row.items() if name != LABELS} for row in rows]
         batch = super().joined(texts)
         if getattr(self.config, "summary_type", None) == "last":
             # XLNet classifies by the last position, even if that is padding.

@@ -1,4 +1,4 @@
-"""What the outputs of a classifier mean, from the job, the dataset and the pretrained model. Pure."""
+"""Determines a classifier's labels from the job, the dataset and the pretrained model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distroml.spec.frameworks.huggingface_section import MAX_LABELS, HuggingFace
 
 @dataclass(frozen=True)
 class Labels:
-    """Classes, or a score.
+    """A classifier's problem type, and the mapping from dataset labels to model outputs.
 
     Args:
         names: of the model's outputs, in their order.
@@ -28,7 +28,7 @@ class Labels:
     numbered: tuple[str, ...] = ()
 
     def target(self, value: Any) -> int | float | list[float]:
-        """What the model is to give for a sample's label. Raises ``Unfit``."""
+        """Convert a sample's label to a class index, score or multi-hot vector. Raise ``Unfit`` if it is invalid."""
         if self.problem_type == REGRESSION:
             if not isinstance(value, int | float) or not math.isfinite(value):
                 raise Unfit(f"has the label {value!r:.40}, and a regression needs a finite number")
@@ -66,7 +66,7 @@ def labels_for(
     known: Sequence[str],
     values: Callable[[], Iterable[Any]],
 ) -> Labels:
-    """Raises ``Unfit``.
+    """Infer the problem type and class names. Raise ``Unfit`` if the labels are ambiguous or invalid.
 
     Args:
         classes: the names that the dataset has for its numbers, if any.
@@ -81,17 +81,20 @@ def labels_for(
         are_numbers = all(name.isdecimal() for name in section.labels)
         return Labels(kind, section.labels, numbered or (() if are_numbers else section.labels))
     if not (names := numbered):
-        found = _distinct(values())
-        if any(isinstance(one, float) for one in found) and section.problem_type is None:
-            if kind == MULTI or all(map(_is_whole, found)):
+        first_samples = _distinct(values())
+        if (
+            any(isinstance(label, float) for label in first_samples)
+            and section.problem_type is None
+        ):
+            if kind == MULTI or all(map(_is_whole, first_samples)):
                 raise Unfit(
                     "has a label that may be a class or a score. Set huggingface.problem_type"
                 )
             return Labels(REGRESSION, ("LABEL_0",))
-        if all(isinstance(one, str) for one in found):
-            names = tuple(sorted(found))
+        if all(isinstance(label, str) for label in first_samples):
+            names = tuple(sorted(first_samples))
         else:
-            names = numbered = _names_of_numbers(found, known)
+            names = numbered = _names_of_numbers(first_samples, known)
     if set(names) <= set(known):  # a head that has learned these keeps its order
         names = tuple(known)
     if len(names) < 2:
@@ -102,7 +105,7 @@ def labels_for(
 
 
 def refuse_one_hot(values: Sequence[Any]) -> None:
-    """Raises ``Unfit`` if all are [0, 1] or [1, 0]. One of these could list two classes; all of them would teach nothing."""
+    """Raise ``Unfit`` if every label is [0, 1] or [1, 0], which indicates one-hot vectors, not class lists."""
     if all(value in ([0, 1], [1, 0]) for value in values):
         raise _multi_hot(values[0])
 
@@ -115,7 +118,7 @@ def _multi_hot(value: Any) -> Unfit:
 
 def _distinct(values: Iterable[Any]) -> dict[Any, int]:
     """Return each label with the number of its first sample. Stop at a fraction, which settles that there are no classes."""
-    found: dict[Any, int] = {}
+    first_samples: dict[Any, int] = {}
     for number, value in enumerate(values):
         for label in value if isinstance(value, list) else [value]:
             is_fraction = isinstance(label, float) and not label.is_integer()
@@ -125,23 +128,23 @@ def _distinct(values: Iterable[Any]) -> dict[Any, int]:
                 raise Unfit(
                     f"has the label {value!r:.40}, which is neither a name nor a number", number
                 )
-            found.setdefault(label, number)
+            first_samples.setdefault(label, number)
             if is_fraction:
-                return found
-        if len(found) > MAX_LABELS:
+                return first_samples
+        if len(first_samples) > MAX_LABELS:
             raise Unfit(f"is one of more than {MAX_LABELS:,} with different labels", number)
-    return found
+    return first_samples
 
 
-def _names_of_numbers(found: dict[Any, int], known: Sequence[str]) -> tuple[str, ...]:
-    begins_with_name = isinstance(next(iter(found)), str)
-    for label, number in found.items():
+def _names_of_numbers(first_samples: dict[Any, int], known: Sequence[str]) -> tuple[str, ...]:
+    begins_with_name = isinstance(next(iter(first_samples)), str)
+    for label, number in first_samples.items():
         is_class_number = _is_whole(label) and 0 <= label < MAX_LABELS
         if not (isinstance(label, str) if begins_with_name else is_class_number):
             raise Unfit(
                 f"has the label {label!r:.40}; classes are all names, or all numbers from 0", number
             )
-    count = int(max(found)) + 1
+    count = int(max(first_samples)) + 1
     return tuple(known) if len(known) == count else tuple(map(str, range(count)))
 
 
@@ -150,4 +153,4 @@ def _is_whole(value: Any) -> bool:
 
 
 def _is_multi_hot(value: list[Any]) -> bool:
-    return all(one in (0, 1) for one in value) and len(set(value)) < len(value)
+    return all(label in (0, 1) for label in value) and len(set(value)) < len(value)

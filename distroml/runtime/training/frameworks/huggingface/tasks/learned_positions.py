@@ -18,9 +18,9 @@ from distroml.runtime.training.step.weighting.shares import IGNORED
 
 
 def learned_positions(labels: Tensor) -> Tensor | None:
-    """Return the flat indices of all labels, filled up with ignored positions to as many rows as the batch has.
+    """Return the flat indices of labeled positions, padded with ignored ones to shape [batch, columns].
 
-    Returns None if that would leave nothing out.
+    Return None if no position would be skipped.
     """
     rows, length = labels.shape
     is_ignored = (labels == IGNORED).flatten()
@@ -32,7 +32,7 @@ def learned_positions(labels: Tensor) -> Tensor | None:
 
 @contextmanager
 def logits_only_at(positions: Tensor | None, model: Any, labels: Tensor) -> Iterator[None]:
-    """Give the model's head only these positions, if the model allows that. The shape of its logits tells whether it did."""
+    """Compute logits only at ``positions`` if the model supports it. The logits' shape shows whether it did."""
     if positions is None or (head := _head_of(model)) is None:
         yield
         return
@@ -48,7 +48,7 @@ def logits_only_at(positions: Tensor | None, model: Any, labels: Tensor) -> Iter
 
 
 def _head_of(model: Any) -> nn.Module | None:
-    """Return the head of a model that takes ``logits_to_keep``, and so treats each position by itself from there on."""
+    """Return the output head if the model accepts ``logits_to_keep``, which implies a position-wise head."""
     for module in model.modules() if isinstance(model, nn.Module) else ():
         if isinstance(module, transformers.PreTrainedModel):
             can_skip = "logits_to_keep" in inspect.signature(type(module).forward).parameters

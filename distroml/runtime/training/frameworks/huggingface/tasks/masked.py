@@ -1,4 +1,4 @@
-"""Predicting hidden tokens of a text, which Transformers' own collator chooses."""
+"""The masked language modeling task, with masks chosen by Transformers' collator."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class MaskedTask(Task):
         return not all(row[_SPECIAL])
 
     def joined(self, rows: list[Row]) -> Batch:
-        """Draws from torch's generator, which the runtime has seeded by the job's seed, the step and the shard."""
+        """Collate rows and mask random tokens, using PyTorch's generator as seeded for this step and shard."""
         batch = super().joined(rows)
         spared = batch.pop(_SPECIAL).bool() | (batch["attention_mask"] == 0)
         collator = DataCollatorForLanguageModeling(

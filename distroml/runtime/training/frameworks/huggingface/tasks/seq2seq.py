@@ -1,4 +1,4 @@
-"""Writing a target text for an input text, with an encoder and a decoder."""
+"""The sequence-to-sequence task for encoder-decoder models."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ def _template_named(name: str, tokenizer: Any) -> str:
 
 
 def _take_template_at(place: str, tokenizer: Any) -> None:
-    """Take the template of a file or of a model. As in SFTTrainer, a model also brings its added tokens and its EOS."""
+    """Load the chat template from a file or model. As in SFTTrainer, also copy a model's added tokens and EOS."""
     field, path = "args.chat_template_path", Path(place).expanduser()
     try:
         if path.is_absolute() and not path.is_dir():

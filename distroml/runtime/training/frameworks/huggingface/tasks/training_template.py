@@ -1,6 +1,6 @@
-"""The chat template that SFTTrainer trains with in place of a model's own, since it marks the responses.
+"""TRL's training chat templates, which mark assistant responses for loss masking.
 
-As there, it never becomes the tokenizer's, so an export has the model's own.
+As in SFTTrainer, such a template is never set on the tokenizer, so exports keep the model's original template.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def find_training_template(tokenizer: Any) -> str:
     name = trl_name_of(named_templates(tokenizer).get("default", ""))
     if name is None:
         return ""
-    # Nearly all lie beside their originals. That spares each new worker the import of TRL and of Datasets.
+    # Most training templates are files next to their originals. Reading them avoids importing TRL and Datasets.
     if variant := training_name(name):
         return template_named(variant) or ""
     from trl.chat_template_utils import get_training_chat_template
@@ -40,14 +40,14 @@ def find_training_template(tokenizer: Any) -> str:
 
 
 class ChatCompanions(Companions):
-    """Companions that also carry the training template, so that nodes with another TRL, or none, mask alike."""
+    """``Companions`` that also store the training template, so masks do not depend on a node's TRL version."""
 
     training_template: str | None = None
-    """Empty if the job masks with the model's own template, and None if it does not mask responses."""
+    """The template used for masking. Empty means the model's own, and None means that nothing is masked."""
     _continues = False
 
     def choose_training_template(self, *, continues: bool) -> None:
-        """Take the template of this node's TRL, until a state brings the one that the job began with.
+        """Select the training template from this node's TRL. A restored state may later replace it.
 
         Args:
             continues: the job starts from another one, which may not have masked at all.

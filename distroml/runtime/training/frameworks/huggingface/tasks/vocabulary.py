@@ -1,4 +1,4 @@
-"""Rows in the embeddings for tokens that a job adds to a pretrained model."""
+"""Grows the embeddings for tokens that a job adds to a pretrained model."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from distroml.runtime.control.worker_side.console import say
 ROW_MULTIPLE: Final = 64
 """Embeddings grow to a multiple of this, as in TRL. GPUs are much slower on odd sizes."""
 FILLER: Final = "<extra_id_"
-"""The beginning of the tokens that fill the rows which are left."""
+"""The prefix of the dummy tokens that fill unused embedding rows."""
 _ROWS_AT_ONCE: Final = 1024
 
 
 def make_room(config: Any, tokenizer: Any) -> None:
-    """Raise the model's ``vocab_size`` if its spare rows do not hold all tokens."""
+    """Increase the config's ``vocab_size`` if the tokenizer has more tokens than the embeddings have rows."""
     text, known = config.get_text_config(), tokenizer.get_vocab()
     needed = max(known.values()) + 1
     if needed <= text.vocab_size:
@@ -40,7 +40,7 @@ def extend_when_loaded(model: Any) -> list[str]:
 
 
 def _extend(rows: int, _: nn.Module, weights: dict[str, Tensor], prefix: str, *__: Any) -> None:
-    """New rows are the mean of the others, so that new tokens hardly change the model's predictions."""
+    """Pad loaded weights to ``rows`` with the mean row, so that new tokens barely change the predictions."""
     for name in (f"{prefix}weight", f"{prefix}bias"):
         if (old := weights.get(name)) is not None and len(old) < rows:
             sums = [block.double().sum(0) for block in old.split(_ROWS_AT_ONCE)]

@@ -1,1 +1,1 @@
-"""The pretrained model: where its weights come from, the form in which they are kept, and the files that go with them."""
+"""Fetching and quantizing a pretrained model, and storing its tokenizer and configuration files."""

@@ -1,4 +1,4 @@
-"""The pretrained model's files that training does not use and its other users need, such as the settings of its image processor.
+"""Files of the pretrained model that only exports need, such as image processor settings.
 
 Transformers 5 also saves a tokenizer without the files that it was made from, which converters such as llama.cpp's read.
 """
@@ -15,12 +15,12 @@ from distroml.spec.frameworks.chat_templates import TOKENIZER_DEFAULT
 from distroml.spec.frameworks.huggingface_section import Arguments
 
 PREFIX: Final = "original/"
-"""Of their names among the files of a state."""
+"""The name prefix of the pretrained model's original files in the training state."""
 CONFIG: Final = "config.json"
 WEIGHTS_DIGEST: Final = "weights.sha256"
-"""These two are kept for a multimodal model of which only the language model is trained, and are not exported."""
+"""Files that identify a multimodal base when only its language model is trained. They are not exported."""
 MAX_FILE_BYTES: Final = 64 * 2**20
-"""A larger file is no vocabulary, whatever its name."""
+"""The size above which a file is assumed not to be a vocabulary and is skipped."""
 
 _SPECIAL_TOKENS: Final = "special_tokens_map.json"
 _ADDED_TOKENS: Final = "added_tokens.json"
@@ -34,7 +34,7 @@ _PATTERNS: Final = (
 
 
 def read(folder: Path) -> dict[str, bytes]:
-    """Return the contents of those files that a model's folder has."""
+    """Return the contents of the processor and vocabulary files in a model directory, by name."""
     paths = sorted({path for pattern in _PATTERNS for path in folder.glob(pattern)})
     return {
         path.name: path.read_bytes()
@@ -53,7 +53,7 @@ def split(files: Mapping[str, bytes]) -> tuple[dict[str, bytes], dict[str, bytes
 def completed(
     own: Mapping[str, bytes], originals: Mapping[str, bytes], args: Arguments
 ) -> dict[str, bytes]:
-    """Add the originals to a job's files, without anything by which they would override its tokens or its chat template."""
+    """Merge the original files into a job's files, dropping whatever would override its tokens or template."""
     added = {name: data for name, data in originals.items() if name != WEIGHTS_DIGEST}
     has_own_template = args.chat_template_path or args.chat_template not in (
         None,

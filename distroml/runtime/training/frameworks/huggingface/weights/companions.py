@@ -1,7 +1,7 @@
-"""The files that belong to a model besides its weights. They are part of the training state.
+"""Stores a model's tokenizer and configuration files in the training state.
 
-So a checkpoint can be exported without the model that it began with, and a worker that finds a newer revision of that model
-still tokenizes as the others do.
+A checkpoint can therefore be exported without the pretrained model, and a worker that finds a newer revision of that
+model still tokenizes like the other workers.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ FORMAT: Final = 1
 ADAPTER_CONFIG: Final = "adapter_config.json"
 _OF_THE_MODEL: Final = ("config.json", "generation_config.json", ADAPTER_CONFIG)
 _WEIGHTS: Final = "weights_sha256"
-"""Of the model that a LoRA's frozen weights came from. Older states lack it."""
+"""The state key for the digest of a LoRA adapter's base weights. It is missing from older states."""
 
 
 class Companions:
-    """An attribute of the adapter, which is carried since it has ``state_dict`` and ``load_state_dict``."""
+    """A model's tokenizer and configuration files, checkpointed as a stateful attribute of the adapter."""
 
     def __init__(self, section: HuggingFace, source: Source, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
         self.problem: InvalidSpec | None = None
-        """Why this worker must not train with the state that it was given. The runtime would only log an exception."""
+        """The error to raise if the loaded state is unusable. Raising it during the load would only be logged."""
         self._section, self._source = section, source
         self._settings = settings_sha256(section)
         self._origin = {"commit": source.commit, "config_sha256": source.config_sha256}
@@ -57,8 +57,8 @@ class Companions:
         """
         with tempfile.TemporaryDirectory() as scratch:
             self.tokenizer.save_pretrained(scratch)
-            paths = sorted(one for one in Path(scratch).rglob("*") if one.is_file())
-            files = {one.relative_to(scratch).as_posix(): one.read_bytes() for one in paths}
+            paths = sorted(path for path in Path(scratch).rglob("*") if path.is_file())
+            files = {path.relative_to(scratch).as_posix(): path.read_bytes() for path in paths}
         texts = (
             config.to_json_string(),
             generation and generation.to_json_string(),
@@ -82,7 +82,7 @@ class Companions:
         return {"format": FORMAT, "settings": self._settings, **self._origin, "files": self._packed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        # Else it is of another job, which init_from continues with other settings.
+        # Different settings mean that the state comes from another job, through init_from.
         is_same = state["settings"] == self._settings
         has_lora = self._section.lora is not None
         if not is_same and not has_lora:
@@ -114,12 +114,12 @@ class Companions:
         )
 
     def _keep_base(self, state: Mapping[str, Any], *, is_same: bool) -> InvalidSpec | None:
-        """The frozen weights come with ``state``, so the adapter must name their model. Returns why it cannot."""
+        """Make the LoRA adapter's config name the base model in ``state``, or return an error if it cannot."""
         section, source, commit = self._section, self._source, state["commit"]
         has_other_files = state.get(_WEIGHTS, source.weights_sha256) != source.weights_sha256
         has_changed = commit != source.commit or has_other_files
         if not is_same:
-            # A folder has no name for what it once held, and a commit in the job asks for that one.
+            # A local directory has no revision to refer to, and a job that pins a commit requires exactly that commit.
             if has_changed and (section.is_folder or section.revision == source.commit):
                 return self._changed(state, "is not the base that the LoRA was trained on")
             files = unpacked(self._packed)
@@ -166,7 +166,7 @@ def adapter_json(settings: Mapping[str, Any]) -> str:
 
 
 def unpacked(packed: Tensor) -> dict[str, bytes]:
-    """The contents of the files by their names."""
+    """Unpack a byte tensor into file contents keyed by name."""
     return msgspec.msgpack.decode(packed.numpy().tobytes(), type=dict[str, bytes])
 
 
@@ -175,7 +175,7 @@ def _classes(packed: Tensor) -> Any:
 
 
 def write(files: Mapping[str, bytes], folder: Path, *, without: Iterable[str] = ()) -> None:
-    """Raises ValueError for a name that leads out of ``folder``: a checkpoint may be somebody else's."""
+    """Write files into ``folder``. Raise ``ValueError`` if a name escapes it, as checkpoints are untrusted."""
     for name in files.keys() - set(without):
         path = (folder / name).resolve()
         if not path.is_relative_to(folder.resolve()):

@@ -1,6 +1,7 @@
-"""Whether a LoRA's frozen weights are those of a pretrained model.
+"""Checks that the frozen weights of a LoRA job match a pretrained model.
 
-Checkpoints have these weights, but an exported adapter only names the model. With any other it would load, and be wrong.
+Checkpoints contain these weights, but an exported LoRA adapter only names its base model. It would load on a different
+base without an error and produce wrong results.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from distroml.runtime.training.state.initialization.pretrained.placing import pl
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 _REPLACED: Final = ".original_module."
-"""PEFT keeps, and never calls, a module of which it trains a copy."""
+"""The name component of an unused original module, which PEFT keeps when it trains a copy."""
 
 
 def frozen_names(model: nn.Module) -> list[str]:
-    """The parameters that an adapter takes from its base. A quantized weight is represented by its checksum."""
+    """Return the names of the frozen base parameters. A quantized weight is represented by its checksum."""
     quantized = {
         f"{name}.{leaf}"
         for name, layer in model.named_modules()
@@ -48,16 +49,16 @@ def name_in_base(name: str) -> str:
 def first_difference(
     model: nn.Module, names: Iterable[str], weights: Mapping[str, Tensor], folder: Path
 ) -> str | None:
-    """The first of ``names`` for which ``folder`` has other values than ``weights``. Reads one tensor at a time.
+    """Return the first of ``names`` that differs between ``weights`` and ``folder``, reading one at a time.
 
     Raises:
         InvalidSpec: the folder's weights cannot be read.
     """
-    given = placed(Outline(model), folder).values
+    pretrained = placed(Outline(model), folder).values
     for name in names:
-        if name in given and name in weights:
-            own, theirs = weights[name], made(given[name])
+        if name in pretrained and name in weights:
+            own, stored = weights[name], made(pretrained[name])
             # By bytes, since NaN equals nothing.
-            if own.shape != theirs.shape or not flat_bytes(own).equal(flat_bytes(theirs.to(own))):
+            if own.shape != stored.shape or not flat_bytes(own).equal(flat_bytes(stored.to(own))):
                 return name_in_base(name).replace(CHECKSUM, "weight")
     return None

@@ -1,4 +1,4 @@
-"""Puts a language model that was trained alone back into the multimodal model that it is a part of.
+"""Reinserts a separately trained language model into its multimodal parent for export.
 
 Of models such as Qwen 3.5 and Llama 4, ``AutoModelForCausalLM`` builds only the language model, which saves a job the memory of
 the rest. But servers load the class that config.json names, and there the same modules have other names.
@@ -28,12 +28,15 @@ _IN_ADAPTER: Final = "base_model.model."
 
 
 def may_be_part(config: Any) -> bool:
-    """Say whether a configuration looks as if it was taken out of that of a multimodal model."""
+    """Return whether a config looks like the text config of a multimodal model."""
     return "_text" in config.model_type and not config.architectures
 
 
 def config_around(text: Any, base_config: bytes) -> Any:
-    """Return the configuration in a config.json, with ``text`` for its language model; or ``text`` if that is no part of it."""
+    """Return the multimodal config in ``base_config`` with ``text`` as its text config.
+
+    If the base is not a multimodal parent of ``text``, return ``text`` itself.
+    """
     values = json.loads(base_config)
     kind = transformers.CONFIG_MAPPING[values["model_type"]]
     if isinstance(text, kind) or kind not in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
@@ -46,7 +49,7 @@ def config_around(text: Any, base_config: bytes) -> Any:
 
 
 def around(language_model: Any, config: Any) -> Multimodal | None:
-    """Return the model of ``config``, or None if ``language_model`` is no part of that."""
+    """Build the multimodal parent of ``language_model`` on the meta device, or return None if it has none."""
     if type(language_model.config) is type(config):
         return None
     with torch.device("meta"):
@@ -57,17 +60,19 @@ def around(language_model: Any, config: Any) -> Multimodal | None:
     paths = {}
     for name, child in language_model.named_children():
         if child is language_model.get_output_embeddings():
-            found = [path for path, _ in whole.named_modules() if f".{path}".endswith(f".{name}")]
+            matches = [path for path, _ in whole.named_modules() if f".{path}".endswith(f".{name}")]
         else:
-            found = [path for path, module in whole.named_modules() if type(module) is type(child)]
-        if not found:
+            matches = [
+                path for path, module in whole.named_modules() if type(module) is type(child)
+            ]
+        if not matches:
             return None
-        paths[name] = found[0]
+        paths[name] = matches[0]
     return Multimodal(whole, config, paths)
 
 
 class Multimodal:
-    """A multimodal model on the meta device, and the place of its language model.
+    """A multimodal model on the meta device, with the paths of its language model's modules.
 
     Args:
         config: that with which the base is loaded; unlike that of ``model``, it says how the files are quantized.
@@ -89,14 +94,14 @@ class Multimodal:
             as_stored = copy.deepcopy(self.model)
             quantization.quantize_like_folder(as_stored, stored, folder)
         outline, trained = Outline(as_stored), tuple(f"{path}." for path in self._paths.values())
-        given = placed(outline, folder)
+        pretrained = placed(outline, folder)
         others = {
             name: made(value)
-            for name, value in given.values.items()
+            for name, value in pretrained.values.items()
             if not name.startswith(trained)
         }
         unused = {
-            given.origins[name]: others.pop(name)
+            pretrained.origins[name]: others.pop(name)
             for name in sorted(others.keys() - outline.own.keys())
         }
         return quantization.dequantized(as_stored, others), unused

@@ -1,7 +1,7 @@
-"""What an export takes from the model that its job began with, because the checkpoint lacks it.
+"""Fetches from the pretrained model the files and weights that an export needs and a checkpoint omits.
 
-That is the rest of a multimodal model whose language model was trained alone, and for a checkpoint of release d87c5ace the files
-of ``base_files``. Without that model the export still succeeds, with what the checkpoint has.
+These are the rest of a multimodal model whose language model was trained alone, and the ``base_files`` for checkpoints
+of release d87c5ace. If the pretrained model is unavailable, the export uses only the checkpoint.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 
 class Origin:
-    """The pretrained model of a checkpoint, as far as the exporting machine can get it.
+    """Best-effort access to a checkpoint's pretrained model from the exporting machine.
 
     Args:
         state: that of the checkpoint's ``Companions``.
@@ -39,7 +39,7 @@ class Origin:
         self._state = state
         self._section = replace(section, revision=state["commit"])
         self.files = originals or self._read_files(may_be_part)
-        """Those of ``base_files``, from the checkpoint or else from the model."""
+        """The model's ``base_files``, taken from the checkpoint or else from the pretrained model."""
 
     def weights_folder(self) -> Path | None:
         """Return the model's folder, after a download if need be. Warns and returns None if that fails, or if it has changed."""
@@ -47,11 +47,11 @@ class Origin:
         expected = self._state.get("weights_sha256", digest)
         try:
             folder = self._folder(with_weights=True)
-            found = source.described(self._section, folder).weights_sha256
+            actual = source.described(self._section, folder).weights_sha256
         except DistroMLError as error:
             _warn(error)
             return None
-        if expected and found != expected:
+        if expected and actual != expected:
             _warn(source.refusal(self._section, "has other weights than when the job began"))
             return None
         return folder

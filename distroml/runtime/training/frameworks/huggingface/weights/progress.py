@@ -1,7 +1,7 @@
-"""Reports the reading of weights as a wait for data, for as long as it gets on.
+"""Reports weight loading as a data wait while it makes progress.
 
-Else a large model would exceed the start timeout, and the next worker would begin anew. The files are mapped, so there is no
-call to count: what shows progress is that the kernel brings in pages. A read that hangs brings none, and is late as before.
+Otherwise a large model would exceed the start timeout, and the replacement worker would start over. The files are
+memory-mapped, so progress is measured in page faults. A hung read causes none and still times out.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 
 POLL_S: Final = 1.0
 QUIET_POLLS: Final = 5
-"""Most reads are over by then, and are not worth showing."""
+"""The number of polls before reporting starts, so that short reads are not shown."""
 MAX_POLLS: Final = int(AWAY_LIMIT_S / POLL_S)
 MIN_PAGES: Final = 256
-"""Between two polls. The threads of an idle worker take fewer."""
+"""The page faults per poll that count as progress. An idle worker causes fewer."""
 
 
 def report_while(is_reading: Callable[[], bool], model: str) -> None:
-    """Returns at once."""
+    """Start a background thread that reports loading progress while ``is_reading()`` is true."""
     threads.start(lambda: _watch(is_reading, model))
 
 
@@ -39,7 +39,7 @@ def _watch(is_reading: Callable[[], bool], model: str) -> None:
         if poll >= QUIET_POLLS and pages - before >= MIN_PAGES:
             since_s = since_s or time.monotonic() - POLL_S
             tell_worker(since_s, f"The weights of {model} are being read.", is_over=False)
-    # No last word: it would add the time since the last poll to the wait of the first step.
+    # Send no final report: it would charge the time since the last poll to the first step's data wait.
 
 
 def _pages() -> int:

@@ -35,7 +35,7 @@ from distroml.spec.frameworks.fine_tunes.model_checks import (
 from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 CONFIG_FILE: Final = "base/quantization_config.json"
-"""Among a job's files, the ``BitsAndBytesConfig`` with which ``from_pretrained`` gives the base that it trained on."""
+"""The job file with the ``BitsAndBytesConfig`` that makes ``from_pretrained`` reproduce the job's base."""
 
 
 def config_for(spec: JobSpec, section: HuggingFace, stored: Mapping[str, Any] | None) -> Any:
@@ -47,7 +47,7 @@ def config_for(spec: JobSpec, section: HuggingFace, stored: Mapping[str, Any] | 
     Raises:
         InvalidSpec: the model is stored in a way that the job cannot train on, or bitsandbytes is missing.
     """
-    asked = section.quantization_config
+    requested = section.quantization_config
     if stored:
         if not (stored.get("load_in_4bit") or stored.get("load_in_8bit")):
             raise refusal(
@@ -56,9 +56,9 @@ def config_for(spec: JobSpec, section: HuggingFace, stored: Mapping[str, Any] | 
                 "was made from",
             )
         check_quantized_training(spec, section)
-    if asked is None:
+    if requested is None:
         return parse_config(stored) if stored else None
-    config = parse_config(json.loads(msgspec.json.encode(asked)))  # it insists on lists
+    config = parse_config(json.loads(msgspec.json.encode(requested)))  # it insists on lists
     if not stored:
         return config
     own = parse_config(stored)
@@ -118,16 +118,16 @@ def quantize(
         InvalidSpec: there is no such layer, or one that is stored quantized is to be trained.
     """
     weights = _linear_weights(model)
-    given = placed(Outline(model), folder)
+    pretrained = placed(Outline(model), folder)
     if chosen is None:
-        names = _quantized_in_file(weights, given)
+        names = _quantized_in_file(weights, pretrained)
         for name in filter(is_trained, names):
             refuse(
                 "huggingface.lora.modules_to_save",
                 f"cannot train {name}, which is stored quantized",
             )
     else:
-        shapes = {name: like(value).shape for name, value in given.values.items()}
+        shapes = {name: like(value).shape for name, value in pretrained.values.items()}
         names = [
             name
             for name in chosen

@@ -25,14 +25,17 @@ from distroml.runtime.training.state.initialization.pretrained.hugging_face impo
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 CHECKSUM: Final = "source_crc32"
-"""Of the file's weight. It identifies the base where quantizing again would not, since devices round differently."""
+"""The parameter that holds the CRC-32 of the source weight.
+
+It identifies the base model. Quantizing again could not, because devices round differently.
+"""
 _BLOCK, _NESTED_BLOCK = 64, 256
 """The numbers of weights that share a scale, and of scales that share one with double quantization."""
 _Forms = dict[str, tuple[tuple[int, ...], torch.dtype]]
 
 
 class QuantizedLinear(nn.Linear, EncodedLayer):
-    """Takes the place of a ``Linear`` or of GPT-2's transposed ``Conv1D``, on the meta device.
+    """A frozen quantized replacement for ``Linear`` or GPT-2's ``Conv1D``, created on the meta device.
 
     Args:
         config: a ``BitsAndBytesConfig``.
@@ -102,11 +105,11 @@ class QuantizedLinear(nn.Linear, EncodedLayer):
 
     @abstractmethod
     def _from_stored(self, stored: Mapping[str, Tensor]) -> dict[str, Any]:
-        """Return the same tensors from those that the modules of bitsandbytes have saved."""
+        """Convert tensors saved by a bitsandbytes module into the format that ``_quantize`` returns."""
 
 
 class FourBitLinear(QuantizedLinear):
-    """Computes what ``bitsandbytes.nn.Linear4bit`` does."""
+    """A frozen 4-bit layer equivalent to ``bitsandbytes.nn.Linear4bit``."""
 
     stored_names = (
         "weight.absmax", "weight.quant_map", "weight.nested_absmax", "weight.nested_quant_map",
@@ -200,7 +203,7 @@ class FourBitLinear(QuantizedLinear):
 
 
 class EightBitLinear(QuantizedLinear):
-    """Computes what ``bitsandbytes.nn.Linear8bitLt`` does."""
+    """A frozen 8-bit layer equivalent to ``bitsandbytes.nn.Linear8bitLt``."""
 
     stored_names = ("SCB", "weight_format")
 

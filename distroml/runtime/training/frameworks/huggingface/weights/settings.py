@@ -15,7 +15,7 @@ import msgspec
 from distroml.spec.frameworks.huggingface_section import HuggingFace, Lora
 
 _LATER_FIELDS: Final = ("quantization_config",)
-"""A new field of the section belongs here if it changes the files. All fields of ``lora`` do."""
+"""Fields hashed only when set. Add a new field here if it affects the files; ``lora`` is already covered."""
 _TOKENIZER_ARGUMENTS: Final = (
     "added_tokens",
     "chat_template",
@@ -41,7 +41,7 @@ _FIRST_ARGUMENTS: Final[dict[str, Any]] = {
     "chat_template_path": None, "eos_token": None, "pad_token": None, "mlm_probability": 0.15, "source_prefix": "",
     "max_target_length": None,
 }  # fmt: skip
-"""That release hashed these defaults too, whatever a job had set."""
+"""The argument defaults that release d87c5ace hashed regardless of the job's values."""
 
 
 def settings_sha256(section: HuggingFace) -> str:

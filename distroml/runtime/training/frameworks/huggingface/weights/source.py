@@ -1,4 +1,4 @@
-"""Where the pretrained model is on this node, and what tells one version of it from another."""
+"""Locates, downloads and fingerprints the pretrained model on this node."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ from distroml.spec.frameworks.huggingface_section import HuggingFace
 
 FIELD: Final = "huggingface.model"
 SAMPLED_BLOCKS, BLOCK_BYTES = 256, 4096
-"""What is read of each file of weights to recognize it; hashing all would delay every recovery."""
+"""The number and size of blocks hashed per weights file. Hashing whole files would delay every recovery."""
 
 _TEXTS: Final = ["*.json", "*.txt", "*.model", "*.spm", "*.codes", "*.tiktoken", "*.jinja"]
 _WEIGHTS: Final = (["model.safetensors", "model*-of-*.safetensors"], ["pytorch_model*.bin"])
-"""The first kind that a model has is used. Repositories often have more copies, in other formats."""
+"""Weight file patterns in order of preference. Repositories often have copies in several formats."""
 
 
 @dataclass(frozen=True)
 class Source:
+    """A pretrained model's local directory and the digests that identify its version."""
+
     folder: Path
     commit: str | None
-    """None: it is not from the hub."""
+    """The hub commit, or None for a local directory."""
     config_sha256: str
     weights_sha256: str
-    """Of the sizes of its files, and of blocks all over them."""
+    """A digest of the weight files' names, sizes and evenly spaced sample blocks."""
 
 
 def fetch(section: HuggingFace) -> Source:
-    """The model's files, downloaded into the hub's cache unless they are there.
+    """Return the job's pretrained model, downloading it into the hub cache if necessary.
 
     Raises:
         InvalidSpec: there is no such model, or it is incomplete, or access to it is denied.
@@ -64,7 +66,7 @@ def described(section: HuggingFace, folder: Path) -> Source:
 
 
 def at_hand(section: HuggingFace, commit: str | None) -> Path | None:
-    """The model's folder, if this machine has it without a download."""
+    """Return the model's directory if it is available without a download, else None."""
     if section.is_folder:
         config: object = os.path.expanduser(f"{section.model}/config.json")
     else:
@@ -77,7 +79,7 @@ def refusal(section: HuggingFace, why: str) -> InvalidSpec:
 
 
 def _awaited_download(section: HuggingFace) -> Path:
-    """Reported as a wait for data. Else the start would be late and the worker replaced, which begins the file anew."""
+    """Download the model while reporting a data wait, so that the start timeout does not interrupt it."""
     folder: Future[Path] = Future()
 
     def work() -> None:
@@ -96,7 +98,7 @@ def _awaited_download(section: HuggingFace) -> Path:
 
 
 def download(section: HuggingFace, *, with_weights: bool = True) -> Path:
-    """Bring the model into the hub's cache, and return its folder there. Raises as ``fetch``."""
+    """Download the model into the hub cache and return its directory. Raise the same errors as ``fetch``."""
     disable_progress_bars()
     try:
         folder = Path(
@@ -130,10 +132,13 @@ def download(section: HuggingFace, *, with_weights: bool = True) -> Path:
 
 
 def _denial(error: OSError) -> str | None:
-    """What to do, if access was denied. A mirror lacks the hub's codes of errors, and the client takes a 403 for an outage."""
+    """Return advice if the error means that access was denied, else None.
+
+    This checks the HTTP status, because mirrors omit the hub's error codes and the client treats a 403 as an outage.
+    """
     # Before version 1 of the client, the error for an outage is one of HTTP too, but without a response.
-    responses = (getattr(one, "response", None) for one in (error, error.__cause__))
-    status = next((one.status_code for one in responses if one is not None), None)
+    responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
+    status = next((response.status_code for response in responses if response is not None), None)
     if status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         return None
     advice = (
@@ -145,12 +150,12 @@ def _denial(error: OSError) -> str | None:
 
 
 def _endpoint() -> str:
-    """Without the password that a mirror's URL may have."""
+    """Return the hub's URL with any credentials removed."""
     return re.sub(r"//[^/]*@", "//", constants.ENDPOINT)
 
 
 def _files(folder: Path, patterns: list[str]) -> list[Path]:
-    return sorted(one for pattern in patterns for one in folder.glob(pattern))
+    return sorted(path for pattern in patterns for path in folder.glob(pattern))
 
 
 def _sampled(files: list[Path]) -> str:

@@ -1,1 +1,1 @@
-"""What ``model.train_step`` computes, as graphs that keep no state, in a form that adds up over the parts of a batch."""
+"""Stateless graphs equivalent to ``model.train_step``, whose results can be summed over micro-batches."""

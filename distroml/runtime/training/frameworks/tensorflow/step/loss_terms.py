@@ -1,4 +1,4 @@
-"""How the losses of the parts of a batch add up to the loss that ``model.fit`` computes for the whole batch.
+"""Scales micro-batch losses so that they add up to the loss of ``model.fit`` on the whole batch.
 
 The runtime averages the parts by their samples, or by one count. Each ``keras.Loss`` has a divisor of its own, so it is multiplied
 by a scale that makes its average come out right. All else in the loss, such as ``add_loss``, is taken for a mean over the samples.
@@ -19,9 +19,9 @@ class Divisor(Enum):
     """What one term of the loss is divided by."""
 
     SAMPLES = auto()
-    """Or a fixed multiple of them."""
+    """The number of samples, or a fixed multiple of it."""
     COUNT = auto()
-    """A number that depends on the data: what a mask leaves, or the sum of the sample weights."""
+    """A data-dependent count: the number of unmasked elements, or the sum of the sample weights."""
     NONE = auto()
 
 
@@ -32,7 +32,7 @@ class Terms:
         self._scales = scales
         self.divisors: list[Divisor] = []
         self.counts: list[tf.Tensor] = []
-        """One for each term; 0 unless its divisor is a count."""
+        """The count of each term, or 0 if its divisor is not ``COUNT``."""
 
     def reduce(
         self,
@@ -64,7 +64,7 @@ class Terms:
 def scales_of(
     divisors: Sequence[Divisor], share: float, shares_of_counts: Sequence[float] | None = None
 ) -> list[float]:
-    """The scale of each term in a part that has this ``share`` of the samples of its batch.
+    """Return the scale of each loss term for a micro-batch with the given ``share`` of the samples.
 
     Args:
         shares_of_counts: for each term, the part's share of the batch's count; None: the runtime weights the part by that.

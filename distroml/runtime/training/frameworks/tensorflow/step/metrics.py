@@ -18,9 +18,11 @@ class Metrics:
 
     def __init__(self, model: keras.Model) -> None:
         self._model = model
-        found = {id(one): one for metric in model.metrics for one in metric.variables}
-        self.variables: list[keras.Variable] = list(found.values())
-        self._sizes = [math.prod(one.shape) for one in self.variables]
+        by_id = {
+            id(variable): variable for metric in model.metrics for variable in metric.variables
+        }
+        self.variables: list[keras.Variable] = list(by_id.values())
+        self._sizes = [math.prod(variable.shape) for variable in self.variables]
         self.size = sum(self._sizes)
         self.spec = tf.TensorSpec([self.size], tf.float64)
         self._results = tf.function(self._trace_results, autograph=False).get_concrete_function(
@@ -28,14 +30,14 @@ class Metrics:
         )
 
     def results(self, sums: np.ndarray) -> dict[str, float]:
-        """By Keras's names. One that has a value for each class becomes ``name_0``, ``name_1`` and so on."""
+        """Compute metric values by Keras name. Per-class metrics become ``name_0``, ``name_1`` and so on."""
         results = {}
         for path, tensor in keras.tree.flatten_with_path(self._results(tf.constant(sums))):
             name, values = "_".join(map(str, path)), tensor.numpy().ravel().tolist()
             if len(values) == 1:
                 results[name] = float(values[0])
             else:
-                results |= {f"{name}_{place}": float(one) for place, one in enumerate(values)}
+                results |= {f"{name}_{place}": float(value) for place, value in enumerate(values)}
         return results
 
     def check_sums(self, once: np.ndarray, twice: np.ndarray) -> None:
@@ -53,13 +55,16 @@ class Metrics:
     # --- while a step is traced ------------------------------------------------------------------------------------
 
     def put(self, sums: tf.Tensor) -> list[tuple[tf.Tensor, tf.Tensor]]:
-        """Returns the total and the count of each output's loss, for ``update``."""
+        """Load ``sums`` into the metric variables, and return each output loss's total and count for ``update``."""
         for variable, part in zip(self.variables, tf.split(sums, self._sizes), strict=True):
-            # The exchange may have made 2.9999999 of a count.
+            # The gradient exchange may turn an integer count of 3 into 2.9999999.
             values = tf.round(part) if tf.as_dtype(variable.dtype).is_integer else part
             variable.assign(tf.cast(tf.reshape(values, variable.shape), variable.dtype))
         trackers = keras_compat.output_losses(self._model)
-        return [(tf.identity(one.total.value), tf.identity(one.count.value)) for one in trackers]
+        return [
+            (tf.identity(tracker.total.value), tf.identity(tracker.count.value))
+            for tracker in trackers
+        ]
 
     def update(
         self,
@@ -68,9 +73,9 @@ class Metrics:
         loss: tf.Tensor,
         before: list[tuple[tf.Tensor, tf.Tensor]],
     ) -> tf.Tensor:
-        """Count a batch whose loss has been computed. Returns the sums."""
+        """Update the metrics with a batch whose loss has been computed, and return the new sums."""
         model, (inputs, targets, weights) = self._model, batch
-        first = next(one for one in keras.tree.flatten(inputs) if one is not None)
+        first = next(tensor for tensor in keras.tree.flatten(inputs) if tensor is not None)
         samples = tf.shape(first)[0]
         keras_compat.loss_tracker(model).update_state(loss, sample_weight=samples)
         for tracker, (total, count) in zip(keras_compat.output_losses(model), before, strict=True):
@@ -84,7 +89,9 @@ class Metrics:
                 f"compute_metrics returns '{others[0]}', which is none of the model's metrics, so it cannot be added up over the "
                 "workers. Keep it in a keras.metrics.Mean that is an attribute of the model."
             )
-        flat = [tf.reshape(tf.cast(one.value, tf.float64), [-1]) for one in self.variables]
+        flat = [
+            tf.reshape(tf.cast(variable.value, tf.float64), [-1]) for variable in self.variables
+        ]
         return tf.concat(flat, 0)
 
     def _trace_results(self, sums: tf.Tensor) -> dict[str, Any]:

@@ -14,7 +14,9 @@ from distroml.runtime.training.frameworks.tensorflow.variables import Variables
 
 
 class OptimizerStep:
-    """Keras has no stateless step on TensorFlow, so the variables are assigned, stepped and read.
+    """A Keras optimizer step as a pure function of weights, gradients and optimizer state.
+
+    Keras has no stateless step on TensorFlow, so this assigns the variables, steps, and reads them back.
 
     Args:
         names: of the trainable weights.
@@ -34,23 +36,23 @@ class OptimizerStep:
     def __call__(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> Update:
         self._trained.assign(trained)
         self.slots.assign(slots)
-        given = [
+        ordered = [
             gradients[name] if name in gradients else np.zeros_like(trained[name])
             for name in self._trained.names
         ]
-        rate = self._apply([tf.constant(one) for one in given])
+        rate = self._apply([tf.constant(gradient) for gradient in ordered])
         return Update(self._trained.read(), self.slots.read(), float(rate))
 
     def _trace(self, gradients: Sequence[tf.Tensor]) -> tf.Tensor:
-        """Returns the learning rate of this step; of several optimizers, the first one's."""
+        """Apply the gradients, and return the learning rate (of the first optimizer, if there are several)."""
         optimizer = self._optimizer
         is_several = isinstance(optimizer, keras.optimizers.MultiOptimizer)
         rate = tf.cast(
             (optimizer.optimizers[0] if is_several else optimizer).learning_rate, tf.float64
         )
-        given = [
-            one if is_used else None
-            for one, is_used in zip(gradients, self._connected, strict=True)
+        used = [
+            gradient if is_used else None
+            for gradient, is_used in zip(gradients, self._connected, strict=True)
         ]
-        optimizer.apply_gradients(zip(given, self._trained.all, strict=True))
+        optimizer.apply_gradients(zip(used, self._trained.all, strict=True))
         return rate

@@ -25,7 +25,7 @@ from distroml.runtime.training.frameworks.tensorflow.step.metrics import Metrics
 from distroml.runtime.training.frameworks.tensorflow.variables import Variables
 
 MAX_GRAPHS = 64
-"""A graph is kept for each structure of batches and each set of dimensions that vary, not for each shape."""
+"""The size of the graph cache, which has an entry per batch structure and set of dynamic dimensions."""
 
 
 class Mode(Enum):
@@ -36,19 +36,19 @@ class Mode(Enum):
 
 
 class Result(NamedTuple):
-    """Of one pass."""
+    """The outputs of one forward (and backward) pass."""
 
     loss: Any
     gradients: list[Any]
-    """For each trainable weight; None if the loss does not depend on it."""
+    """The gradient of each trainable weight, or None where the loss does not depend on the weight."""
     written: Arrays
     """The new values of ``Traced.written``."""
     sums: Any
     """The state of the metrics."""
     counts: Any
-    """``Terms.counts``."""
+    """The data-dependent divisor of each loss term; see ``Terms.counts``."""
     summands: Any
-    """What layers and regularizers have added to the loss, and last the rest of it."""
+    """The losses added by layers and regularizers, followed by the remainder of the total loss."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class Traced:
 
 
 class Passes:
-    """The passes of a built model.
+    """Traces, caches and runs the training and evaluation graphs of a built Keras model.
 
     Args:
         example: a batch that is the same in each process of the job.
@@ -75,18 +75,22 @@ class Passes:
             raise refusal("The model has no trainable weights.")
         self._model, self._shapes = model, tracing.usual_shapes(model, example)
         self._traces = traces
-        self._layers = {f"layer {at}": one for at, one in enumerate(keras_compat.layers_in(model))}
+        self._layers = {
+            f"layer {at}": layer for at, layer in enumerate(keras_compat.layers_in(model))
+        }
         self.weights = Variables(model.weights)
         self.metrics = Metrics(model)
         generators = [*keras_compat.seed_generators_in(model), keras_compat.global_seed_generator()]
-        self._seeds = [(one.state, int(one.state.numpy()[0])) for one in generators]
-        norms = [
-            one
-            for one in keras_compat.layers_in(model)
-            if isinstance(one, keras.layers.Normalization)
+        self._seeds = [
+            (generator.state, int(generator.state.numpy()[0])) for generator in generators
         ]
-        self._adapted = self.weights.read([one for norm in norms for one in norm.weights])
-        """These layers compute with constants that they have made of their weights."""
+        norms = [
+            layer
+            for layer in keras_compat.layers_in(model)
+            if isinstance(layer, keras.layers.Normalization)
+        ]
+        self._adapted = self.weights.read([weight for norm in norms for weight in norm.weights])
+        """The weights of ``Normalization`` layers, which are baked into constants and so must not change."""
         self._traced: dict[tuple[Mode, str], Traced] = {}
 
     def traced(self, mode: Mode, batch: Batch) -> Traced:
@@ -110,7 +114,7 @@ class Passes:
         scales: Sequence[float] | None = None,
         sums: np.ndarray | None = None,
     ) -> Result:
-        """One pass, with results as numpy arrays.
+        """Run a traced pass with the given weights, and return the results as NumPy arrays.
 
         Args:
             seed: decides what random layers draw.
@@ -124,13 +128,13 @@ class Passes:
                     "same data as before."
                 )
         self.weights.assign(weights)
-        found = traced.graph(
+        outputs = traced.graph(
             as_tensors(batch),
             tf.constant(seed, tf.int64),
             tf.constant([1.0] * len(traced.divisors) if scales is None else scales, tf.float64),
             tf.constant(np.zeros(self.metrics.size) if sums is None else sums),
         )
-        loss, gradients, *others = tf.nest.map_structure(_as_array, found)
+        loss, gradients, *others = tf.nest.map_structure(_as_array, outputs)
         return Result(loss, gradients, self.weights.read(traced.written), *others)
 
     def _trace(self, mode: Mode, signature: Any) -> Traced:
@@ -144,7 +148,7 @@ class Passes:
             before = self.metrics.put(sums)
             terms = Terms(scales)
             outputs, loss, gradients = self._compute(mode, batch, terms)
-            added = [tf.reduce_sum(tf.cast(one, tf.float64)) for one in model.losses]
+            added = [tf.reduce_sum(tf.cast(added_loss, tf.float64)) for added_loss in model.losses]
             seen.update(divisors=terms.divisors, added=len(added))
             summands = tf.stack([*added, tf.cast(loss, tf.float64) - sum(added)])
             counts = tf.stack(terms.counts) if terms.counts else tf.zeros([0], tf.float64)
@@ -166,7 +170,8 @@ class Passes:
         written = tracing.written_by(graph, [*self.weights.all, *scratch], "The model")
         is_one_term = (
             len(seen["divisors"]) == 1
-            and seen["added"] == sum(one.regularizer is not None for one in model.trainable_weights)
+            and seen["added"]
+            == sum(weight.regularizer is not None for weight in model.trainable_weights)
             and not keras_compat.output_losses(model)
             and type(model).compute_loss is keras.Model.compute_loss
         )
@@ -189,11 +194,14 @@ class Passes:
         if mode is not Mode.TRAIN:
             return outputs, loss, []
         gradients = tape.gradient(scaled, model.trainable_weights)
-        # Those of embeddings are sparse, and the exchange is not.
+        # Embedding gradients are sparse, but the exchange needs dense tensors.
         return (
             outputs,
             loss,
-            [one if one is None else tf.convert_to_tensor(one) for one in gradients],
+            [
+                gradient if gradient is None else tf.convert_to_tensor(gradient)
+                for gradient in gradients
+            ],
         )
 
 

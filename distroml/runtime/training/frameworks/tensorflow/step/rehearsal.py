@@ -16,7 +16,7 @@ from distroml.runtime.training.state import guesses
 from distroml.spec import JobSpec
 
 SAMPLES, COPIES = 4, 4
-"""A part of the loss is a sum over the samples if so many copies of so many samples make it so many times larger."""
+"""The probe for summed losses: repeating ``SAMPLES`` samples ``COPIES`` times multiplies a sum by ``COPIES``."""
 AVERAGED = ("mean", "only_first_replica")
 """The aggregations for which it is right to average the workers' values of a weight."""
 
@@ -26,7 +26,7 @@ class Weighting(Enum):
 
     BY_SAMPLES = auto()
     BY_COUNT = auto()
-    """By what the only term of the loss is divided by."""
+    """Weighting by the divisor of the only loss term."""
     BY_EXCHANGE = auto()
     """The terms have different divisors, so the workers add these up before their backward passes."""
 
@@ -38,7 +38,9 @@ def is_split(spec: JobSpec) -> bool:
 def rehearse(
     model: keras.Model, passes: Passes, example: batches.Batch, spec: JobSpec
 ) -> list[bool]:
-    """Returns for each trainable weight whether the loss depends on it. The weights stay as they are.
+    """Validate the model with a dry run, and return whether the loss depends on each trainable weight.
+
+    The weights are left unchanged.
 
     Raises:
         InvalidSpec: the job would not compute what ``model.fit`` does.
@@ -54,11 +56,11 @@ def rehearse(
     if is_split(spec):
         _check_means(passes, example, weights)
     passes.weights.assign(weights)
-    return [one is not None for one in first.gradients]
+    return [gradient is not None for gradient in first.gradients]
 
 
 def weighting_of(traced: Traced, spec: JobSpec) -> Weighting:
-    """Raises InvalidSpec if the job cannot weight this loss."""
+    """Choose how to weight micro-batches. Raise ``InvalidSpec`` if the job cannot weight this loss."""
     if Divisor.COUNT not in traced.divisors or not is_split(spec):
         return Weighting.BY_SAMPLES
     if traced.is_one_term:
@@ -72,17 +74,17 @@ def weighting_of(traced: Traced, spec: JobSpec) -> Weighting:
 
 
 def _check_written(model: keras.Model, weight: keras.Variable, spec: JobSpec) -> None:
-    if any(weight is one for one in model.trainable_weights):
+    if any(weight is variable for variable in model.trainable_weights):
         raise refusal(
             f"The forward pass changes the trainable weight '{weight.path}', as SpectralNormalization does, which is not "
             "supported. Use a constraint."
         )
     norms = (
-        one
-        for one in keras_compat.layers_in(model)
-        if isinstance(one, keras.layers.BatchNormalization)
+        layer
+        for layer in keras_compat.layers_in(model)
+        if isinstance(layer, keras.layers.BatchNormalization)
     )
-    is_of_a_norm = any(weight is one for norm in norms for one in norm.weights)
+    is_of_a_norm = any(weight is variable for norm in norms for variable in norm.weights)
     if is_split(spec) and not is_of_a_norm and weight.aggregation not in AVERAGED:
         raise refusal(
             f"The forward pass changes the weight '{weight.path}', whose aggregation is '{weight.aggregation}', but the workers' "
@@ -91,7 +93,10 @@ def _check_written(model: keras.Model, weight: keras.Variable, spec: JobSpec) ->
 
 
 def _check_means(passes: Passes, example: batches.Batch, weights: Arrays) -> None:
-    """A sum that was taken for a mean would count less, by the number of parts. Two seeds keep noise from looking like one."""
+    """Warn if part of the loss is a sum over samples, which averaging micro-batches would underweight.
+
+    Two seeds are tried so that noise is not mistaken for a sum.
+    """
     some, traced = batches.repeated(example, SAMPLES, 1), passes.traced(Mode.TRAIN, example)
     more, scales = batches.repeated(example, SAMPLES, COPIES), scales_of(traced.divisors, COPIES)
     is_sum = np.array(True)

@@ -16,12 +16,12 @@ from distroml.runtime.training.frameworks.tensorflow.refusals import refusal
 Graph = Any
 """A concrete function of TensorFlow."""
 Shapes = Mapping[tuple[Any, ...], Sequence[int | None]]
-"""By the path of an array in a batch."""
+"""Array shapes keyed by their path in a batch, with None for dynamic dimensions."""
 _CHANGE_TABLES = ("LookupTableInsert", "LookupTableRemove")
 
 
 def usual_shapes(model: keras.Model, example: Batch) -> Shapes:
-    """The example's, without the dimensions that are known to vary: the first, and those that the model's inputs leave open."""
+    """Return the example's shapes, with None for the batch dimension and the model's dynamic dimensions."""
     declared = getattr(model, "inputs", None) or ()
     open_sizes = {
         (axis, size)
@@ -60,13 +60,13 @@ def signature_of(batch: Batch, usual: Shapes) -> Any:
 
 
 def written_by(graph: Graph, known: Sequence[keras.Variable], what: str) -> list[keras.Variable]:
-    """Those of the ``known`` variables that ``graph`` may change, in their order.
+    """Return the ``known`` variables that ``graph`` may write, in order.
 
     Args:
-        what: the graph computes, for errors.
+        what: the graph's name in error messages.
 
     Raises:
-        InvalidSpec: it has other state, which a worker that replaces another would not get.
+        InvalidSpec: the graph has other state, which would be lost in a recovery.
     """
     _check_operations(graph, what)
     outside = {id(inner): outer for outer, inner in graph.graph.captures}
@@ -75,14 +75,14 @@ def written_by(graph: Graph, known: Sequence[keras.Variable], what: str) -> list
         for operation in graph.graph.get_operations()
         for handle in keras_compat.resources_written_by(operation)
     }
-    ours = {id(one.value.handle) for one in known}
+    ours = {id(variable.value.handle) for variable in known}
     for variable in graph.variables:
         if id(variable.handle) in handles - ours:
             raise refusal(
                 f"{what} changes the variable '{variable.name.removesuffix(':0')}', which would be lost in a recovery. Make it with "
                 "add_weight; keep a keras.random.SeedGenerator in an attribute of its layer."
             )
-    return [one for one in known if id(one.value.handle) in handles]
+    return [variable for variable in known if id(variable.value.handle) in handles]
 
 
 def _check_operations(graph: Graph, what: str) -> None:

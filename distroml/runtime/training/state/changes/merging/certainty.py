@@ -1,4 +1,4 @@
-"""Withdraws the rules that reading the source has proposed but cannot be certain of.
+"""Withdraws merge rules that source analysis proposed but cannot be certain of.
 
 A buffer without a rule is averaged over the workers. An attribute without a rule stays with its worker, as under DDP.
 """
@@ -26,11 +26,13 @@ def settled(
 ) -> dict[Key, Place]:
     """Return the places with the rules that apply to them. Declared rules always do."""
     evidence, places = _Evidence(findings, spec), dict(proposed)
-    for key, one in proposed.items():
-        if one.rule is Rule.LOCAL and evidence.is_share_of_count(key):
-            places[key] = replace(one, is_used=True)
+    for key, place in proposed.items():
+        if place.rule is Rule.LOCAL and evidence.is_share_of_count(key):
+            places[key] = replace(place, is_used=True)
     undecided = {
-        key for key, one in places.items() if not one.is_declared and one.rule is not Rule.LOCAL
+        key
+        for key, place in places.items()
+        if not place.is_declared and place.rule is not Rule.LOCAL
     }
     for key in undecided:
         places[key] = replace(places[key], may_be_reduced=evidence.may_be_reduced(key, places[key]))
@@ -60,32 +62,32 @@ def _is_among(key: Key, keys: Container[Key]) -> bool:
 
 
 class _Evidence:
-    """Collects what all functions of a job say about each place."""
+    """The combined findings of all analyzed functions about each buffer and attribute."""
 
     def __init__(self, findings: Sequence[Findings], spec: JobSpec) -> None:
         self._spec = spec
         self._stored: dict[Key, list[Term]] = defaultdict(list)
-        for found in findings:
-            for key, term in (*found.early.items(), *found.late.items()):
+        for finding in findings:
+            for key, term in (*finding.early.items(), *finding.late.items()):
                 self._stored[key].append(term)
-        self._reduced = {key for one in findings for key in one.reduced}
-        self._positions = {key for one in findings for key in one.positions}
-        self._handed_on = {key for one in findings for key in one.handed_on}
-        self._fed_from_all_ranks = {at for one in findings for at in one.fed_from_all_ranks}
-        used = {key for one in findings for key in one.used}
+        self._reduced = {key for finding in findings for key in finding.reduced}
+        self._positions = {key for finding in findings for key in finding.positions}
+        self._handed_on = {key for finding in findings for key in finding.handed_on}
+        self._fed_from_all_ranks = {at for finding in findings for at in finding.fed_from_all_ranks}
+        used = {key for finding in findings for key in finding.used}
         self._derived_early = {
-            key: term for one in findings for key, term in one.early.items() if key in used
+            key: term for finding in findings for key, term in finding.early.items() if key in used
         }
 
     def is_exchanged(self, key: Key) -> bool:
-        """Return whether its new value may come from a collective, so that workers probably agree on it."""
+        """Return whether an attribute's new value may come from a collective, so workers probably agree on it."""
         return key[0] in self._fed_from_all_ranks or self._has(
             key, Reach.ALL_RANKS | Reach.MAYBE_ALL_RANKS
         )
 
     def is_share_of_count(self, key: Key) -> bool:
-        """Return whether it is a running sum that the adapter reduces. Reading cannot tell where the result goes."""
-        adds = any(one.uses.get(key) is Use.ADDED for one in self._terms(key))
+        """Return whether an attribute is a running sum that the adapter itself reduces across workers."""
+        adds = any(term.uses.get(key) is Use.ADDED for term in self._terms(key))
         return adds and _is_among(key, self._reduced)
 
     def may_be_reduced(self, key: Key, place: Place) -> bool:
@@ -128,41 +130,45 @@ class _Evidence:
         return ""
 
     def dependents(self, candidates: set[Key], places: Mapping[Key, Place]) -> dict[Key, str]:
-        """Return those of ``candidates`` whose rule would not fit a place that has none, each with the reason.
+        """Return the ``candidates`` whose rule is unsafe because a related value has none, with the reasons.
 
         A total that is averaged must not be divided by a count that is summed.
         """
         counts: dict[Key, str] = {}
         totals = dict(sorted(self._handed_on - places.keys()))
         partial: dict[Key, str] = {}
-        for key, one in places.items():
+        for key, candidate in places.items():
             if (
-                one.rule.is_missing
-                and one.is_used
-                and one.changes_early
+                candidate.rule.is_missing
+                and candidate.is_used
+                and candidate.changes_early
                 and not self.is_exchanged(key)
             ):
-                counts |= dict.fromkeys(self._inputs(key), one.path)
+                counts |= dict.fromkeys(self._inputs(key), candidate.path)
                 if any(term.uses.get(key) is Use.ADDED for term in self._terms(key)):
-                    totals[key[0]] = partial[updated(key)] = one.path
-        own = {key: one.path for key, one in places.items() if one.carries_over}
+                    totals[key[0]] = partial[updated(key)] = candidate.path
+        own = {key: place.path for key, place in places.items() if place.carries_over}
         doubts = {}
         for key in candidates:
             place = places[key]
-            uses = (one for term in self._terms(key) for one in term.uses)
-            other = min((partial[one] for one in uses if one in partial), default=None)
+            uses = (input_key for term in self._terms(key) for input_key in term.uses)
+            other = min(
+                (partial[input_key] for input_key in uses if input_key in partial), default=None
+            )
             if place.rule.adds:
                 other = counts.get(key) or totals.get(key[0])
             if other:
                 doubts[key] = f"is updated together with '{other}', which has no rule"
             elif place.rule in (Rule.ONCE, Rule.ELEMENTS) and not place.is_buffer:
-                inputs = sorted(own[one] for one in self._inputs(key) if one in own)
+                inputs = sorted(
+                    own[input_key] for input_key in self._inputs(key) if input_key in own
+                )
                 if inputs and (place.rule is Rule.ONCE or self._inputs(key) & self._positions):
                     doubts[key] = f"is computed from '{inputs[0]}', which differs between workers"
         return doubts
 
     def _may_be_per_sample(self, key: Key, place: Place) -> bool:
-        """Return whether it is an attribute like the state of a leaky recurrent layer, which reads like a running mean."""
+        """Return whether an attribute may hold per-sample state, like a leaky RNN's, that resembles a running mean."""
         value = place.value
         reduces = place.rule in (Rule.SUM, Rule.MEAN, Rule.MAX, Rule.MIN)
         if place.is_buffer or not reduces or not isinstance(value, Tensor):
@@ -172,7 +178,7 @@ class _Evidence:
         return has_rows and self._is_unreduced(key)
 
     def _is_unreduced(self, key: Key) -> bool:
-        return any(one.is_per_sample for one in self._terms(key))
+        return any(term.is_per_sample for term in self._terms(key))
 
     def _is_passed_on_while_partial(self, key: Key) -> bool:
         others = (term for other, term in self._derived_early.items() if other != key)
@@ -182,7 +188,9 @@ class _Evidence:
         return [*self._stored.get(key, ()), *self._stored.get((ANY_OWNER, key[1]), ())]
 
     def _inputs(self, key: Key) -> set[Key]:
-        return {one for term in self._terms(key) for one in attributes(term.uses)} - {key}
+        return {input_key for term in self._terms(key) for input_key in attributes(term.uses)} - {
+            key
+        }
 
     def _has(self, key: Key, reach: Reach) -> bool:
-        return any(one.reach & reach for one in self._terms(key))
+        return any(term.reach & reach for term in self._terms(key))

@@ -19,15 +19,15 @@ class FirstChanges:
 
     def __init__(self, places: Places) -> None:
         self._waiting = [
-            (one, _mark_of(one.value))
-            for one in places.all.values()
+            (place, _mark_of(place.value))
+            for place in places.all.values()
             if places.splits_batches
-            and not (one.is_declared or one.is_shared or one.is_checked)
-            and (one.is_per_worker or (one.is_used and not one.is_buffer))
+            and not (place.is_declared or place.is_shared or place.is_checked)
+            and (place.is_per_worker or (place.is_used and not place.is_buffer))
         ]
 
     def report(self) -> None:
-        """Log those that have changed since this object was made."""
+        """Log the attributes that have changed for the first time since this object was created."""
         waiting, self._waiting = self._waiting, []
         for place, mark in waiting:
             if _mark_of(place.value) == mark:
@@ -41,11 +41,11 @@ class FirstChanges:
 
 
 def _mark_of(value: object, depth: int = 2) -> object:
-    """Return something that stays equal only as long as ``value`` is unchanged."""
+    """Return a fingerprint that compares equal only while ``value`` is unchanged."""
     if isinstance(value, SCALARS):
         return repr(value)
     if isinstance(value, Tensor):
         return stamp_of(value)
     if isinstance(value, COLLECTIONS) and depth and len(value) <= MAX_COMPARED_MEMBERS:
-        return [_mark_of(one, depth - 1) for one in members(value)]
+        return [_mark_of(member, depth - 1) for member in members(value)]
     return object()

@@ -69,7 +69,7 @@ def warn_of_difference(place: Place, *, is_kept: bool) -> None:
 
 
 def warn_of_same_change(place: Place) -> None:
-    """Warn that equal changes may as well be equal shares of a sum."""
+    """Warn that a change that was identical on all workers counts once, although it may be part of a sum."""
     fallback = "All workers changed it identically, so the change counts once, which is too little for a count of samples."
     warn(place, place.why_no_rule, fallback, Rule.ONCE)
 
@@ -94,7 +94,7 @@ def warn_of_new_form(place: Place, fallback: str) -> None:
 
 def warn(place: Place, problem: str, fallback: str, suggested: Rule) -> None:
     """Warn once about ``place``. ``problem`` is the predicate of a sentence, and ``fallback`` a whole one."""
-    allowed = [one for one in DECLARED if one is not Rule.LOCAL or not place.is_saved_buffer]
+    allowed = [rule for rule in DECLARED if rule is not Rule.LOCAL or not place.is_saved_buffer]
     guesses.unsure(
         place.path,
         f"{_title(place)} {problem}.",

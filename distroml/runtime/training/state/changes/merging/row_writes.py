@@ -20,7 +20,7 @@ _BY_DIMENSION = ("index_copy_", "index_add_", "index_fill_", "scatter_", "scatte
 
 
 class RowWrites(TorchFunctionMode):
-    """Tells ``tables`` of indexed writes along their first dimension, while it is entered."""
+    """A torch function mode that notifies ``tables`` of indexed writes along their first dimension."""
 
     def __init__(self, tables: Sequence[Table]) -> None:
         self._tables = tables
@@ -57,11 +57,11 @@ def _rows(name: str, args: Sequence[Any]) -> Tensor | None:
     if isinstance(index, slice) and index != slice(None):
         start, stop, step = index.indices(len(args[0]))
         return torch.arange(start, max(start, stop), abs(step))
-    if all(type(one) is int for one in (index if isinstance(index, list) else [index])):
+    if all(type(row) is int for row in (index if isinstance(index, list) else [index])):
         return torch.tensor(index, dtype=torch.int64)
     return index if _is_plain(index) and index.dtype in (torch.int64, torch.int32) else None
 
 
 def _is_plain(value: Any) -> bool:
-    """Return whether it is a dense tensor in host memory. Those within ``vmap`` have no storage."""
+    """Return whether a value is a plain CPU tensor with storage, which tensors inside ``vmap`` do not have."""
     return type(value) is Tensor and value.is_cpu and has_storage(value)

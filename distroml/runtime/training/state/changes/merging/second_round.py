@@ -1,4 +1,4 @@
-"""Exchanges what has no fixed size: the changes to large tables, and buffers that have changed their shape.
+"""Exchanges variable-size state: changes to large tables, and buffers whose shape has changed.
 
 The shards' packed rows say whether there is any, so most steps need no second round.
 """
@@ -27,7 +27,7 @@ _Encoded = tuple[str, list[int], bytearray]
 
 
 class SecondRound:
-    """Follows the tables of one rank through a step, and collects what each of its shards has to send.
+    """Tracks one rank's large tables through a step, and exchanges each shard's changes with the other ranks.
 
     Args:
         gather: None if there is only one shard.
@@ -42,33 +42,33 @@ class SecondRound:
         self._samples: list[int] = []
 
     def follow(self, tables: Sequence[Shared]) -> None:
-        """Use these tables from now on. Each new one is copied."""
+        """Set the tables to track, taking a copy of each new one."""
         known, self._tables = self._tables, {}
-        for one in tables:
-            table = known.get(one.path)
-            is_same = table and table.shared.place.owner is one.place.owner
-            if not (table and is_same and table.shared.form == one.form):
-                table, self._unverified = Table(one, is_alone=self._gather is None), True
-            self._tables[one.path] = table
+        for shared in tables:
+            table = known.get(shared.path)
+            is_same = table and table.shared.place.owner is shared.place.owner
+            if not (table and is_same and table.shared.form == shared.form):
+                table, self._unverified = Table(shared, is_alone=self._gather is None), True
+            self._tables[shared.path] = table
 
     def observing(self) -> AbstractContextManager[object]:
         """Return the context in which to run a step. An accelerator compares a table fast enough without it."""
         written = [
-            one
-            for one in self._tables.values()
-            if one.shared.first.is_cpu
-            and (one.shared.place.changes_early or one.shared.place.changes_late)
+            table
+            for table in self._tables.values()
+            if table.shared.first.is_cpu
+            and (table.shared.place.changes_early or table.shared.place.changes_late)
         ]
         return RowWrites(written) if written else nullcontext()
 
     def begin_step(self) -> None:
-        """Note what the tables begin a step with."""
+        """Record the tables' values at the start of a step."""
         self._messages = []
         for table in self._tables.values():
             table.begin_step()
 
     def restore(self) -> None:
-        """Give the tables the values that the step began with."""
+        """Roll the tables back to the start of the step."""
         for table in self._tables.values():
             table.restore()
 
@@ -82,15 +82,15 @@ class SecondRound:
         self._samples.append(samples)
 
     def end_part(self, reshaped: Sequence[Shared]) -> None:
-        """Note what the present shard has to send after a forward pass."""
+        """Record the changes that the current shard must send after a forward pass."""
         message: _Message = {}
         for path, table in self._tables.items():
             table.end_part(self._samples[-1])
             if len(table.of_shard.positions):
                 message[path] = table.of_shard
-        for one in reshaped:
-            if self._gather and isinstance(one.place.value, Tensor):
-                message[one.path] = [one.place.value.detach().to("cpu", copy=True)]
+        for shared in reshaped:
+            if self._gather and isinstance(shared.place.value, Tensor):
+                message[shared.path] = [shared.place.value.detach().to("cpu", copy=True)]
         self._messages[-1:] = [message]
 
     @property
@@ -113,38 +113,43 @@ class SecondRound:
     def merge_tables(
         self, messages: Sequence[_Message], shares: Tensor, *, has_exchanged: bool
     ) -> None:
-        """Give the tables the result of ``messages``, which are empty after a step without a second round."""
+        """Merge the shards' changes into the tables. ``messages`` is empty if the step had no second round."""
         for path, table in self._tables.items():
-            patches = [_patch_in(one, path, table) for one in messages]
+            patches = [_patch_in(message, path, table) for message in messages]
             table.merge(patches, shares, has_exchanged=has_exchanged)
 
     def _send_unequal_tables_whole(self) -> None:
-        sums: _Message = {path: [one.checksum()] for path, one in self._tables.items()}
+        sums: _Message = {path: [table.checksum()] for path, table in self._tables.items()}
         of_all = self._gathered([sums] * len(self._messages))
         self._unverified = False
         for path, table in self._tables.items():
-            if len({int(one[path][0]) for one in of_all}) > 1 and not table.shared.is_own:
+            if (
+                len({int(checksums[path][0]) for checksums in of_all}) > 1
+                and not table.shared.is_own
+            ):
                 self._unverified = True  # undoing this step would leave the copies unequal
                 for message in self._messages:
                     message[path] = table.whole(_patch_in(message, path, table))
 
     def _gathered(self, messages: Sequence[_Message]) -> list[_Message]:
         assert self._gather is not None
-        return [_decoded(one) for one in self._gather([_encoded(one) for one in messages])]
+        return [
+            _decoded(data) for data in self._gather([_encoded(message) for message in messages])
+        ]
 
 
 def merge_reshaped(
     shared: Shared, messages: Sequence[_Message], shares: Tensor, start: Tensor, has_exchanged: bool
 ) -> Shared:
-    """Give a buffer one value if shards have changed its shape, and return what describes it from now on."""
-    senders = [at for at, one in enumerate(messages) if len(one.get(shared.path, ())) == 1]
+    """Merge a buffer whose shape the shards have changed, and return its updated descriptor."""
+    senders = [at for at, message in enumerate(messages) if len(message.get(shared.path, ())) == 1]
     if not senders:
         return shared
     values = [messages[at][shared.path][0] for at in senders]
     # A cache that has grown to the longest input also serves the shorter ones.
     value = max(values, key=Tensor.numel)
     if len(senders) == len(messages) and len(set(map(form_of, values))) == 1 and value.numel():
-        rows = torch.stack([one.flatten() for one in values])
+        rows = torch.stack([item.flatten() for item in values])
         merged = shared.of_shards(_fitted(start, value), rows, shares, has_exchanged=has_exchanged)
         value = merged.view(value.shape)
     elif value.numel():
@@ -170,7 +175,9 @@ def _patch_in(message: _Message, path: str, table: Table) -> Patch:
 def _encoded(message: _Message) -> bytes:
     return msgspec.msgpack.encode(
         {
-            path: [(str(one.dtype), list(one.shape), tensor_view(one)) for one in tensors]
+            path: [
+                (str(tensor.dtype), list(tensor.shape), tensor_view(tensor)) for tensor in tensors
+            ]
             for path, tensors in message.items()
         }
     )
@@ -178,7 +185,7 @@ def _encoded(message: _Message) -> bytes:
 
 def _decoded(data: bytes) -> _Message:
     message = msgspec.msgpack.decode(data, type=dict[str, list[_Encoded]])
-    return {path: [_tensor(*one) for one in tensors] for path, tensors in message.items()}
+    return {path: [_tensor(*encoded) for encoded in tensors] for path, tensors in message.items()}
 
 
 def _tensor(dtype: str, shape: list[int], data: bytearray) -> Tensor:

@@ -23,7 +23,7 @@ MAX_PACKED_BYTES = 256 * 1024
 """A tensor up to this size that steps change is cheaper to exchange whole than in a second round."""
 MAX_BLOCK_BYTES = 256
 FIRST_COMPARED_STEPS, COMPARE_EVERY_N_STEPS = 3, 64
-"""When an apparently constant table is compared, if writes to its memory cannot be noticed."""
+"""The schedule for fully comparing an apparently constant table whose writes cannot be detected."""
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -66,12 +66,12 @@ class Table:
         self._merged: Patch | None = None
         """The result of the present step. It enters the copy only when the step can no longer be undone."""
         self._earlier: tuple[Patch, int] | None = None
-        """What the present shard's earlier parts have made together, and their samples."""
+        """The merged patch and sample count of the current shard's earlier micro-batches."""
         self.of_shard = self.empty
-        """What the present shard has made of the table."""
+        """The current shard's changes to the table."""
 
     def begin_step(self) -> None:
-        """Take the present value as the one that ``restore`` returns to."""
+        """Record the current value as the rollback point for ``restore``."""
         self._steps += 1
         start = self._patch()
         if self._is_alone and len(start.positions):
@@ -85,12 +85,12 @@ class Table:
         self._start, self._merged = start, None
 
     def restore(self) -> None:
-        """Give the tensor the value that the step began with."""
+        """Roll the tensor back to its value at the start of the step."""
         self._merged = None
         self._set(self._start)
 
     def begin_part(self, samples_before: int) -> None:
-        """Prepare for a part of a shard whose earlier parts had so many samples."""
+        """Prepare for a micro-batch, given the number of samples that its shard has already processed."""
         self._earlier = None
         if samples_before and not self.shared.rule.goes_on:
             self._earlier = self.of_shard, samples_before
@@ -105,20 +105,20 @@ class Table:
             self.of_shard = self._joined([patch, self.of_shard], merge)
 
     def end_alone(self) -> None:
-        """Give the tensor what the parts of the only shard have made together."""
+        """Apply the merged changes of all micro-batches, in a job with a single shard."""
         if self._earlier is not None:
             self._set(self.of_shard)
         elif self.shared.rule.is_missing and len(self.of_shard.positions):
             notices.warn_of_updates_in_turn(self.shared.place)
 
     def merge(self, patches: Sequence[Patch], shares: Tensor, *, has_exchanged: bool) -> None:
-        """Give the tensor the result of all shards' patches; there are none if no shard has changed it."""
+        """Merge all shards' patches into the tensor. ``patches`` is empty if no shard changed it."""
         merge = partial(self.shared.of_shards, shares=shares, has_exchanged=has_exchanged)
         self._merged = self._joined(patches, merge)
         self._set(self._merged)
 
     def checksum(self) -> Tensor:
-        """Return numbers that differ, but for rare collisions, between ranks whose copies differ."""
+        """Return a checksum of the last merged value, for comparison between ranks."""
         sums = self._base.sum(1)
         return (sums * torch.arange(1, 2 * len(sums), 2, device=sums.device)).sum().cpu()
 
@@ -139,11 +139,11 @@ class Table:
             self._stamp = self._new_stamp()
 
     def _joined(self, patches: Sequence[Patch], merge: Callable[[Tensor, Tensor], Tensor]) -> Patch:
-        if not any(len(one.positions) for one in patches):
+        if not any(len(patch.positions) for patch in patches):
             return self.empty
         start = self._start if self._merged is None else self._merged
-        positions = torch.cat([one.positions for one in (start, *patches)]).unique()
-        rows = torch.stack([self._applied(one, positions) for one in (start, *patches)])
+        positions = torch.cat([patch.positions for patch in (start, *patches)]).unique()
+        rows = torch.stack([self._applied(patch, positions) for patch in (start, *patches)])
         rows = rows.flatten(1).view(self.shared.form.dtype)
         return Patch(positions, merge(rows[0], rows[1:]).view(self._word).view(-1, self._width))
 

@@ -35,9 +35,9 @@ from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 MAX_VARIABLES, MAX_LENGTH = 100_000, 64
 MAX_PROBES = 256
-"""Each takes some tens of nanoseconds in every step."""
+"""The maximum number of change probes. Each costs tens of nanoseconds per step."""
 MAX_FIRST_BYTES, MAX_EACH_FIRST_BYTES = 8 * 2**20, 2**20
-"""First values are copied up to these sizes, in case the step that first changes them is cut short."""
+"""The total and per-variable size limits for copies of initial values, used to undo an interrupted step."""
 
 _STATE = "state"
 
@@ -54,7 +54,7 @@ class Address(NamedTuple):
 
 @dataclass(slots=True)
 class _First:
-    """What a variable was as the generation began."""
+    """A variable's fingerprint and value at the start of the generation."""
 
     mark: object
     value: object
@@ -78,7 +78,7 @@ class Inventory:
         self._expected: list[object] = []
 
     def take(self, places: Places, state: TrainState, tracked: Container[Address]) -> None:
-        """Search for variables, and remember their values. What ``set_up`` and a recovery did before is no change."""
+        """Find all variables and record their current values, after ``set_up`` and recovery, as the baseline."""
         self._places, self._state = places, state
         roles = self.roles()
         self._add_weights(roles)
@@ -101,7 +101,7 @@ class Inventory:
         return Roles(self._places, self._state)
 
     def changed(self, tracked: Container[Address]) -> dict[Address, Role]:
-        """Return the variables beside ``tracked`` that differ from their first values, and renew the probes."""
+        """Return the untracked variables that differ from their initial values, and rebuild the probes."""
         roles, changed, unchanged = self.roles(), {}, []
         self._add_weights(roles)
         for address, owner, value in self._variables(roles, tracked):
@@ -111,15 +111,17 @@ class Inventory:
             else:
                 changed[address] = self.role_of(address, roles)
         # Layers have very many constants, and their public numbers are saved anyway.
-        unchanged.sort(key=lambda one: id(one[1]) in roles.layers)
-        probes = ((at, one) for at, *rest in unchanged for one in self._probes_of(at.name, *rest))
+        unchanged.sort(key=lambda entry: id(entry[1]) in roles.layers)
+        probes = (
+            (at, probe) for at, *rest in unchanged for probe in self._probes_of(at.name, *rest)
+        )
         chosen = list(islice(probes, MAX_PROBES))
-        self.probed, self._probes = {at for at, _ in chosen}, [one for _, one in chosen]
+        self.probed, self._probes = {at for at, _ in chosen}, [probe for _, probe in chosen]
         self._expected = [*map(call, self._probes)]
         return changed
 
     def has_news(self) -> bool:
-        """Return whether a probe shows that a further variable may have changed. It takes microseconds."""
+        """Return whether a probe shows that an untracked variable may have changed. This takes microseconds."""
         try:
             return not all(map(is_, map(call, self._probes), self._expected))
         except (LookupError, ValueError, AttributeError):
@@ -181,10 +183,10 @@ class Inventory:
 
     def _add_weights(self, roles: Roles) -> None:
         self.originals.follow_weights(
-            one
+            tensor
             for layer in roles.layers.values()
             for table in members.tables_of(layer)[:2]
-            for name, one in table.items()
+            for name, tensor in table.items()
             if roles.is_weight(layer, name)
         )
 
@@ -216,17 +218,22 @@ class Inventory:
                 self._owners[key] = {}
                 self._self_saving |= {key} if path in saving else set()
                 self._in_datasets |= {key} if path in datasets else set()
-        for one in found:
-            info, name = info_of(type(one.value)), str(one.path[-1])
+        for variable in found:
+            info, name = info_of(type(variable.value)), str(variable.path[-1])
             if info.kind == "constant":
                 continue
-            is_data = info.kind in ("array", "container") and not roles.is_weight(one.owner, name)
+            is_data = info.kind in ("array", "container") and not roles.is_weight(
+                variable.owner, name
+            )
             if is_data and (
-                one.path[:-1] in saving or roles.of(one.owner, name, one.value) is Role.COMMON
+                variable.path[:-1] in saving
+                or roles.of(variable.owner, name, variable.value) is Role.COMMON
             ):
-                saving.add(one.path)  # a recovery may make it anew, so it is no original
+                saving.add(variable.path)  # a recovery may recreate it, so it is not an original
             elif info.base not in (tuple, frozenset):
-                self.originals.add(_key(one.path), one.value, is_apart=roles.is_closed(one.value))
+                self.originals.add(
+                    _key(variable.path), variable.value, is_apart=roles.is_closed(variable.value)
+                )
 
     def _variables(
         self, roles: Roles, tracked: Container[Address]

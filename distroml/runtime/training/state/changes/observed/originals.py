@@ -14,7 +14,10 @@ from distroml.runtime.training.state.values.variables.kinds import info_of
 
 
 class Originals:
-    """Maps such objects to keys that are the same in all processes. It keeps no layer or large array alive."""
+    """A registry of the objects that every process builds, under keys that are the same in all processes.
+
+    Layers and large arrays are held by weak reference.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[int, str] = {}
@@ -42,9 +45,9 @@ class Originals:
         return key
 
     def follow_weights(self, tensors: Iterable[Tensor]) -> None:
-        """Note the memory of the models' tensors, whose views are not state of their own."""
-        storages = (one.untyped_storage() for one in tensors if native.is_dense(one))
-        self._weights = {id(one): policy.reference_to(one) for one in storages}
+        """Record the storages of the models' tensors, so that views of them are not treated as separate state."""
+        storages = (tensor.untyped_storage() for tensor in tensors if native.is_dense(tensor))
+        self._weights = {id(storage): policy.reference_to(storage) for storage in storages}
 
     def key_of(self, value: object) -> str | None:
         key = self._keys.get(id(value))

@@ -29,11 +29,11 @@ from distroml.runtime.training.state.values.variables.kinds import info_of
 ABSENT = object()
 """The value of a variable that does not exist."""
 SCALAR_BYTES, OBJECT_BYTES, ARRAY_BYTES = 128, 1024, 8192
-"""What each of these counts for at least, so that a limit in bytes bounds the time too."""
+"""The minimum cost charged per scalar, object and array, so that a byte limit also bounds the time."""
 
 _CLASSES = {
-    one.__name__: one
-    for one in (
+    cls.__name__: cls
+    for cls in (
         *(list, tuple, dict, set, frozenset, deque, OrderedDict, Counter, defaultdict),
         *(SimpleNamespace, int, float, str, bool),
     )
@@ -54,7 +54,7 @@ class Packed:
 
     data: bytes
     cost_bytes: int
-    """Its size, as limits count it."""
+    """The copy's size as charged against the limits."""
 
     @cached_property
     def checksum(self) -> int:
@@ -73,7 +73,7 @@ def pack(value: object, originals: Originals, max_bytes: int) -> Packed:
 
 
 def unpack(data: bytes, originals: Originals, device: torch.device, live: object) -> Any:
-    """Make a value again. Originals are filled in place, and so is ``live`` if it is a container or an object that fits."""
+    """Deserialize a packed value. Original objects, and ``live`` if its type matches, are updated in place."""
     return _Unpacker(originals, device).value(msgspec.msgpack.decode(data), live)
 
 
@@ -116,7 +116,7 @@ class _Packer:
         self._spend(SCALAR_BYTES * members.length_of(value))
         items = members.items_of(value)
         if base in members.MAPPINGS:
-            items = [one for pair in items for one in pair]
+            items = [item for pair in items for item in pair]
         nodes = [*map(self.node, items)]
         if base in (set, frozenset):  # each process has another order
             nodes.sort(key=msgspec.msgpack.encode)
@@ -130,7 +130,9 @@ class _Packer:
         return [name, option, nodes, self._attributes(value)]
 
     def _attributes(self, value: object) -> dict[str, object]:
-        return {name: self.node(one) for name, one in members.attributes_of(value).items()}
+        return {
+            name: self.node(attribute) for name, attribute in members.attributes_of(value).items()
+        }
 
     def _spend(self, size_bytes: int) -> None:
         self.room_bytes -= size_bytes
@@ -148,8 +150,8 @@ class _Unpacker:
         tag, key, *contents = node
         original = self._originals.find(key)
         if tag == "plain":
-            made = self._from_plain(*contents)
-            return original if original is not None and fill_array(original, made) else made
+            decoded = self._from_plain(*contents)
+            return original if original is not None and fill_array(original, decoded) else decoded
         if key is not None and original is None:
             raise LookupError("it refers to an object that this process lacks")
         if tag == "container":
@@ -168,34 +170,36 @@ class _Unpacker:
         return ABSENT if tag == "absent" else original
 
     def _container(
-        self, made: Any, live: object, name: str, option: Any, nodes: list[Any], attributes: Any
+        self, instance: Any, live: object, name: str, option: Any, nodes: list[Any], attributes: Any
     ) -> object:
-        cls = _class_named(name) if made is None else type(made)
+        cls = _class_named(name) if instance is None else type(instance)
         base, items = info_of(cls).base, [*map(self.value, nodes)]
         if base in (tuple, frozenset):
             return self._with(members.immutable(cls, items), attributes)
-        if made is None:
-            made = self._reused(live, cls, base)
+        if instance is None:
+            instance = self._reused(live, cls, base)
             if base is deque:
-                deque.__init__(made, (), option)
+                deque.__init__(instance, (), option)
             elif option is not None:
-                defaultdict.__init__(made, _class_named(option))
+                defaultdict.__init__(instance, _class_named(option))
         if base in members.MAPPINGS:
             items = list(zip(items[::2], items[1::2], strict=True))
-        members.set_items(made, items)
-        return self._with(made, attributes)
+        members.set_items(instance, items)
+        return self._with(instance, attributes)
 
     def _reused(self, live: object, cls: type, base: Any) -> Any:
         fits = type(live) is cls and self._originals.key_of(live) is None
         return live if fits else base.__new__(cls)
 
-    def _with(self, made: object, attributes: dict[str, Any]) -> object:
+    def _with(self, instance: object, attributes: dict[str, Any]) -> object:
         for name, node in attributes.items():
-            members.set_attribute(made, name, self.value(node))
-        return made
+            members.set_attribute(instance, name, self.value(node))
+        return instance
 
     def _from_plain(self, plain: Any, tensors: dict[str, Any]) -> Any:
-        return from_plain(plain, {at: _tensor(*one) for at, one in tensors.items()}, self._device)
+        return from_plain(
+            plain, {at: _tensor(*encoded) for at, encoded in tensors.items()}, self._device
+        )
 
 
 def _generator_state(generator: Any) -> object:
@@ -209,8 +213,8 @@ def _plain(value: object) -> tuple[Any, dict[str, object]]:
     if aside.problems:
         raise NotCopied(f"holds a {type(value).__name__}, which cannot be copied")
     return plain, {
-        name: [to_plain(one.dtype, "", aside), [*one.shape], native.memory_of(one)]
-        for name, one in aside.tensors.items()
+        name: [to_plain(tensor.dtype, "", aside), [*tensor.shape], native.memory_of(tensor)]
+        for name, tensor in aside.tensors.items()
     }
 
 

@@ -1,4 +1,4 @@
-"""What a run knows of its changed variables, and how that goes into checkpoints and to new ranks."""
+"""Saves a run's changed variables in checkpoints, and transfers them to new ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_SAVED_BYTES = 256 * 2**20
 
 
 class Saved(msgspec.Struct, omit_defaults=True):
-    """The stored form. After a comparison it is the same on all ranks, each of which may write a part of it."""
+    """The serialized variables. After a comparison this is identical on all ranks, so each may write a part."""
 
     values: list[tuple[Address, bytes]] = []
     by_shard: list[tuple[Address, list[bytes]]] = []
@@ -34,19 +34,19 @@ class Variables:
 
     tracker: Tracker = field(default_factory=Tracker)
     agreed: set[Address] = field(default_factory=set)
-    """Those that were equal on ranks that had one logical shard each."""
+    """The variables that were equal on all ranks while each rank had one logical shard."""
     differing: set[Address] = field(default_factory=set)
     uncopied: dict[Address, Risk] = field(default_factory=dict)
-    """Those that some rank cannot copy."""
+    """The variables that some rank cannot copy, with the resulting risk."""
     mirrors: dict[Address, list[bytes]] = field(default_factory=dict)
     """The values of all logical shards, for small variables that differ."""
     unmerged: set[str] = field(default_factory=set)
-    """``Places.differing``."""
+    """The paths of attributes that turned out to differ between workers; see ``Places.differing``."""
     risk: Risk | None = None
-    """What the job's protection says."""
+    """The risk of losing variables that the job's protection status reports."""
     is_carried: bool = False
     arrived: bytes | None = None
-    """What another rank or a checkpoint has given, until the step loop begins and loads it."""
+    """Serialized variables from another rank or a checkpoint, pending until the step loop loads them."""
     peers_have_any: bool = True
     """Whether ``are_any`` held for some rank when the generation began."""
 
@@ -65,18 +65,20 @@ class Variables:
             differing=sorted(self.differing),
             unmerged=sorted(self.unmerged),
         )
-        for address, one in sorted(self.tracker.tracked.items()):
-            if one.is_common or address in self.mirrors:
+        for address, entry in sorted(self.tracker.tracked.items()):
+            if entry.is_common or address in self.mirrors:
                 continue
-            is_lost = one.obstacle or address in self.differing or address in self.uncopied
-            if not is_lost and (copy := one.kept or self.tracker.copy_of(address, MAX_SAVED_BYTES)):
+            is_lost = entry.obstacle or address in self.differing or address in self.uncopied
+            if not is_lost and (
+                copy := entry.kept or self.tracker.copy_of(address, MAX_SAVED_BYTES)
+            ):
                 saved.values.append((address, copy.data))
             else:
                 saved.lost.append(address)
         return b"" if saved == Saved() else msgspec.msgpack.encode(saved)
 
     def load(self, shard: int, shards: int) -> None:
-        """Give the variables the values that have arrived for a logical shard, or else those of the last step boundary."""
+        """Restore the pending values for a logical shard, or else the values of the last step boundary."""
         tracker, arrived, self.arrived = self.tracker, self.arrived, None
         if arrived is None:
             tracker.put_back(tracker.tracked)  # set_up may have made them anew
@@ -84,21 +86,23 @@ class Variables:
         saved = msgspec.msgpack.decode(arrived, type=Saved) if arrived else Saved()
         self.agreed, self.differing = set(saved.agreed), set(saved.differing)
         self.unmerged.update(saved.unmerged)
-        self.mirrors = {at: each for at, each in saved.by_shard if len(each) == shards}
-        values = dict(saved.values) | {at: each[shard] for at, each in self.mirrors.items()}
+        self.mirrors = {at: by_shard for at, by_shard in saved.by_shard if len(by_shard) == shards}
+        values = dict(saved.values) | {at: by_shard[shard] for at, by_shard in self.mirrors.items()}
         lost = {*saved.lost, *saved.differing} - values.keys()
         # An index that came back without its list could fail the job.
         partial = {at.owner for at in lost if tracker.inventory.is_in_helper(at)}
         lost |= {at for at in values if at.owner in partial}
         tracker.track([*values, *self.agreed, *self.differing])
-        for address, one in tracker.tracked.items():
-            one.is_common &= address not in self.differing
-            if address in lost or (one.is_common and address not in values):
+        for address, entry in tracker.tracked.items():
+            entry.is_common &= address not in self.differing
+            if address in lost or (entry.is_common and address not in values):
                 continue
             if address in values:
                 tracker.load(address, values[address])
-            elif isinstance(one.first, Packed):  # the run has gone back to before its first change
-                tracker.load(address, one.first.data)
+            elif isinstance(
+                entry.first, Packed
+            ):  # the run has gone back to before its first change
+                tracker.load(address, entry.first.data)
             else:
                 lost.add(address)
         tracker.renew_copies(is_thorough=True)

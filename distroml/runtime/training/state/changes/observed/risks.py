@@ -1,4 +1,4 @@
-"""Puts into words which variables a failure would lose, and what to change. Pure."""
+"""Messages that explain which variables a failure would lose, and how to fix that."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def of_obstacle(obstacle: str) -> Risk:
 
 
 def summary(risks: Mapping[Any, Risk], failure: str) -> Risk | None:
-    """Return what a job's protection says, given the risks by variable and why not all are watched."""
+    """Combine the per-variable risks, or the tracker's ``failure``, into one risk for the protection status."""
     if not risks:
         reason = f"it might lose variables that cannot be watched ({failure})"
         return Risk(reason, "keep what steps change in state.values") if failure else None
-    first, *others = sorted(risks, key=lambda one: risks[one] == CHANGES_LATE)
+    first, *others = sorted(risks, key=lambda variable: risks[variable] == CHANGES_LATE)
     more = f", and also {named(others)}" if others else ""
     reason = f"it could lose {named([first])}, which {risks[first].reason}{more}"
     return Risk(reason, risks[first].advice)
@@ -62,6 +62,6 @@ def summary(risks: Mapping[Any, Risk], failure: str) -> Risk | None:
 
 def named(variables: Iterable[object]) -> str:
     """List the names of some variables, and count the others."""
-    names = [f"'{str(one)[-MAX_NAME_CHARS:]}'" for one in variables]
+    names = [f"'{str(variable)[-MAX_NAME_CHARS:]}'" for variable in variables]
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more

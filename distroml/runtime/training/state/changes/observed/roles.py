@@ -24,25 +24,28 @@ _REPARAMETRIZED = ("_orig", "_g")
 
 
 class Role(Enum):
-    """What a change of a variable means."""
+    """A variable's classification, which determines whether its changes must be saved."""
 
     IGNORED = auto()
     SCRATCH = auto()
-    """It is a cache, a log, or overwritten before it is read."""
+    """A cache, a log, or a value that is overwritten before it is read."""
     COMMON = auto()
-    """It is saved with the state that all ranks share, which is enough as long as they agree on it."""
+    """A value saved with the replicated state, which is sufficient as long as all ranks agree on it."""
     UNSAVED = auto()
 
 
 class Roles:
-    """Gives the roles of one job's variables."""
+    """Classifies a job's variables by whether and how they need to be saved."""
 
     def __init__(self, places: Places, state: TrainState) -> None:
-        self._places, things = places, places.beside.things().values()
-        models = [state.model, *(one for one in things if isinstance(one, nn.Module))]
-        self.layers = {id(one): one for model in models for one in model.modules()}
-        """Those whose parameters and buffers are saved."""
-        self._things = {*map(id, things)}
+        self._places, components = places, places.beside.things().values()
+        models = [
+            state.model,
+            *(component for component in components if isinstance(component, nn.Module)),
+        ]
+        self.layers = {id(layer): layer for model in models for layer in model.modules()}
+        """The modules whose parameters and buffers are saved, by ``id``."""
+        self._things = {*map(id, components)}
         self._of_state = {
             *map(id, (*optimizers_of(state).values(), *schedulers_of(state).values()))
         }
@@ -52,7 +55,7 @@ class Roles:
         return id(value) in self._things and id(value) not in self.layers
 
     def is_closed(self, value: object) -> bool:
-        """Return whether all that is inside of an object is left to others."""
+        """Return whether an object's contents are handled elsewhere, so that the search must not enter it."""
         info = info_of(type(value))
         return (
             id(value) in self._of_state
@@ -87,7 +90,9 @@ class Roles:
         parameters, buffers, layers = members.tables_of(owner)
         if name in buffers:
             return name not in non_persistent_buffers(owner)
-        return name in layers or any(name + one in parameters for one in ("", *_REPARAMETRIZED))
+        return name in layers or any(
+            name + suffix in parameters for suffix in ("", *_REPARAMETRIZED)
+        )
 
     def _of_place(self, place: Place, value: object) -> Role:
         places, held = self._places, info_of(type(value))
@@ -108,7 +113,7 @@ class Roles:
 
 
 def _is_cached_property(owner: object, name: str) -> bool:
-    tables = (class_attribute(one, "__dict__") for one in class_attribute(type(owner), "__mro__"))
+    tables = (class_attribute(cls, "__dict__") for cls in class_attribute(type(owner), "__mro__"))
     return any(type(table.get(name)) is cached_property for table in tables)
 
 

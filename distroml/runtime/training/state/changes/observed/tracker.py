@@ -25,9 +25,9 @@ from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.train_state import TrainState
 
 MAX_KEPT_BYTES = 4 * 2**20
-"""All copies that are renewed in each step take at most this."""
+"""The maximum total size of the copies that are refreshed in every step."""
 MAX_FALSE_ALARMS = 4
-"""After so many needless scans the probes are ignored until the next regular scan."""
+"""The number of needless scans after which probes are ignored until the next regular scan."""
 
 
 @dataclass
@@ -36,9 +36,9 @@ class Tracked:
 
     first: Packed | NotCopied
     is_common: bool
-    """Whether it is left to the state that all ranks share."""
+    """Whether the variable is already saved with the replicated state."""
     kept: Packed | None = None
-    """Its value at the last step boundary, unless that is too large or cannot be copied."""
+    """The value at the last step boundary, or None if it is too large or cannot be copied."""
     mark: object = None
     changes: int = 0
     changes_early: bool = False
@@ -49,7 +49,7 @@ class Tracked:
 
 
 class Tracker:
-    """Follows the variables of one process. None of its methods fails because of what they hold."""
+    """Tracks and copies the changing variables of one process. No method fails because of their values."""
 
     def __init__(self) -> None:
         self.tracked: dict[Address, Tracked] = {}
@@ -63,7 +63,7 @@ class Tracker:
         self._has_stepped = self._is_scanned = False
 
     def begin(self, places: Places, state: TrainState) -> None:
-        """Begin a generation."""
+        """Take an inventory of the variables at the start of a generation."""
         self._device, self.failure = places.adapter.device, ""
         try:
             self.inventory.take(places, state, {*self.tracked, *self._set_up, *self._scratch})
@@ -74,7 +74,7 @@ class Tracker:
             self.failure = f"there are too many, such as those in '{self.inventory.unsearched}'"
 
     def settle(self, *, scans: bool) -> None:
-        """Take the present values for those of a step boundary.
+        """Record the current values as those of a step boundary.
 
         Args:
             scans: whether all variables are looked at, and not only the tracked ones and the probes.
@@ -91,39 +91,39 @@ class Tracker:
     def renew_copies(self, *, is_thorough: bool = False) -> None:
         """Bring the marks and the copies of the tracked variables up to date."""
         room_bytes = MAX_KEPT_BYTES
-        for address, one in self.tracked.items():
-            if one.is_common or one.obstacle:
+        for address, entry in self.tracked.items():
+            if entry.is_common or entry.obstacle:
                 continue
-            before, one.mark = one.mark, self._mark(address)
-            one.changes += before != one.mark
+            before, entry.mark = entry.mark, self._mark(address)
+            entry.changes += before != entry.mark
             # A mark may miss a change, but what was made once, such as a mask, is not worth a copy in each step.
-            is_due = is_thorough or one.changes > 1 or before != one.mark or one.kept is None
-            if is_due and not one.is_too_large:
-                former, one.kept = one.kept, self.copy_of(address, room_bytes)
-                one.changes += former is not None and former != one.kept
-                one.is_too_large = one.kept is None and not one.obstacle
-            room_bytes -= one.kept.cost_bytes if one.kept else 0
+            is_due = is_thorough or entry.changes > 1 or before != entry.mark or entry.kept is None
+            if is_due and not entry.is_too_large:
+                former, entry.kept = entry.kept, self.copy_of(address, room_bytes)
+                entry.changes += former is not None and former != entry.kept
+                entry.is_too_large = entry.kept is None and not entry.obstacle
+            room_bytes -= entry.kept.cost_bytes if entry.kept else 0
 
     def note_early_changes(self) -> None:
         """Within ``dist.backward``, note which of the variables without a copy the step has changed already."""
-        for address, one in self.tracked.items():
-            if one.is_too_large and not one.changes_early:
-                one.changes_early = one.mark != self._mark(address)
+        for address, entry in self.tracked.items():
+            if entry.is_too_large and not entry.changes_early:
+                entry.changes_early = entry.mark != self._mark(address)
 
     def undo(self) -> None:
-        """Go back to the last step boundary, and name the variables for which that is not possible."""
+        """Roll back to the last step boundary, and warn about variables that cannot be restored."""
         inventory, was_scanned = self.inventory, self._is_scanned
         probed = inventory.probed if self._false_alarms < MAX_FALSE_ALARMS else set()
         unsure = [
             at
-            for at, one in self.tracked.items()
-            if one.is_too_large and one.mark != self._mark(at)
+            for at, entry in self.tracked.items()
+            if entry.is_too_large and entry.mark != self._mark(at)
         ]
         for address in self._scan():
-            one = self.tracked[address]
-            if isinstance(one.first, Packed) and (was_scanned or address in probed):
-                one.kept = None if one.is_common or one.obstacle else one.first
-            elif not one.is_common:
+            entry = self.tracked[address]
+            if isinstance(entry.first, Packed) and (was_scanned or address in probed):
+                entry.kept = None if entry.is_common or entry.obstacle else entry.first
+            elif not entry.is_common:
                 unsure.append(address)
         self.put_back(self.tracked)
         self.renew_copies()
@@ -133,14 +133,14 @@ class Tracker:
             )
 
     def put_back(self, addresses: Iterable[Address]) -> None:
-        """Give variables the values of their copies."""
+        """Restore variables from their copies."""
         for address in addresses:
             if kept := self.tracked[address].kept:
                 self.load(address, kept.data)
 
     def track(self, addresses: Iterable[Address]) -> None:
-        """Follow these too, since another rank has changed them."""
-        new = [one for one in addresses if one not in self.tracked]
+        """Start tracking variables that another rank has seen change."""
+        new = [address for address in addresses if address not in self.tracked]
         roles = self.inventory.roles() if new else None
         for address in new:
             assert roles is not None
@@ -158,7 +158,7 @@ class Tracker:
             return None
 
     def load(self, address: Address, data: bytes) -> None:
-        """Give a variable the value of a copy, or warn that this is not possible."""
+        """Restore a variable from packed bytes, or log a warning if that fails."""
         inventory, present = self.inventory, self.copy_of(address, MAX_KEPT_BYTES)
         if present is not None and present.data == data:
             return
@@ -200,35 +200,35 @@ class Tracker:
         return [address for address in new if address in self.tracked]
 
     def _drop_set_up(self, new: list[Address], *, has_new_hooks: bool) -> list[Address]:
-        """Stop tracking what each process must do for itself, until it changes again, and return that.
+        """Stop tracking per-process setup variables until they change again, and return their addresses.
 
         A new process that was given the flag of an open file would never open the file.
         """
         inventory, tracked = self.inventory, self.tracked
         for address in new:
             self.copy_of(address, MAX_KEPT_BYTES)
-        made = [
+        resources = [
             at
             for at in new
             if (tracked[at].obstacle or _is_of_host(inventory.read(at))) and inventory.was_empty(at)
         ]
         flags = [at for at in new if type(inventory.read(at)) is bool]
-        data = [at for at in new if at not in made and at not in flags]
+        data = [at for at in new if at not in resources and at not in flags]
         counters = [at for at in data if type(inventory.read(at)) is int]
-        with_made = {at.owner for at in made}
+        with_made = {at.owner for at in resources}
         with_data = {at.owner for at in data if at not in counters} - with_made
         # A flag beside new data, such as a scale taken from the first batch, probably belongs to that data.
         of_data = [at for at in flags if at.owner in with_data]
-        sets_up = bool(made) or has_new_hooks
+        sets_up = bool(resources) or has_new_hooks
         for address in [at for at in counters if at.owner in with_made] + of_data * sets_up:
             tracked[
                 address
             ].obstacle = "first changed as the process set up a file, a hook or the like"
         flags = [at for at in flags if at not in of_data and (sets_up or not self._has_stepped)]
-        for address in (*made, *flags):
+        for address in (*resources, *flags):
             del tracked[address]
             self._set_up[address] = self._mark(address)
-        return [*made, *flags]
+        return [*resources, *flags]
 
     def _add(self, address: Address, role: Role) -> None:
         self.tracked[address] = Tracked(self.inventory.first_value(address), role is Role.COMMON)

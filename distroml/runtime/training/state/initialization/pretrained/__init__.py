@@ -1,1 +1,1 @@
-"""The parts of ``weights_file``: from the tensors of a file to those of a model that was built otherwise."""
+"""Helpers for ``weights_file`` that map a file's tensors onto a model with different names or structure."""

@@ -1,4 +1,4 @@
-"""What ``from_pretrained`` would make of a file's tensors, by the conversions of ``transformers`` itself.
+"""Applies the weight conversions of ``transformers`` to a file's tensors, as ``from_pretrained`` would.
 
 Its loader cannot be used, because it makes all tensors at once and replaces the model's parameters.
 """
@@ -26,38 +26,44 @@ _ONCE_SAVED = ("rotary_emb.inv_freq", "position_ids")
 
 
 class Computed(NamedTuple):
-    """A tensor that takes memory, and is therefore made when it is needed."""
+    """A lazily computed tensor, which takes no memory until it is needed."""
 
     like: Tensor
-    """Has its shape and type."""
+    """A tensor with the same shape and dtype."""
     make: Callable[[], Tensor]
 
 
 def like(value: Any) -> Any:
-    """What has the shape and type of a value of a file, which may be ``Computed``."""
+    """Return a stand-in with the shape and dtype of ``value``, without evaluating it if it is ``Computed``."""
     return value.like if isinstance(value, Computed) else value
 
 
 def made(value: Any) -> Any:
-    """A value of a file, which may be ``Computed``."""
+    """Return ``value``, evaluating it first if it is ``Computed``."""
     return value.make() if isinstance(value, Computed) else value
 
 
 def converted(
     model: Any, saved: Mapping[str, Any], own: Mapping[str, Any]
 ) -> Iterator[tuple[str, str, Any]]:
-    """Each tensor's name in ``model``, that in the file, and its value. ``own`` has the model's names as keys.
+    """Yield (model name, file name, value) for each saved tensor. The keys of ``own`` are the model's names.
 
-    What has no place in the model keeps the file's name.
+    A tensor that the model does not have keeps its name from the file.
     """
     if is_version_4():
         yield from ((_renamed(model, name, own), name, value) for name, value in saved.items())
         return
     loading = import_module("transformers.core_model_loading")
     transforms = import_module(CONVERSIONS).get_model_conversion_mapping(model)
-    renamings = [one for one in transforms if isinstance(one, loading.WeightRenaming)]
-    converters = [one for one in transforms if isinstance(one, loading.WeightConverter)]
-    by_pattern = {pattern: one for one in converters for pattern in one.source_patterns}
+    renamings = [
+        transform for transform in transforms if isinstance(transform, loading.WeightRenaming)
+    ]
+    converters = [
+        transform for transform in transforms if isinstance(transform, loading.WeightConverter)
+    ]
+    by_pattern = {
+        pattern: converter for converter in converters for pattern in converter.source_patterns
+    }
     sources: dict[str, list[tuple[str, str]]] = defaultdict(list)
     for name in sorted(saved, key=loading.dot_natural_key):  # experts by their numbers
         for rules in ((renamings, converters), ([], [])):
@@ -80,26 +86,26 @@ def converted(
 
 
 def ignored(model: Any, names: Collection[str], *, are_missing: bool) -> set[str]:
-    """Those that the model declares it can do without, or that it has no use for."""
+    """Return the missing or unexpected ``names`` that the model allows a load to ignore."""
     kind = "missing" if are_missing else "unexpected"
     patterns = list(getattr(model, f"_keys_to_ignore_on_load_{kind}", None) or ())
     if not are_missing:
         buffers = [name for name, _ in model.named_buffers()]
-        computed = [end for end in _ONCE_SAVED if any(one.endswith(end) for one in buffers)]
+        computed = [end for end in _ONCE_SAVED if any(buffer.endswith(end) for buffer in buffers)]
         patterns += [rf"{re.escape(end)}$" for end in computed]
-    return {name for name in names if any(re.search(one, name) for one in patterns)}
+    return {name for name in names if any(re.search(pattern, name) for pattern in patterns)}
 
 
 def leaves_ties_to_file(model: Any) -> bool:
-    """Whether it is of the later T5 family, whose configurations always tie a head that their files do not."""
+    """Return whether the model is a later T5 variant, whose config ties a head that its files store separately."""
     config = model.config
     return config.model_type == "mt5" or not getattr(config, "scale_decoder_outputs", True)
 
 
 def was_loaded(model: Any) -> bool:
-    """Whether ``from_pretrained`` has made it."""
+    """Return whether the model was created by ``from_pretrained``."""
     if is_version_4():  # a constructor marks only the modules
-        return any(hasattr(one, "_is_hf_initialized") for one in model.parameters())
+        return any(hasattr(parameter, "_is_hf_initialized") for parameter in model.parameters())
     return hasattr(model, "_weight_conversions")
 
 
@@ -112,7 +118,7 @@ def _renamed(model: Any, name: str, own: Mapping[str, Any]) -> str:
     )
     base = f"{model.base_model_prefix}."
     likely = (name, moved, moved.removeprefix(base), base + moved)
-    return next((one for one in likely if one in own), name)
+    return next((candidate for candidate in likely if candidate in own), name)
 
 
 def _convert(
@@ -124,7 +130,9 @@ def _convert(
     tensors = converter.convert(target, model=model, config=model.config)
     if isinstance(tensors, tuple):  # 5.0 also returns its errors
         tensors = tensors[0]
-    return {name: one[0] if isinstance(one, list) else one for name, one in tensors.items()}
+    return {
+        name: tensor[0] if isinstance(tensor, list) else tensor for name, tensor in tensors.items()
+    }
 
 
 def _one_of(

@@ -1,4 +1,4 @@
-"""Classes of libraries that DistroML does not depend on."""
+"""Instance checks against classes of optional libraries."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ import sys
 
 
 def is_instance(value: object, kind: str) -> bool:
-    """Whether it is of the class ``module:name``. Imports nothing: without the module there is no instance."""
+    """Return whether ``value`` is an instance of the class ``module:name``, without importing the module."""
     module, _, name = kind.partition(":")
     return isinstance(value, getattr(sys.modules.get(module), name, ()))

@@ -1,4 +1,4 @@
-"""What a LoRA adds to a model, be it peft's or written by hand."""
+"""Identifies the tensors that a LoRA adapter adds to a model, whether from PEFT or hand-written."""
 
 from __future__ import annotations
 
@@ -29,52 +29,55 @@ INDEPENDENT = frozenset(
 )
 """The methods of peft whose first values are known not to depend on the weights of the base."""
 MAX_IN_WRAPPER = 12
-"""Tensors of a layer with a LoRA; a module with more is something else."""
+"""The maximum number of tensors in a module that can still be a single LoRA layer."""
 
 
 class ByHand(NamedTuple):
-    """A layer with a LoRA. Names are relative to it."""
+    """The tensor names of a hand-written LoRA layer, relative to that layer."""
 
     base: dict[str, str]
-    """From the names of the plain layer's tensors to those that they have now."""
+    """A mapping from the original layer's tensor names to their names in the LoRA layer."""
     added: list[str]
 
 
 def by_hand(tensors: Mapping[str, Any]) -> ByHand | None:
-    """Recognize a module by its tensors: one weight and two matrices whose product has its shape.
+    """Detect a hand-written LoRA layer: one weight, and two matrices whose product has its shape.
 
     The weight may be the module's own, that of a child of any name, or the original of a parametrization.
     """
     if len(tensors) > MAX_IN_WRAPPER or not all(isinstance(t, Tensor) for t in tensors.values()):
         return None
-    matrices = [name for name, one in tensors.items() if one.dim() > 1]
+    matrices = [name for name, tensor in tensors.items() if tensor.dim() > 1]
     if len(matrices) != 3:
         return None
     fitting = [
         name
         for name in matrices
         if name.endswith(("weight", "parametrizations.weight.original"))
-        and _is_product(tensors[name], *(tensors[one] for one in matrices if one != name))
+        and _is_product(tensors[name], *(tensors[other] for other in matrices if other != name))
     ]
     if not fitting:
         return None
     # Where the rank is as large as a side of the weight, shapes are ambiguous.
-    weight = min(fitting, key=lambda one: (tensors[one].requires_grad, "lora" in one.lower()))
+    weight = min(
+        fitting,
+        key=lambda tensor_name: (tensors[tensor_name].requires_grad, "lora" in tensor_name.lower()),
+    )
     inner = weight.removesuffix("weight") if weight.endswith("weight") else ""
     base = {name.removeprefix(inner): name for name in tensors if inner and name.startswith(inner)}
     base["weight"] = weight
     # Any other vector, such as DoRA's magnitude, may have been computed from the random weight.
     added = [
         name
-        for name, one in tensors.items()
+        for name, tensor in tensors.items()
         if name not in base.values()
-        and (name in matrices or not one.dim() or name.endswith(".bias"))
+        and (name in matrices or not tensor.dim() or name.endswith(".bias"))
     ]
     return ByHand(base, added)
 
 
 def has_lora_name(name: str, value: Any) -> bool:
-    """Whether it is a LoRA's matrix by its name, wherever it is kept."""
+    """Return whether a value is a matrix whose name marks it as part of a LoRA adapter."""
     parts = name.lower().replace("_", ".").split(".")
 
     is_lora = any(part.startswith("lora") for part in parts) and "magnitude" not in parts
@@ -82,12 +85,12 @@ def has_lora_name(name: str, value: Any) -> bool:
 
 
 def is_tuned(module: nn.Module) -> bool:
-    """Whether peft was put around it or into it."""
+    """Return whether PEFT has wrapped a module or injected layers into it."""
     return is_instance(module, MODEL) or "peft_config" in vars(module)
 
 
 def added_by_peft(modules: Mapping[str, nn.Module]) -> Iterator[str]:
-    """How the names begin of what peft has added to ``modules``, which are keyed by their prefixes."""
+    """Yield the name prefixes of the tensors that PEFT added to ``modules``, which are keyed by prefix."""
     for prefix, module in modules.items():
         if is_instance(module, LAYER):
             leaves = (*module.adapter_layer_names, *module.other_param_names)
@@ -99,7 +102,7 @@ def added_by_peft(modules: Mapping[str, nn.Module]) -> Iterator[str]:
 
 
 def derived_from_base(model: nn.Module) -> str:
-    """The setting by which peft computes first values from the weights of the base; empty if there is none."""
+    """Return the PEFT setting that may make initial values depend on the base weights, or '' if there is none."""
     for module in model.modules():
         for config in module.peft_config.values() if is_tuned(module) else ():
             if config.peft_type.value not in INDEPENDENT:
@@ -118,7 +121,7 @@ def derived_from_base(model: nn.Module) -> str:
 
 
 def magnitudes(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, str, nn.Module]]:
-    """The names of peft's DoRA magnitudes, each with that of the weight whose norm it begins as, and its layer."""
+    """Yield (magnitude name, base weight name, layer) for each DoRA magnitude, initially that weight's norm."""
     for prefix, module in modules.items():
         if is_instance(module, LORA_LAYER):
             for adapter, layer in module.lora_magnitude_vector.items():
@@ -126,11 +129,11 @@ def magnitudes(modules: Mapping[str, nn.Module]) -> Iterator[tuple[str, str, nn.
                 yield name, f"{prefix}base_layer.weight", layer
 
 
-def _is_product(weight: Tensor, one: Tensor, other: Tensor) -> bool:
+def _is_product(weight: Tensor, factor: Tensor, other: Tensor) -> bool:
     rows, columns = weight.shape[0], math.prod(weight.shape[1:])
     return any(
-        {one.numel(), other.numel()} == {rank * rows, rank * columns}
+        {factor.numel(), other.numel()} == {rank * rows, rank * columns}
         and rank in other.shape
         and rank <= max(rows, columns)
-        for rank in one.shape
+        for rank in factor.shape
     )

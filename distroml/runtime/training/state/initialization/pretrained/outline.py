@@ -20,31 +20,34 @@ from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED, modul
 
 
 def prefixes_of(name: str) -> list[str]:
-    """Those of the modules around a tensor, from the model inwards."""
+    """Return the name prefixes of the modules that contain a tensor, outermost first."""
     return ["", *(name[: at + 1] for at, letter in enumerate(name) if letter == ".")]
 
 
 def place_of(value: Any) -> object:
-    """Equal for tensors that are tied."""
+    """Return an identity key that is equal for tied tensors."""
     if isinstance(value, Tensor) and not value.is_meta and value.numel() and not value.is_sparse:
         return value.data_ptr(), tuple(value.shape)
     return id(value)
 
 
 class Outline:
-    """Own names are those of the model's ``state_dict``; known ones are those that a file may have."""
+    """An index of a model's tensors and modules under every name that a weights file may use.
+
+    *Own* names are those in the model's ``state_dict``. *Known* names are those that a file may have.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
         entries = model.state_dict(keep_vars=True).items()
-        self.own = {name: one for name, one in entries if not nn.parameter.is_lazy(one)}
-        """Without the tensors of lazy modules, which their loader makes."""
+        self.own = {name: value for name, value in entries if not nn.parameter.is_lazy(value)}
+        """The ``state_dict``, without the uninitialized tensors of lazy modules, which their loader creates."""
         self.modules: dict[str, nn.Module] = {}
-        """By their own prefixes."""
+        """The modules by their prefix in the ``state_dict``."""
         self.prefixes: dict[str, str] = {}
-        """From known prefixes to own ones."""
+        """A mapping from the module prefixes that a file may use to those in the ``state_dict``."""
         self.names: dict[str, list[str]] = {}
-        """From known names of tensors to own ones. peft keeps two copies of a layer that it trains."""
+        """A mapping from a file's tensor names to ``state_dict`` names. PEFT keeps two copies of a trained layer."""
         self.transformers: dict[str, Any] = {}
         """The outermost models of Hugging Face, by their known prefixes."""
         self.added: dict[str, str] = {}
@@ -54,22 +57,22 @@ class Outline:
         self._name_tensors()
 
     def holder(self, name: str) -> str:
-        """The own prefix of the innermost module that an own name lies in."""
-        return next(one for one in reversed(prefixes_of(name)) if one in self.modules)
+        """Return the prefix of the innermost module that contains the ``state_dict`` entry ``name``."""
+        return next(prefix for prefix in reversed(prefixes_of(name)) if prefix in self.modules)
 
     def has_children(self, prefix: str) -> bool:
-        """Whether the module with this own prefix is more than a layer."""
+        """Return whether the module at ``prefix`` has submodules."""
         return any(True for _ in self.modules[prefix].children())
 
     def own_names(self, known: str) -> list[str]:
-        """What the model's loader is to be given a tensor as; it may take names that the model does not have."""
+        """Translate a file's tensor name into names for ``load_state_dict``, which may accept unlisted ones."""
         if known in self.names:
             return self.names[known]
-        prefix = next(one for one in reversed(prefixes_of(known)) if one in self.prefixes)
+        prefix = next(prefix for prefix in reversed(prefixes_of(known)) if prefix in self.prefixes)
         return [self.prefixes[prefix] + known[len(prefix) :]]
 
     def _walk(self, module: nn.Module, own: str, built: str, bare: str, *, is_inside: bool) -> None:
-        """``built`` is the module's prefix in a model that is not compiled, ``bare`` that without any wrappers."""
+        """Index a module tree. ``built`` is its prefix without ``torch.compile``, and ``bare`` without any wrapper."""
         self.modules[own], self._known[own] = module, (built, bare)
         self.prefixes |= {built: own, bare: own}
         if not is_inside and is_instance(module, hugging_face.MODEL):
@@ -106,13 +109,15 @@ class Outline:
         for prefix, module in self.modules.items():
             if isinstance(module, EncodedLayer):
                 self.names |= {known + WEIGHT: [prefix + WEIGHT] for known in self._known[prefix]}
-            found = None if is_instance(module, lora.LAYER) else lora.by_hand(below[prefix])
-            if found is None:
+            layer = None if is_instance(module, lora.LAYER) else lora.by_hand(below[prefix])
+            if layer is None:
                 continue
-            for leaf, inner in found.base.items():
+            for leaf, inner in layer.base.items():
                 for known in self._known[prefix]:
                     self.names.setdefault(known + leaf, [prefix + inner])
-            self.added |= {prefix + one: prefix + found.base["weight"] for one in found.added}
+            self.added |= {
+                prefix + tensor_name: prefix + layer.base["weight"] for tensor_name in layer.added
+            }
 
 
 def _wrapped(module: nn.Module) -> Iterator[str]:

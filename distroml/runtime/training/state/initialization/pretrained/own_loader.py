@@ -29,7 +29,7 @@ _MISMATCH = re.compile(r"size mismatch for (\S+): .*?Size\(\[([\d, ]*)\]\)")
 
 @dataclass
 class Loaded:
-    """What a loader has done, by the names of the model's ``state_dict``."""
+    """The observed effects of one ``load_state_dict`` call, by ``state_dict`` name."""
 
     copied: dict[str, Tensor] = field(default_factory=dict)
     missing: set[str] = field(default_factory=set)
@@ -37,21 +37,21 @@ class Loaded:
     unseen: set[str] = field(default_factory=set)
     """Entries that are neither parameters nor buffers, so that no copy shows whether they were loaded."""
     mismatched: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    """With their shapes in the file."""
+    """The file's shape of each tensor whose shape differs from the model's."""
     errors: list[str] = field(default_factory=list)
     has_reported: bool = False
     """Whether it has reported what is missing and unexpected."""
 
 
 def has_memory(tensor: Tensor) -> bool:
-    """Whether values can be copied into it."""
+    """Return whether a tensor has real memory, being neither on the meta device nor hollow."""
     return not tensor.is_meta and not is_hollow(tensor)
 
 
 def watched(
     model: nn.Module, own: Mapping[str, Any], load: Callable[[], object], *, writes: bool
 ) -> Loaded:
-    """Call ``load``, which calls the ``load_state_dict`` of ``model``.
+    """Run ``load``, which calls ``model.load_state_dict``, and return a record of what it copied and reported.
 
     Args:
         own: the model's ``state_dict``.
@@ -97,7 +97,7 @@ def _note_errors(loaded: Loaded, errors: list[str]) -> None:
 
 
 class _Copies(TorchFunctionMode):
-    """Sees each change of the model's tensors, also through ``data`` or a view."""
+    """A torch function mode that intercepts in-place writes to the model's tensors and their views."""
 
     def __init__(self, own: Mapping[str, Any], loaded: Loaded, *, writes: bool) -> None:
         super().__init__()
@@ -121,7 +121,7 @@ class _Copies(TorchFunctionMode):
 
     def _note(self, func: Any, args: tuple[Any, ...], sharing: dict[str, Tensor]) -> None:
         target = args[0]
-        names = [name for name, one in sharing.items() if _view(one) == _view(target)]
+        names = [name for name, tensor in sharing.items() if _view(tensor) == _view(target)]
         if func is Tensor.copy_ and names:
             start_progress.advanced()
             if args[1] is not target:

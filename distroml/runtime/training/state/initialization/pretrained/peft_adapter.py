@@ -1,4 +1,4 @@
-"""A folder that peft's ``save_pretrained`` has written: an adapter, and the name of the base that it belongs to."""
+"""Loads a LoRA adapter that PEFT's ``save_pretrained`` wrote, and locates its base model."""
 
 from __future__ import annotations
 
@@ -27,18 +27,22 @@ from distroml.runtime.training.state.initialization.pretrained.refusal import re
 CONFIG = "adapter_config.json"
 FILES = ("adapter_model.safetensors", "adapter_model.bin")
 SETTINGS = ("peft_type", "r", "lora_alpha", "alpha_pattern", "use_rslora", "use_dora")
-"""With others, the same tensors would compute something else."""
+"""PEFT settings that must match, because they change what the same tensors compute."""
 
 
 class SavedAdapter:
-    """An adapter's files, and the part of the model that they are for."""
+    """A saved LoRA adapter, and the part of the model that it loads into."""
 
     def __init__(self, outline: Outline, file: Path) -> None:
         """Raises InvalidSpec unless the model has one adapter to train, with the same settings."""
         self._outline, self._file = outline, file
         self._config = read_json(file.parent / CONFIG, dict[str, Any])
-        tuned = [(prefix, one) for prefix, one in outline.modules.items() if lora.is_tuned(one)]
-        outermost = [(at, one) for at, one in tuned if not at.startswith(tuned[0][0])] + tuned[:1]
+        tuned = [
+            (prefix, module) for prefix, module in outline.modules.items() if lora.is_tuned(module)
+        ]
+        outermost = [
+            (at, module) for at, module in tuned if not at.startswith(tuned[0][0])
+        ] + tuned[:1]
         active = _active_adapters(outermost[0][1]) if len(outermost) == 1 else []
         if len(active) != 1:
             raise refused(
@@ -47,17 +51,18 @@ class SavedAdapter:
                 "get_peft_model(base, config) from build_model",
             )
         (self._prefix, self._model), self._name = outermost[0], active[0]
-        mine = self._model.peft_config[self._name]
+        own_config = self._model.peft_config[self._name]
         differences = [
-            f"{one} is {self._config[one]!r} in {CONFIG} and {getattr(mine, one)!r} here"
-            for one in SETTINGS
-            if one in self._config and self._config[one] != getattr(mine, one, self._config[one])
+            f"{setting} is {self._config[setting]!r} in {CONFIG} and {getattr(own_config, setting)!r} here"
+            for setting in SETTINGS
+            if setting in self._config
+            and self._config[setting] != getattr(own_config, setting, self._config[setting])
         ]
         if differences:
             raise unfit(file, differences)
 
     def base(self) -> Path | None:
-        """Where the weights of the base are; None if ``from_pretrained`` has loaded them already.
+        """Return the path of the base weights, or None if ``from_pretrained`` has already loaded them.
 
         Raises:
             InvalidSpec: they are not on this node.
@@ -87,7 +92,7 @@ class SavedAdapter:
             ) from None
 
     def load(self, *, writes: bool) -> dict[str, Any]:
-        """Have peft load it, and return the tensors by the model's own names.
+        """Load the LoRA adapter through PEFT, and return its tensors by ``state_dict`` name.
 
         Raises:
             InvalidSpec: the model's adapter has other tensors.
@@ -116,14 +121,17 @@ class SavedAdapter:
 
 
 def adapter_at(path: Path, model: nn.Module) -> Path | None:
-    """The file of the adapter that ``path`` is, or has. A model without peft takes the whole weights that are beside it."""
+    """Return the LoRA adapter file at or in ``path``, or None if there is none.
+
+    For a model without PEFT, full weights in the same directory take precedence.
+    """
     has_use = (
         any(map(lora.is_tuned, model.modules())) and arithmetic_flags.loads_like_from_pretrained()
     )
     if not has_use and path.is_dir() and weights_in(path) is not None:
         return None
     files = [path / name for name in FILES] if path.is_dir() else [path]
-    found = (one for one in files if one.name in FILES and (one.exists() or one.is_symlink()))
+    found = (file for file in files if file.name in FILES and (file.exists() or file.is_symlink()))
     file = next(found, None)
     return file if file is not None and (file.parent / CONFIG).exists() else None
 

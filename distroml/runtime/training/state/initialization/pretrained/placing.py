@@ -1,4 +1,4 @@
-"""Which part of a model a file is for, and what its tensors are called there."""
+"""Matches a weights file to the part of a model that it fits, and translates its tensor names."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from distroml.runtime.training.state.initialization.pretrained.refusal import re
 from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED, MODULE_VERSIONS
 
 PREFIXES = ("module.", "model.")
-"""What names begin with where the file's model was a part of something else, which may have had other parts."""
+"""Name prefixes to try stripping, left by a larger module that contained the saved model."""
 MAX_PREFIXES = 3
 
 
@@ -37,16 +37,16 @@ class Placed:
     roots: list[str]
     """The own prefixes of the modules that the file is for."""
     key: str
-    """Where in the file they are, if that was to be chosen."""
+    """The key path of the ``state_dict`` within the file, or '' if it was unambiguous."""
     values: OrderedDict[str, Any] = field(default_factory=OrderedDict)
     origins: dict[str, str] = field(default_factory=dict)
-    """The names that they have in the file."""
+    """Each tensor's original name in the file."""
     ignored: set[str] = field(default_factory=set)
-    """Those that a model of Hugging Face declares it has no use for."""
+    """The tensors that a Hugging Face model declares as safe to ignore."""
 
 
 def placed(outline: Outline, path: Path) -> Placed:
-    """Read a file, and put its tensors where most of them fit.
+    """Read a weights file, and map it onto the part of the model where most tensors fit.
 
     Raises:
         InvalidSpec: it cannot be read, or fits in several ways equally well.
@@ -57,14 +57,16 @@ def placed(outline: Outline, path: Path) -> Placed:
     ).exists() and arithmetic_flags.loads_like_from_pretrained()
     best: list[Placed] = []
     most = (-1, -1)
-    for one in _placings(outline, state_dicts(path), is_saved=is_saved):
-        score = _score(outline, one)
-        if 0 < score[0] == len(outline.own) and not one.key:
-            return one
+    for placement in _placings(outline, state_dicts(path), is_saved=is_saved):
+        score = _score(outline, placement)
+        if 0 < score[0] == len(outline.own) and not placement.key:
+            return placement
         if score > most:
-            best, most = [one], score
-        elif score == most and score[0] and all(_is_ambiguous(outline, one, at) for at in best):
-            best.append(one)
+            best, most = [placement], score
+        elif (
+            score == most and score[0] and all(_is_ambiguous(outline, placement, at) for at in best)
+        ):
+            best.append(placement)
     return _joined(outline, best, path)
 
 
@@ -74,15 +76,15 @@ def _placings(
     for key, state in saved.items():
         for names in _namings(outline, state):
             for root in _roots(outline, names):
-                one = Placed([outline.prefixes[root]], key)
+                placement = Placed([outline.prefixes[root]], key)
                 known = {root + name: origin for name, origin in names.items()}
-                _fill(one, outline, known, state, is_saved=is_saved)
-                _encode(one, outline)
-                yield one
+                _fill(placement, outline, known, state, is_saved=is_saved)
+                _encode(placement, outline)
+                yield placement
 
 
 def _namings(outline: Outline, state: Mapping[str, Any]) -> Iterator[dict[str, str]]:
-    """From shorter and shorter names to those in the file, without what ``export --all`` adds."""
+    """Yield maps to the file's names with ever more prefixes stripped, omitting what ``export --all`` adds."""
     exported = tuple(
         prefix
         for prefix in (OPTIMIZER_PREFIX, STRATEGY_PREFIX, VALUES_PREFIX)
@@ -94,7 +96,9 @@ def _namings(outline: Outline, state: Mapping[str, Any]) -> Iterator[dict[str, s
         firsts = {name.partition(".")[0] + "." for name in names}
         prefixes = firsts if len(firsts) == 1 else PREFIXES
         shorter = {
-            next((name[len(one) :] for one in prefixes if name.startswith(one)), name): origin
+            next(
+                (name[len(prefix) :] for prefix in prefixes if name.startswith(prefix)), name
+            ): origin
             for name, origin in names.items()
         }
         if shorter.keys() == names.keys() or len(shorter) < len(names):
@@ -113,7 +117,8 @@ def _roots(outline: Outline, names: Mapping[str, str]) -> Iterator[str]:
     inside = tuple(outline.transformers)
     for root in outline.prefixes:
         leads_in = (
-            f"{root}{one}." in outline.prefixes or root + one in outline.names for one in firsts
+            f"{root}{first}." in outline.prefixes or root + first in outline.names
+            for first in firsts
         )
         if root and not root.startswith(inside) and any(leads_in) and _is_part(outline, root):
             yield root
@@ -138,106 +143,114 @@ def _fill(
     *,
     is_saved: bool,
 ) -> None:
-    """``known`` leads from names in the whole model to those in the file."""
+    """Add the file's converted tensors to ``into``. ``known`` maps whole-model names to the file's names."""
     scopes: dict[str | None, dict[str, Any]] = defaultdict(dict)
     for name, origin in known.items():
         scope = next((at for at in reversed(prefixes_of(name)) if at in outline.transformers), None)
         scopes[scope][name.removeprefix(scope or "")] = state[origin]
     for scope, saved in scopes.items():
         prefix = scope or ""
-        found: Any = ((name, name, value) for name, value in saved.items())
+        entries: Any = ((name, name, value) for name, value in saved.items())
         unused: set[str] = set()
         if scope is not None and (
-            is_saved or any(scope + one not in outline.names for one in saved)
+            is_saved or any(scope + saved_name not in outline.names for saved_name in saved)
         ):
-            own = {one[len(scope) :]: True for one in outline.names if one.startswith(scope)}
-            found = hugging_face.converted(outline.transformers[scope], saved, own)
+            own = {
+                tensor_name[len(scope) :]: True
+                for tensor_name in outline.names
+                if tensor_name.startswith(scope)
+            }
+            entries = hugging_face.converted(outline.transformers[scope], saved, own)
             unused = hugging_face.ignored(outline.transformers[scope], saved, are_missing=False)
-        for name, source, value in found:
-            for one in outline.own_names(prefix + name):
-                if one in into.values:
+        for name, source, value in entries:
+            for own_name in outline.own_names(prefix + name):
+                if own_name in into.values:
                     # The file has it under two names, and the loader will decide.
-                    one = f"{one} (twice)"
-                into.values[one], into.origins[one] = value, known[prefix + source]
+                    own_name = f"{own_name} (twice)"
+                into.values[own_name], into.origins[own_name] = value, known[prefix + source]
                 if source in unused:
-                    into.ignored.add(one)
+                    into.ignored.add(own_name)
     if (
         versions := getattr(state, MODULE_VERSIONS, None)
     ) and arithmetic_flags.loads_like_from_pretrained():
         setattr(into.values, MODULE_VERSIONS, _versions(outline.model, into.origins, versions))
 
 
-def _encode(given: Placed, outline: Outline) -> None:
+def _encode(placement: Placed, outline: Outline) -> None:
     """Replace the weight of each encoded layer by the tensors that the layer keeps."""
-    by_origin = {origin: name for name, origin in given.origins.items()}
+    by_origin = {origin: name for name, origin in placement.origins.items()}
     for prefix, layer in outline.modules.items():
-        if isinstance(layer, EncodedLayer) and prefix + WEIGHT in given.values:
-            origin = given.origins[prefix + WEIGHT]
-            stored = {WEIGHT: given.values.pop(prefix + WEIGHT)}
+        if isinstance(layer, EncodedLayer) and prefix + WEIGHT in placement.values:
+            origin = placement.origins[prefix + WEIGHT]
+            stored = {WEIGHT: placement.values.pop(prefix + WEIGHT)}
             for leaf in layer.stored_names:
                 # By the file's names, since only the weight has been renamed.
                 if name := by_origin.get(origin.removesuffix(WEIGHT) + leaf):
-                    stored[leaf] = given.values.pop(name)
+                    stored[leaf] = placement.values.pop(name)
             for leaf, value in layer.encode(stored).items():
-                given.values[prefix + leaf], given.origins[prefix + leaf] = value, origin
+                placement.values[prefix + leaf], placement.origins[prefix + leaf] = value, origin
 
 
 def _versions(
     model: nn.Module, origins: Mapping[str, str], saved: Mapping[str, Any]
 ) -> dict[str, Any]:
     """The versions of the file's modules, by the paths of the model's."""
-    versions = {_prefix(path): one for path, one in saved.items()}
-    found: dict[str, Any] = {}
+    versions = {_prefix(path): version for path, version in saved.items()}
+    by_prefix: dict[str, Any] = {}
     for name, origin in origins.items():
-        mine, theirs = (prefixes_of(_unwrapped(str(one)))[::-1] for one in (name, origin))
-        found |= {
-            at: versions[one] for at, one in zip(mine, theirs, strict=False) if one in versions
+        own_prefixes, saved_prefixes = (
+            prefixes_of(_unwrapped(str(tensor_name)))[::-1] for tensor_name in (name, origin)
+        )
+        by_prefix |= {
+            at: versions[saved_prefix]
+            for at, saved_prefix in zip(own_prefixes, saved_prefixes, strict=False)
+            if saved_prefix in versions
         }
     paths = (path for path, _ in model.named_modules(remove_duplicate=False))
-    return {path: found[_prefix(path)] for path in paths if _prefix(path) in found}
+    return {path: by_prefix[_prefix(path)] for path in paths if _prefix(path) in by_prefix}
 
 
 def _prefix(path: str) -> str:
     return _unwrapped(f"{path}.".lstrip("."))
 
 
-def _score(outline: Outline, one: Placed) -> tuple[int, int]:
-    """How many tensors fit. If none does, the model's loader may still know those that lead into its modules."""
+def _score(outline: Outline, placement: Placed) -> tuple[int, int]:
+    """Score a placement by its matching tensors or, if none match, by the names that lead into submodules."""
     fitting = sum(
         _shape(value) == _shape(outline.own[name])
-        for name, value in one.values.items()
+        for name, value in placement.values.items()
         if name in outline.own
     )
-    if fitting or one.roots[0]:
+    if fitting or placement.roots[0]:
         return fitting, 0
-    return 0, sum(name in outline.own or outline.holder(name) != "" for name in one.values)
+    return 0, sum(name in outline.own or outline.holder(name) != "" for name in placement.values)
 
 
 def _shape(value: Any) -> object:
     return getattr(hugging_face.like(value), "shape", None)
 
 
-def _is_ambiguous(outline: Outline, one: Placed, earlier: Placed) -> bool:
-    """Whether it is another reading of the file that is as likely as an earlier one."""
-    if one.key != earlier.key:
+def _is_ambiguous(outline: Outline, placement: Placed, earlier: Placed) -> bool:
+    """Return whether a placement is a distinct, equally plausible alternative to ``earlier``."""
+    if placement.key != earlier.key:
         return bool(earlier.key)
-    mine, theirs = (
+    targets, earlier_targets = (
         {id(outline.own[name]) for name in at.values if name in outline.own}
-        for at in (one, earlier)
+        for at in (placement, earlier)
     )
-    return mine.isdisjoint(theirs) and bool(earlier.roots[0] and one.roots[0])
+    return targets.isdisjoint(earlier_targets) and bool(earlier.roots[0] and placement.roots[0])
 
 
 def _joined(outline: Outline, best: list[Placed], path: Path) -> Placed:
-    """The file for all modules that it fits, if they are copies of each other or have no values to lose."""
+    """Combine equally good placements if their modules are identical or uninitialized, and raise otherwise."""
     first, *others = best
-    if any(one.key != first.key for one in others):
-        keys = " and ".join(dict.fromkeys(one.key for one in best))
+    if any(placement.key != first.key for placement in others):
+        keys = " and ".join(dict.fromkeys(placement.key for placement in best))
         raise refused(
             path, f"has several state_dicts that fit, {keys}. Save the one to begin with alone"
         )
     by_origin = {
-        first.origins[name]: one for name, one in outline.own.items() if name in first.values
+        first.origins[name]: tensor for name, tensor in outline.own.items() if name in first.values
     }
     for other in others:
         pairs = (
@@ -246,7 +259,7 @@ def _joined(outline: Outline, best: list[Placed], path: Path) -> Placed:
             if name in outline.own
         )
         if not all(_is_copy(*pair) for pair in pairs):
-            parts = " and ".join(f"'{one.roots[0][:-1]}'" for one in best[:2])
+            parts = " and ".join(f"'{placement.roots[0][:-1]}'" for placement in best[:2])
             raise refused(
                 path,
                 f"fits both {parts} of this job's model. Give a state_dict with the names of the whole model, or "
@@ -260,9 +273,9 @@ def _joined(outline: Outline, best: list[Placed], path: Path) -> Placed:
     return first
 
 
-def _is_copy(one: Any, other: Any) -> bool:
-    if not isinstance(one, Tensor) or not isinstance(other, Tensor):
-        return type(one) is type(other)
-    if has_memory(one) and has_memory(other):
-        return torch.equal(one, other.to(one))
-    return not has_memory(one) and not has_memory(other)
+def _is_copy(tensor: Any, other: Any) -> bool:
+    if not isinstance(tensor, Tensor) or not isinstance(other, Tensor):
+        return type(tensor) is type(other)
+    if has_memory(tensor) and has_memory(other):
+        return torch.equal(tensor, other.to(tensor))
+    return not has_memory(tensor) and not has_memory(other)

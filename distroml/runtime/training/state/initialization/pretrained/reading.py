@@ -1,4 +1,4 @@
-"""What is in a file of weights, a folder or an index of shards.
+"""Reads state dicts from a weights file, a directory or an index of shards.
 
 Tensors are mapped, so only what is copied is read. Nothing is unpickled but tensors and plain values.
 """
@@ -26,7 +26,7 @@ from distroml.runtime.training.state.initialization.pretrained.refusal import fi
 ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
 """Where a larger dict usually keeps the ``state_dict``."""
 MAX_DEPTH = 3
-"""How deep one is looked for under other keys."""
+"""The maximum nesting depth at which a ``state_dict`` is searched for under other keys."""
 INDEX = ".index.json"
 IN_FOLDER = tuple(
     name + ending for name in ("model.safetensors", "pytorch_model.bin") for ending in ("", INDEX)
@@ -40,9 +40,9 @@ SAFE_GLOBALS: list[Any] = [
     np.dtype,
     np_scalar,
     (np_scalar, "numpy.core.multiarray.scalar"),  # its name before numpy 2
-    *(type(np.dtype(one)) for one in _SCALARS),
+    *(type(np.dtype(scalar)) for scalar in _SCALARS),
 ]
-"""What scripts save beside their weights, such as options and the best metric."""
+"""Types that are safe to unpickle and that scripts save with their weights, such as options and metrics."""
 
 T = TypeVar("T")
 
@@ -71,14 +71,16 @@ def weights_in(folder: Path) -> Path | None:
             return folder / name
     # Such as model.fp16.safetensors, or the weights of diffusers.
     for pattern in (f"*.safetensors{INDEX}", "*.safetensors"):
-        found = [one for one in folder.glob(pattern) if not one.name.startswith(("adapter_", "."))]
+        found = [
+            file for file in folder.glob(pattern) if not file.name.startswith(("adapter_", "."))
+        ]
         if found:
             return found[0] if len(found) == 1 else None
     return None
 
 
 def state_dicts(path: Path) -> dict[str, Mapping[str, Any]]:
-    """What may be the ``state_dict`` at ``path``, by the keys that lead to it; "" if there is no doubt where it is.
+    """Return the candidate state dicts at ``path`` by key path, which is '' for the standard location.
 
     Raises:
         InvalidSpec: there is none, it is broken, or it holds more than tensors and plain values.
@@ -96,7 +98,7 @@ def state_dicts(path: Path) -> dict[str, Mapping[str, Any]]:
 
 
 def read_json(path: Path, kind: type[T]) -> T:
-    """A JSON file, which an editor may have given a byte order mark.
+    """Parse a JSON file as the type ``kind``, accepting a byte order mark.
 
     Raises:
         InvalidSpec: it cannot be read, or is no ``kind``.
@@ -123,20 +125,20 @@ def _read(path: Path) -> Any:
 
 def _read_shards(index: Path) -> dict[str, Any]:
     places = read_json(index, _Index).weight_map
-    shards = {one: _read_one(index.parent / one) for one in sorted(set(places.values()))}
+    shards = {shard: _read_one(index.parent / shard) for shard in sorted(set(places.values()))}
     for shard, tensors in shards.items():
         if not isinstance(tensors, Mapping):
             raise refused(index.parent / shard, "is not a shard: it has no state_dict")
-    found = {name: one for tensors in shards.values() for name, one in tensors.items()}
+    weights = {name: tensor for tensors in shards.values() for name, tensor in tensors.items()}
     if not arithmetic_flags.loads_like_from_pretrained():
-        return found
+        return weights
     for name, shard in places.items():
-        if name not in found:
+        if name not in weights:
             raise refused(
                 index.parent / shard, f"is missing {name}, which {index.name} lists for it"
             )
-        found[name] = shards[shard].get(name, found[name])
-    return found
+        weights[name] = shards[shard].get(name, weights[name])
+    return weights
 
 
 def _read_one(path: Path) -> Any:
@@ -189,7 +191,7 @@ def _damaged(path: Path, error: Exception) -> InvalidSpec:
 def _with_tensors(saved: Any, keys: tuple[str, ...]) -> Iterator[tuple[str, Mapping[str, Any]]]:
     if not isinstance(saved, Mapping) or "param_groups" in saved or len(keys) > MAX_DEPTH:
         return
-    if any(isinstance(one, Tensor) for one in saved.values()):
+    if any(isinstance(value, Tensor) for value in saved.values()):
         yield "".join(f"[{key!r}]" for key in keys), saved
     for key, value in saved.items():
         yield from _with_tensors(value, (*keys, key))

@@ -9,7 +9,7 @@ from distroml.errors import InvalidSpec
 
 FIELD = "init_from.file"
 MAX_SHOWN = 5
-"""Differing tensors that an error names."""
+"""The maximum number of differing tensors that an error message names."""
 MAX_CAUSE_CHARS = 300
 
 
@@ -27,5 +27,5 @@ def unfit(path: Path, differences: Sequence[str]) -> InvalidSpec:
 
 
 def first_line(error: Exception) -> str:
-    """A library's error, in short."""
+    """Return the truncated first line of an exception's message, or its type name if it has none."""
     return (str(error).strip() or type(error).__name__).splitlines()[0][:MAX_CAUSE_CHARS]

@@ -1,4 +1,4 @@
-"""Whether a file that differs from a model is that of its base, or a wrong one.
+"""Decides whether a file that differs from a model holds its base weights or belongs to another model.
 
 The body of the model must be there, tensor for tensor. What is put upon a body may be new or left out: a head, a LoRA, or the
 parts of the user's module around the one that the file is for.
@@ -19,18 +19,18 @@ from distroml.runtime.training.torch_compat import non_persistent_buffers
 
 _HEAD = re.compile(r"(^|[._])(heads?|classifier|pooler|score)\.")
 _NUMBER = re.compile(r"(?<![^.])\d+(?![^.])")
-"""Of a member of a list of modules."""
+"""Matches a numeric name component, such as the index in a ``ModuleList``."""
 
 
 @dataclass(frozen=True)
 class Differences:
-    """Between a file and a model, by the model's own names."""
+    """The differences between a weights file and a model, by ``state_dict`` name."""
 
     loaded: Collection[str]
-    """Without those that are only tied to one of these."""
+    """The tensors loaded from the file, excluding those that are only tied to a loaded one."""
     missing: Collection[str]
     mismatched: Mapping[str, Any]
-    """With what the file has in their place, as have the unexpected ones."""
+    """The file's value for each tensor whose shape or type does not match."""
     unexpected: Mapping[str, Any]
 
 
@@ -45,42 +45,44 @@ class Verdict:
         names = list(outline.own)
         last = max((at for at, name in enumerate(names) if name in found.loaded), default=0)
         self._trailing = set(names[last + 1 :])
-        self._transformers = {outline.prefixes[at]: one for at, one in outline.transformers.items()}
+        self._transformers = {
+            outline.prefixes[at]: model for at, model in outline.transformers.items()
+        }
         self._by_peft = tuple(lora.added_by_peft(outline.modules))
         self._heads = [
             name for name in (*found.missing, *found.mismatched) if not self._is_added(name)
         ]
 
     def wrong(self) -> list[str]:
-        """The differences that make it the file of another model."""
-        found = self._found
-        if not found.loaded or self._is_small_part():
-            return [*found.unexpected, *self._heads, *found.missing]
+        """Return the names of the tensors that show that the file belongs to a different model."""
+        differences = self._found
+        if not differences.loaded or self._is_small_part():
+            return [*differences.unexpected, *self._heads, *differences.missing]
         heads = {name for name in self._heads if self._may_be_new(name)}
         parts = {self._part(name) for name in heads}
         return [
-            *(name for name in found.unexpected if not self._may_be_dropped(name, parts)),
+            *(name for name in differences.unexpected if not self._may_be_dropped(name, parts)),
             *(name for name in self._heads if name not in heads),
         ]
 
     def _is_added(self, name: str) -> bool:
-        """Whether it is of a LoRA that the file has nothing of."""
-        outline, found = self._outline, self._found
-        if name in found.mismatched:
+        """Return whether a tensor belongs to a LoRA adapter that the file does not contain."""
+        outline, differences = self._outline, self._found
+        if name in differences.mismatched:
             return False
         if name.startswith(self._by_peft):
             return True
-        return outline.added.get(name) in found.loaded or lora.has_lora_name(
+        return outline.added.get(name) in differences.loaded or lora.has_lora_name(
             name, outline.own[name]
         )
 
     def _is_small_part(self) -> bool:
-        """Whether so little fits that it may do so by chance. A model of Hugging Face declares its own body."""
-        own, found = self._outline.own, self._found
-        if any(name.startswith(tuple(self._transformers)) for name in found.loaded):
+        """Return whether so few tensors match that it may be chance. Hugging Face models are exempt."""
+        own, differences = self._outline.own, self._found
+        if any(name.startswith(tuple(self._transformers)) for name in differences.loaded):
             return False
-        count, size = len(found.loaded), _size(own[name] for name in found.loaded)
-        others = ([own[name] for name in self._heads], found.unexpected.values())
+        count, size = len(differences.loaded), _size(own[name] for name in differences.loaded)
+        others = ([own[name] for name in self._heads], differences.unexpected.values())
         return any(len(rest) > count and _size(rest) > size for rest in others)
 
     def _may_be_new(self, name: str) -> bool:
@@ -106,19 +108,19 @@ class Verdict:
                 if hugging_face.ignored(model, [name[len(scope) :]], are_missing=True):
                     return True
             around = [outline.modules.get(prefix) for prefix in prefixes_of(name)]
-            if not any(one is model.base_model for one in around):
+            if not any(module is model.base_model for module in around):
                 return True
         if part is None or self._repeats(part):
             return False
-        below = {one: tensor for one, tensor in outline.own.items() if one.startswith(part)}
-        if not any(_dim(one) > 1 for one in below.values()):
+        below = {key: tensor for key, tensor in outline.own.items() if key.startswith(part)}
+        if not any(_dim(value) > 1 for value in below.values()):
             return False
         container = prefixes_of(part)[-2]
         if _NUMBER.search(self._relative(container)) and not self._is_last_of(container):
             return False
         if _HEAD.search(inner):
             return True
-        lists = (at for at, one in outline.modules.items() if isinstance(one, nn.ModuleList))
+        lists = (at for at, module in outline.modules.items() if isinstance(module, nn.ModuleList))
         if name not in self._trailing or any(
             at == container or at.startswith(part) for at in lists
         ):
@@ -126,9 +128,9 @@ class Verdict:
         if name in self._found.missing:
             return True
         # Only the number of its outputs may differ, and no layer after it may be new.
-        theirs = self._found.mismatched[name]
+        saved = self._found.mismatched[name]
         is_last = not self._trailing.intersection(self._heads, self._found.missing)
-        return is_last and _dim(theirs) == _dim(value) > 0 and theirs.shape[1:] == value.shape[1:]
+        return is_last and _dim(saved) == _dim(value) > 0 and saved.shape[1:] == value.shape[1:]
 
     def _may_be_dropped(self, name: str, new_parts: Collection[str | None]) -> bool:
         value, holder = self._found.unexpected[name], self._outline.holder(name)
@@ -149,15 +151,15 @@ class Verdict:
 
     def _part(self, name: str) -> str | None:
         """The prefix of the largest module around a tensor that gets nothing from the file."""
-        return next((one for one in prefixes_of(name) if one not in self._reached), None)
+        return next((prefix for prefix in prefixes_of(name) if prefix not in self._reached), None)
 
     def _repeats(self, part: str) -> bool:
-        """Whether it is one more of the blocks that the file has."""
+        """Return whether a module is an extra repetition of a block that the file contains."""
         own = self._outline.own
         return all(_pattern(n, own[n]) in self._patterns for n in own if n.startswith(part))
 
     def _is_last_of(self, container: str) -> bool:
-        """Whether all numbered modules on the way to it are members of a ``Sequential``, and itself is one."""
+        """Return whether ``container`` and the parents of all numbered modules on its path are ``Sequential``."""
         modules = self._outline.modules
         numbered = [
             at for at in prefixes_of(container) if _NUMBER.fullmatch(at[:-1].rpartition(".")[2])
@@ -169,7 +171,7 @@ class Verdict:
         return next((name[len(root) :] for root in self._roots if name.startswith(root)), name)
 
     def _scope(self, name: str) -> str | None:
-        return next((one for one in self._transformers if name.startswith(one)), None)
+        return next((prefix for prefix in self._transformers if name.startswith(prefix)), None)
 
 
 def _pattern(name: str, value: Any) -> tuple[str, object]:
@@ -181,4 +183,4 @@ def _dim(value: Any) -> int:
 
 
 def _size(values: Iterable[Any]) -> int:
-    return sum(one.numel() for one in values if isinstance(one, Tensor))
+    return sum(value.numel() for value in values if isinstance(value, Tensor))

@@ -6,5 +6,5 @@ CONVERSIONS = "transformers.conversion_mapping"
 
 
 def is_version_4() -> bool:
-    """Say whether Transformers is from before version 5, which changed how models are loaded, initialized and tied."""
+    """Return whether Transformers predates version 5, which changed loading, initialization and tying."""
     return find_spec(CONVERSIONS) is None

@@ -1,1 +1,1 @@
-"""The search of the user's objects: which variables they hold, and what their values are. It runs none of the user's code."""
+"""Inspects the variables that the user's objects hold, without running any user code."""

@@ -1,4 +1,4 @@
-"""Makes a value again from what ``encoding`` has written. As with pickle, the bytes must come from a trusted process."""
+"""Decodes values written by ``encoding``. As with pickle, the bytes must come from a trusted process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from distroml.runtime.training.state.values.variables.user_code import globals_o
 def decode(
     data: bytes, buffers: Sequence[Any] = (), find: Callable[[Any], object] = {}.__getitem__
 ) -> Any:
-    """Return a new value. ``find`` returns the object for a key that ``refer`` gave.
+    """Decode ``data`` into a new value. ``find`` resolves the keys that the encoder's ``refer`` returned.
 
     Raises:
         LookupError: a part of the value could not be encoded, or this process lacks its class.
@@ -47,7 +47,7 @@ def scope_named(name: str) -> object:
 
 
 def fill_array(live: Any, value: Any) -> bool:
-    """Give an array the elements of another in place, and return whether that was possible."""
+    """Copy ``value`` into the tensor or array ``live`` in place, and return whether that was possible."""
     fits = (live.shape, live.dtype) == (value.shape, value.dtype)
     if isinstance(live, Tensor):
         if (
@@ -69,7 +69,7 @@ def fill_array(live: Any, value: Any) -> bool:
 
 
 class _Decoder:
-    """Has a method for each tag."""
+    """A decoder that dispatches each tagged node to the method ``_<tag>``."""
 
     def __init__(self, buffers: Sequence[Any], find: Callable[[Any], object]) -> None:
         self._buffers, self._reference = buffers, find
@@ -102,40 +102,40 @@ class _Decoder:
         base = info_of(cls).base
         if base in (tuple, frozenset):
             return self._with(members.immutable(cls, [*map(self.value, nodes)]), attributes)
-        made = self._made[number] = base.__new__(cls)
+        instance = self._made[number] = base.__new__(cls)
         if base is deque:
-            deque.__init__(made, (), option)
+            deque.__init__(instance, (), option)
         elif issubclass(cls, defaultdict):
-            defaultdict.__init__(made, self.value(option))
+            defaultdict.__init__(instance, self.value(option))
         elif option:  # its items are its attributes
-            info_of(cls).dictionary.__set__(made, made)
+            info_of(cls).dictionary.__set__(instance, instance)
         items = [*map(self.value, nodes)]
         if base in members.MAPPINGS:
             items = list(zip(items[::2], items[1::2], strict=True))
-        members.set_items(made, items)
-        return self._with(made, attributes)
+        members.set_items(instance, items)
+        return self._with(instance, attributes)
 
     def _record(self, name: Any, attributes: dict[str, Any], number: int = -1) -> Any:
         cls = self.value(name)
         base: Any = SimpleNamespace if issubclass(cls, SimpleNamespace) else object
-        made = self._made[number] = base.__new__(cls)
-        return self._with(made, attributes)
+        instance = self._made[number] = base.__new__(cls)
+        return self._with(instance, attributes)
 
     def _layer(self, name: Any, names: list[list[str]], transient: list[str]) -> object:
         empty = nn.Module()
-        for one in transient:
-            empty.register_buffer(one, None, persistent=False)
+        for buffer_name in transient:
+            empty.register_buffer(buffer_name, None, persistent=False)
         for table, keys in zip(members.tables_of(empty), names, strict=True):
             table.clear()
             table.update(dict.fromkeys(keys))
-        made = self._record(name, {})
-        vars(made).update(vars(empty))
-        return made
+        instance = self._record(name, {})
+        vars(instance).update(vars(empty))
+        return instance
 
-    def _with(self, made: object, attributes: dict[str, Any] | None) -> object:
+    def _with(self, instance: object, attributes: dict[str, Any] | None) -> object:
         for name, node in (attributes or {}).items():
-            members.set_attribute(made, name, self.value(node))
-        return made
+            members.set_attribute(instance, name, self.value(node))
+        return instance
 
     def _tensor(self, data: bytes | int, dtype: str, shape: tuple[int, ...], *form: Any) -> Tensor:
         strides, device, requires_grad, is_parameter = form
@@ -167,11 +167,11 @@ class _Decoder:
     def _generator(self, name: Any, device: str | None, state: bytes, attributes: Any) -> object:
         cls = self.value(name)
         base = info_of(cls).base
-        made = base.__new__(cls, device) if device else base.__new__(cls)
+        instance = base.__new__(cls, device) if device else base.__new__(cls)
         if base in (np.random.Generator, np.random.RandomState):
-            base.__init__(made, getattr(np.random, pickle.loads(state)["bit_generator"])())
-        native.set_generator_state(made, state)
-        return self._with(made, attributes)
+            base.__init__(instance, getattr(np.random, pickle.loads(state)["bit_generator"])())
+        native.set_generator_state(instance, state)
+        return self._with(instance, attributes)
 
     def _enum(self, name: Any, member: str | None, number: int | None) -> object:
         cls = self.value(name)
@@ -187,7 +187,7 @@ class _Decoder:
         return weakref.ref(self.value(target))
 
     def _lambda(self, module: str, code: CodeType, defaults: Any, cells: list[Any]) -> object:
-        closure = tuple(CellType(self.value(one)) for one in cells)
+        closure = tuple(CellType(self.value(cell)) for cell in cells)
         return FunctionType(
             code, vars(self._named(module, "")), None, self.value(defaults), closure
         )

@@ -1,7 +1,7 @@
-"""Turns a whole value into bytes, which serve both as its fingerprint and to make it again in another process.
+"""Encodes a value as bytes that both fingerprint it and let another process rebuild it.
 
-Unlike pickle, it runs none of the value's code, gives equal bytes for equal values, and goes on past what it cannot copy.
-The bytes are marshalled nodes: a scalar stands for itself, and all else is a tuple that begins with a tag.
+Unlike pickle, this runs none of the value's code, produces equal bytes for equal values, and continues past parts that
+it cannot copy. The bytes are marshalled nodes: a scalar stands for itself, and anything else is a tagged tuple.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class Encoded:
     buffers: list[memoryview] = field(default_factory=list)
     """The memory of its large arrays, which is not copied."""
     obstacle: str = ""
-    """The class of the first part that cannot be made again."""
+    """The class name of the first part that cannot be rebuilt."""
     is_builtin: bool = True
     """Whether it has only scalars, lists, tuples and dicts, each once, so that ``marshalled`` can read it directly."""
     references: dict[int, Any] = field(default_factory=dict)
-    """The keys that stand for objects, by the ids of these."""
+    """The keys of the objects that were encoded by reference, by ``id``."""
     cost_us: float = 0
 
     @property
@@ -67,8 +67,8 @@ class Encoded:
 
     def digest(self) -> bytes:
         digest = blake3(self.data)
-        for one in self.buffers:
-            digest.update(one)
+        for buffer in self.buffers:
+            digest.update(buffer)
         return digest.digest(DIGEST_BYTES)
 
 
@@ -137,7 +137,7 @@ class _Encoder:
         info = info_of(type(value))
         if info.kind == "container":
             is_mapping = info.base in members.MAPPINGS
-            items = [(one[0], None) if is_mapping else None for one in members.items_of(value)]
+            items = [(item[0], None) if is_mapping else None for item in members.items_of(value)]
             return self.container(value, items, MAX_DEPTH, has_attributes=False)
         if type(value) is MethodType:
             return "method", ("named", "builtins", "id"), 0
@@ -162,8 +162,8 @@ class _Encoder:
     ) -> object:
         cls, info = type(value), info_of(type(value))
         if info.base in members.MAPPINGS:
-            items = [one for pair in items for one in pair]
-        nodes = [one if type(one) in SCALARS else self.node(one, depth) for one in items]
+            items = [item for pair in items for item in pair]
+        nodes = [item if type(item) in SCALARS else self.node(item, depth) for item in items]
         if info.base in (set, frozenset):  # each process has another order
             nodes.sort(key=marshalled)
         if cls in _BUILTIN:
@@ -206,7 +206,10 @@ class _Encoder:
         return self._opaque(value)
 
     def _attributes(self, value: object, depth: int) -> dict[str, object]:
-        return {name: self.node(one, depth) for name, one in members.attributes_of(value).items()}
+        return {
+            name: self.node(attribute, depth)
+            for name, attribute in members.attributes_of(value).items()
+        }
 
     def _array(self, value: Any, depth: int) -> object:
         self._result.cost_us += ARRAY_US
@@ -280,7 +283,7 @@ class _Encoder:
         """Encode the factory of a ``defaultdict``, which is often a lambda."""
         if type(factory) is not FunctionType or "<" not in factory.__qualname__:
             return self.node(factory, depth)
-        cells = [self.node(one.cell_contents, depth) for one in factory.__closure__ or ()]
+        cells = [self.node(cell.cell_contents, depth) for cell in factory.__closure__ or ()]
         code = factory.__code__.replace(co_filename="<factory>")
         return "lambda", factory.__module__, code, self.node(factory.__defaults__, depth), cells
 
@@ -291,12 +294,12 @@ class _Encoder:
 
 
 def can_be_made(cls: type) -> bool:
-    """Return whether an empty instance that is given the attributes of another is a copy of that."""
+    """Return whether an instance of ``cls`` can be rebuilt by copying its attributes into an empty instance."""
     info = info_of(cls)
     if info.kind != "record" or info.only or "__del__" in info.defines:
         return False
     if "datasets.IterableDataset" in info.ancestors:  # its attributes are its position in files
         return False
-    bases = (one for one in class_attribute(cls, "__mro__")[:-1] if one is not SimpleNamespace)
-    makers = (class_attribute(one, "__dict__").get("__new__") for one in bases)
-    return not any(type(one) is BuiltinFunctionType for one in makers)
+    bases = (base for base in class_attribute(cls, "__mro__")[:-1] if base is not SimpleNamespace)
+    makers = (class_attribute(base, "__dict__").get("__new__") for base in bases)
+    return not any(type(maker) is BuiltinFunctionType for maker in makers)

@@ -37,7 +37,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from distroml.runtime.training.state.values.variables.user_code import OURS, is_user_code
 
 MAX_CACHED_CLASSES = 4096
-"""A script may make new classes in each step."""
+"""The size of the class cache, which is bounded because a script may define new classes in every step."""
 
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
 
@@ -81,7 +81,7 @@ _OF_ARROW_DATASETS = ("_data", "_indices", "_fingerprint", "_format_kwargs")
 
 @dataclass(frozen=True, slots=True)
 class ClassInfo:
-    """What the search knows about a class."""
+    """A class's category and attribute layout, as needed by the variable search."""
 
     kind: Kind
     module: str
@@ -89,7 +89,7 @@ class ClassInfo:
     package: str
     is_users: bool
     is_layer: bool
-    """Whether it is a module of torch."""
+    """Whether the class derives from ``nn.Module``."""
     ancestors: frozenset[str]
     """The class and its bases, each as ``package.Name``."""
     defines: frozenset[str]
@@ -100,14 +100,16 @@ class ClassInfo:
     """The descriptor of an instance's ``__dict__``, if it has one."""
     slots: dict[str, Any]
     only: tuple[str, ...]
-    """If there are any, no other attributes are variables."""
+    """The only attributes that count as variables, or empty for no restriction."""
 
 
 def _describe(cls: type) -> ClassInfo:
     bases = class_attribute(cls, "__mro__")[:-1]
-    tables = [dict(class_attribute(one, "__dict__")) for one in bases]
+    tables = [dict(class_attribute(base, "__dict__")) for base in bases]
     module, name = name_of(cls)
-    ancestors = frozenset(f"{at.partition('.')[0]}.{one}" for at, one in map(name_of, bases))
+    ancestors = frozenset(
+        f"{at.partition('.')[0]}.{base_name}" for at, base_name in map(name_of, bases)
+    )
     defines = frozenset(key for table in tables for key in table)
     only: tuple[str, ...] = ()
     if issubclass(cls, DataLoader) or "accelerate.DataLoaderAdapter" in ancestors:
@@ -117,7 +119,7 @@ def _describe(cls: type) -> ClassInfo:
     elif "torch.DistributedDataParallel" in ancestors:
         only = ("module",)
     native = GetSetDescriptorType, MemberDescriptorType
-    dictionaries = [one["__dict__"] for one in tables if type(one.get("__dict__")) in native]
+    dictionaries = [table["__dict__"] for table in tables if type(table.get("__dict__")) in native]
     return ClassInfo(
         kind="record" if only else _kind_of(cls, ancestors, tables),
         module=module,
@@ -127,14 +129,14 @@ def _describe(cls: type) -> ClassInfo:
         is_layer=issubclass(cls, nn.Module),
         ancestors=ancestors,
         defines=defines,
-        base=next((one for one in (*_CONTAINERS, *_GENERATORS) if issubclass(cls, one)), None),
+        base=next((base for base in (*_CONTAINERS, *_GENERATORS) if issubclass(cls, base)), None),
         dictionary=dictionaries[0] if dictionaries else None,
         slots={
-            key: one
+            key: descriptor
             for table in tables
             if "__slots__" in table
-            for key, one in table.items()
-            if type(one) is MemberDescriptorType
+            for key, descriptor in table.items()
+            if type(descriptor) is MemberDescriptorType
         },
         only=only,
     )
@@ -146,7 +148,7 @@ info_of: Callable[[type], ClassInfo] = _described
 
 
 def forget_classes() -> None:
-    """Have all classes described anew, after a change in what counts as user code."""
+    """Clear the class cache, after a change in what counts as user code."""
     _described.cache_clear()
 
 
@@ -184,13 +186,15 @@ def _kind_of(cls: type, ancestors: frozenset[str], tables: list[dict[str, Any]])
     if cls in _METHODS:
         return "method"
     if issubclass(cls, _CONTAINERS):
-        is_lazy = any(type(one.get("keys")) is FunctionType for one in tables)
+        is_lazy = any(type(table.get("keys")) is FunctionType for table in tables)
         return "library" if is_lazy and not is_users else "container"
-    is_native_proxy = any(type(one.get("__class__")) is GetSetDescriptorType for one in tables)
+    is_native_proxy = any(type(table.get("__class__")) is GetSetDescriptorType for table in tables)
     if is_native_proxy or package in OURS:
         return "opaque"
     if is_users or issubclass(cls, _RECORDS) or ancestors & _RECORDS_OF_LIBRARIES:
         return "record"
-    if package == "sentence_transformers" or any("__dataclass_fields__" in one for one in tables):
+    if package == "sentence_transformers" or any(
+        "__dataclass_fields__" in table for table in tables
+    ):
         return "record"
     return "opaque" if package in sys.stdlib_module_names else "library"

@@ -33,7 +33,9 @@ def members_of(owner: Any) -> dict[Any, Any]:
     if info.kind == "container":
         members = _items_by_key(owner)
         if info.dictionary or info.slots:
-            members |= {_ATTRIBUTE + name: one for name, one in attributes_of(owner).items()}
+            members |= {
+                _ATTRIBUTE + name: attribute for name, attribute in attributes_of(owner).items()
+            }
         return members
     if info.kind == "scope":
         return dict(class_attribute(owner, "__dict__"))
@@ -72,7 +74,7 @@ def tables_of(layer: nn.Module) -> tuple[dict[str, Any], ...]:
 
 
 def length_of(container: object) -> int:
-    """Return how many items a container really holds."""
+    """Return a container's length, bypassing any overridden ``__len__``."""
     length: int = info_of(type(container)).base.__len__(container)
     return length
 
@@ -116,7 +118,7 @@ def set_attribute(owner: object, name: str, value: object) -> None:
 
 
 def assign(owner: Any, key: Any, value: object) -> None:
-    """Give a member of ``owner`` another value.
+    """Set the attribute, item or captured variable ``key`` of ``owner``.
 
     Raises:
         TypeError: the owner is immutable.
@@ -137,7 +139,7 @@ def assign(owner: Any, key: Any, value: object) -> None:
             owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
         else:
             setattr(owner, f"__{key[1:]}__" if key.startswith("#") else key, value)
-    elif info.is_layer and (tables := [one for one in tables_of(owner) if key in one]):
+    elif info.is_layer and (tables := [table for table in tables_of(owner) if key in table]):
         tables[0][key] = value
     else:
         set_attribute(owner, key, value)
@@ -178,7 +180,7 @@ def _items_by_key(container: Any) -> dict[Any, Any]:
     items = enumerate(items_of(container))
     if info_of(type(container)).base not in MAPPINGS:
         return dict(items)
-    return {key if type(key) in _PLAIN_KEYS else f"#{at}": one for at, (key, one) in items}
+    return {key if type(key) in _PLAIN_KEYS else f"#{at}": item for at, (key, item) in items}
 
 
 def _real_key(container: Any, key: Key) -> object:

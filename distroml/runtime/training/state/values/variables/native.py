@@ -101,7 +101,7 @@ class _Mappings:
         return self._known[storage]
 
     def _look_up(self, address: int) -> bool | None:
-        at = bisect.bisect(self._ranges, address, key=lambda one: one[0]) - 1
+        at = bisect.bisect(self._ranges, address, key=lambda span: span[0]) - 1
         return self._ranges[at][2] if at >= 0 and address < self._ranges[at][1] else None
 
     def _read(self) -> None:
@@ -185,7 +185,7 @@ class _LibraryPickler(pickle.Pickler):
 
 
 def outline(value: Any, depth: int = MAX_NESTED_ITERATORS) -> object:
-    """Return what can be told of a value that cannot be copied, such as the position of an iterator."""
+    """Return a partial fingerprint of a value that cannot be copied, such as an iterator's position."""
     cls, info = type(value), info_of(type(value))
     if cls in (int, bool):
         return value
@@ -203,7 +203,7 @@ def outline(value: Any, depth: int = MAX_NESTED_ITERATORS) -> object:
     if not depth:
         return None
     parts = _parts_of_iterator(value)[:MAX_ITERATOR_PARTS]
-    return [found for one in parts if (found := outline(one, depth - 1)) not in (None, [])]
+    return [found for part in parts if (found := outline(part, depth - 1)) not in (None, [])]
 
 
 def _parts_of_iterator(value: Any) -> list[Any]:
@@ -236,7 +236,7 @@ def _fields_of(iterator: Any) -> list[Any]:
     if type(iterator) not in (itertools.cycle, itertools.islice):
         return held
     # These count in C. Behind the object's header, each word is a counter or points to one of its referents.
-    first, end = (id(iterator) + one.__basicsize__ for one in (object, type(iterator)))
+    first, end = (id(iterator) + cls.__basicsize__ for cls in (object, type(iterator)))
     words = [
         ctypes.c_ssize_t.from_address(at).value
         for at in range(first, end, ctypes.sizeof(ctypes.c_ssize_t))

@@ -25,7 +25,7 @@ from distroml.runtime.training.state.values.variables.user_code import FRAMEWORK
 MAX_ARRAYS, MAX_OBJECTS, MAX_KEYS, MAX_ELEMENTS = 4096, 256, 64, 8
 """The length up to which a container is entered: with large arrays, with objects, and a dict or a list with other mutable data."""
 MAX_GROWTHS = 8
-"""A container that has grown in so many steps is a history, of which only the new items are read."""
+"""The number of steps with growth after which a container counts as a history, and only new items are read."""
 MAX_NESTING = 3
 
 _WITHOUT_STATE = (
@@ -39,7 +39,7 @@ _ONLY_REPORT = (
 _UNWATCHED = FRAMEWORKS.union(_WITHOUT_STATE.split(), _ONLY_REPORT.split())
 _GLOBAL_GENERATORS = (
     torch.default_generator,
-    *(getattr(one.random, "__self__", None) for one in (random, np.random)),
+    *(getattr(module.random, "__self__", None) for module in (random, np.random)),
 )
 
 
@@ -53,25 +53,25 @@ class Apart:
         counts: Counter[str] = Counter()
         objects = list(objects)
         self._meshes = [
-            *dict.fromkeys(one.device_mesh for one in objects if native.is_sharded(one))
+            *dict.fromkeys(value.device_mesh for value in objects if native.is_sharded(value))
         ]
-        for one in (*objects, *self._meshes, *_GLOBAL_GENERATORS):
-            if one is not None and id(one) not in self._keys:
-                counts[name := info_of(type(one)).name] += 1
-                key = self._keys[id(one)] = f"{name} {counts[name]}"
-                self._objects[key] = reference_to(one)
-                if address := _address_of(one):
+        for value in (*objects, *self._meshes, *_GLOBAL_GENERATORS):
+            if value is not None and id(value) not in self._keys:
+                counts[name := info_of(type(value)).name] += 1
+                key = self._keys[id(value)] = f"{name} {counts[name]}"
+                self._objects[key] = reference_to(value)
+                if address := _address_of(value):
                     self._addresses[address] = key
 
     def __contains__(self, value: object) -> bool:
         return id(value) in self._keys and self._objects[self._keys[id(value)]]() is value
 
     def key_of(self, value: Any) -> str | None:
-        """Return the name of such an object, or of a detached tensor with its memory, as in a ``state_dict``."""
+        """Return the key of a registered object or of a detached view of one, as in a ``state_dict``, else None."""
         if value in self:
             return self._keys[id(value)]
         if self._meshes and type(value) is type(self._meshes[0]):  # a result may have an equal one
-            return next((self._keys[id(one)] for one in self._meshes if one == value), None)
+            return next((self._keys[id(mesh)] for mesh in self._meshes if mesh == value), None)
         if type(value) is not nn.Parameter and (key := self._addresses.get(_address_of(value))):
             tensor = self._objects[key]()
             if tensor is not None and _layout(tensor) == _layout(value):
@@ -107,7 +107,7 @@ class Entering:
         return enters
 
     def follow(self, path: Path, container: object, *, enters: bool) -> None:
-        """Take over the decision of the lost process."""
+        """Adopt the failed process's decision on whether to enter the container at ``path``."""
         is_history = not enters and _has_variables(container, members.length_of(container))
         self._decided[path] = (
             id(container),
@@ -126,7 +126,7 @@ def is_watched(info: ClassInfo) -> bool:
 
 
 def has_state_dict(info: ClassInfo) -> bool:
-    """Return whether a library's object says by itself what its state is. A loader's place in its data is restored separately."""
+    """Return whether a library class has ``state_dict`` methods. Loaders are excluded and restored separately."""
     names = info.defines
     return (
         info.kind == "library"
@@ -151,10 +151,12 @@ def is_cache(owner: object, name: str) -> bool:
     if info.kind != "library" or info.package in FRAMEWORKS:
         return False
     defined = (
-        class_attribute(one, "__dict__").get(name)
-        for one in class_attribute(type(owner), "__mro__")
+        class_attribute(base, "__dict__").get(name)
+        for base in class_attribute(type(owner), "__mro__")
     )
-    return "cache" in name or any(type(one) is functools.cached_property for one in defined)
+    return "cache" in name or any(
+        type(attribute) is functools.cached_property for attribute in defined
+    )
 
 
 def _has_variables(container: object, length: int) -> bool:
@@ -166,7 +168,7 @@ def _has_variables(container: object, length: int) -> bool:
     is_mapping = info_of(type(container)).base in members.MAPPINGS
     if length <= (MAX_KEYS if is_mapping else MAX_ELEMENTS):
         return not all(map(is_constant, values)) or any(map(callable, values))
-    return length <= MAX_OBJECTS and any(_has_objects(one, MAX_NESTING) for one in values)
+    return length <= MAX_OBJECTS and any(_has_objects(value, MAX_NESTING) for value in values)
 
 
 def _has_objects(value: object, depth: int) -> bool:
@@ -175,7 +177,7 @@ def _has_objects(value: object, depth: int) -> bool:
         return kind not in ("constant", "array") or native.is_large_array(value)
     if not depth or members.length_of(value) > MAX_ELEMENTS:
         return False
-    return any(_has_objects(one, depth - 1) for one in _values(value))
+    return any(_has_objects(item, depth - 1) for item in _values(value))
 
 
 def _values(container: object) -> list[object]:

@@ -24,13 +24,13 @@ from distroml.runtime.training.state.values.variables.kinds import (
 from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
 
 Path = tuple[members.Key, ...]
-"""Begins with the name of a root, of a module, or of a class as ``module:Class``."""
+"""The keys that lead to a variable, starting with the name of a root, a module or a ``module:Class``."""
 
 MAX_CONSTANT_TUPLE = 16
 
 _OF_EVERY_LAYER = frozenset(vars(nn.Module())) - {"training"}
 _SPECIAL_METHODS = frozenset(("__call__", "__getitem__", "__getitems__", "__iter__", "__next__"))
-"""Like ordinary methods, these may keep state in their closures and default arguments."""
+"""Special methods that are searched, since their closures and default arguments may hold state."""
 _WITH_MEMBERS = frozenset(("container", "function", "method", "record", "library"))
 
 
@@ -49,15 +49,15 @@ class Variable:
         return spelled(self.path)
 
     def read(self) -> Any:
-        """Return its present value. Raises ``KeyError`` if it was deleted."""
+        """Return the variable's current value. Raise ``KeyError`` if it was deleted."""
         return members.members_of(self.owner)[self.path[-1]]
 
     def assign(self, value: object) -> None:
-        """Give it another value. Raises ``TypeError`` if its owner is immutable."""
+        """Set the variable's value. Raise ``TypeError`` if its owner is immutable."""
         members.assign(self.owner, self.path[-1], value)
 
     def fingerprint(self) -> bytes:
-        """Return a digest of its whole present value, which is the same for equal values in any process."""
+        """Return a digest of the current value, which is the same for equal values in any process."""
         return encode(self.read()).digest()
 
 
@@ -73,20 +73,20 @@ class View:
     max_objects: int | None = None
     """The search ends when it has found this many different values, scalars included."""
     max_entered: int = sys.maxsize
-    """It also ends when it has entered this many objects."""
+    """The maximum number of objects to enter."""
     is_library: Callable[[Variable], bool] = lambda variable: False
     """Whether the members of a variable's value are entered after all others."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """Says how far a search goes."""
+    """The size limits and filters of a variable search."""
 
     max_variables: int = 200_000
     max_in_libraries: int = 2000
     """Variables in the objects of libraries, which are searched last. A service's client can lead to very many."""
     max_length: int = 256
-    """A longer container is one variable, and its elements are none."""
+    """The length above which a container counts as a single variable and is not entered."""
     enters: Callable[[Variable], bool] = lambda variable: True
     """Whether the members of a variable's value are variables too."""
     ignores: Callable[[object, str], bool] = lambda owner, name: False
@@ -125,18 +125,22 @@ def variables(roots: Mapping[str, object], limits: Limits | None = None) -> Foun
 
 def fingerprints(found: Found) -> dict[Path, bytes]:
     """Return the fingerprints of the variables that are neither entered nor aliases, for ``changed``."""
-    return {one.path: one.fingerprint() for one in _leaves(found)}
+    return {variable.path: variable.fingerprint() for variable in _leaves(found)}
 
 
 def changed(before: Mapping[Path, bytes], after: Found) -> list[Variable]:
     """Return the variables that are new, or whose values differ from those of earlier ``fingerprints``."""
-    return [one for one in _leaves(after) if before.get(one.path) != one.fingerprint()]
+    return [
+        variable
+        for variable in _leaves(after)
+        if before.get(variable.path) != variable.fingerprint()
+    ]
 
 
 def spelled(path: Path) -> str:
     """Return a path as it is written in messages."""
-    words = (str(one).removeprefix("#.") for one in path)
-    name = ".".join(one for one in words if not one.startswith("#"))
+    words = (str(part).removeprefix("#.") for part in path)
+    name = ".".join(word for word in words if not word.startswith("#"))
     return name.replace(":", ".", 1).removeprefix("__main__.")
 
 
@@ -171,7 +175,7 @@ class _Listing(NamedTuple):
 
     signature: object
     constants: list[object]
-    """They are kept so that no other object gets one of their ids."""
+    """References to the constant members, held so that their IDs are not reused."""
     mutable: list[tuple[members.Key, Path]]
     scopes: list[tuple[str, object]]
     size: int
@@ -184,10 +188,11 @@ class Search:
         self._limits = limits
         self._listings: dict[Path, _Listing] = {}
         self.homes: dict[int, Path] = {}
-        """Those of the last run. An object keeps its path while it is there, even if a shorter one appears."""
+        """The object paths of the last run. An object keeps its path while it is valid, even if a shorter one appears.
+        """
 
     def forget(self) -> None:
-        """Have the next run return all variables."""
+        """Clear the cached listings, so that the next run returns all variables."""
         self._listings = {}
 
     def run(self, roots: Mapping[str, object]) -> Found:
@@ -356,6 +361,6 @@ def _scopes_of(values: Iterable[Any]) -> Iterator[tuple[str, object]]:
 
 
 def _leaves(found: Found) -> Iterator[Variable]:
-    for one in found:
-        if one.path not in found.owners and not found.is_alias(one):
-            yield one
+    for variable in found:
+        if variable.path not in found.owners and not found.is_alias(variable):
+            yield variable

@@ -14,7 +14,7 @@ from distroml.runtime.control.worker_side import libraries
 FRAMEWORKS = frozenset(
     "accelerate datasets lightning lightning_fabric peft pytorch_lightning sentence_transformers torch transformers trl".split()  # noqa: SIM905
 )
-"""These stay libraries when one of their own scripts is the entrypoint, as in ``python -m trl.scripts.sft``."""
+"""Packages that count as libraries even when they are the entrypoint, as in ``python -m trl.scripts.sft``."""
 
 OURS = frozenset(("distroml", "_distroml_inside", "sitecustomize"))
 
@@ -26,7 +26,7 @@ _adapter_packages: frozenset[str] = frozenset()
 def set_adapter_modules(modules: Iterable[str]) -> None:
     """Count the packages of these modules as user code, wherever they are installed. A process has one adapter."""
     global _adapter_packages
-    _adapter_packages = frozenset(one.partition(".")[0] for one in modules)
+    _adapter_packages = frozenset(module.partition(".")[0] for module in modules)
 
 
 def is_user_code(module: str | None) -> bool:
@@ -57,6 +57,6 @@ def _script_package() -> str:
     module = names.get("__package__") or "__main__"
     if os.path.dirname(names.get("__file__") or "") == _COMMANDS:
         # A command that pip has written only imports one function, and calls it.
-        functions = [one for one in list(names.values()) if type(one) is FunctionType]
+        functions = [value for value in list(names.values()) if type(value) is FunctionType]
         module = functions[0].__module__ if functions else module
     return str(module).partition(".")[0]
