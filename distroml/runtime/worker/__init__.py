@@ -1,5 +1,6 @@
-"""The life of one worker process: ``forkserver`` forks it, ``entry`` is its life, ``orders`` what it is told.
+"""The worker process, from its fork to its exit.
 
-``membership`` is its place among the ranks, ``recovery`` gives a new rank the state of the
-others. What is computed in it belongs to ``training``, its connection to the agent to ``control``.
+``forkserver`` creates it, ``entry`` is its main loop, and ``orders`` holds the agent's commands. ``membership`` runs
+one generation, and ``recovery`` gives a new rank the state of the others. The computation belongs to ``training``, and
+the connection to the agent to ``control``.
 """

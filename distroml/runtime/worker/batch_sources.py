@@ -1,4 +1,4 @@
-"""From what the user's adapter provides (a registered or indexed dataset, a stream, data loaders) to the source of a run's batches."""
+"""Creates a run's batch source from the adapter's dataset, stream or data loaders."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from distroml.runtime.worker.prepared import DATA, Prepared
 
 
 def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
-    """The batches of a generation. All ranks call this at the same time, after ``set_up``.
+    """Return the batch source for a generation. All ranks call this together, after ``set_up``.
 
-    Data loaders belong to logical shards, so each generation has its own. All else lives as long as the process.
+    Data loaders belong to logical shards, so each generation builds its own. Other sources live as long as the process.
     """
     spec, knobs = prepared.plan.spec, prepared.plan.spec.hyperparameters
     if prepared.dataset is None and prepared.stream is None:
@@ -80,22 +80,24 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
 
 
 def resume(source: BatchSource, run: Run, *, is_of_another_job: bool, rank: int) -> None:
-    """Have ``source`` resume where ``run`` is.
+    """Restore ``source`` to the data position of ``run``.
 
     Raises:
         InvalidDataset: the run's own steps have read registered datasets in another order.
     """
     before, now = run.data, source.values()
     if run.state.step and before.get(ORDER_VALUE) != now.get(ORDER_VALUE):
-        was, will = (one.get(NAMES_VALUE, "data that is not registered") for one in (before, now))
-        told = f"The first {run.state.step} steps have read {was}, and the next would read {will}"
+        was, will = (
+            values.get(NAMES_VALUE, "data that is not registered") for values in (before, now)
+        )
+        change = f"The first {run.state.step} steps have read {was}, and the next would read {will}"
         if not is_of_another_job:
             raise InvalidDataset(
-                f"{told}. A job must keep its data; for other data submit one with init_from."
+                f"{change}. A job must keep its data; for other data submit one with init_from."
             )
         if rank == 0:
             say(
-                f"distroml: {told}. Training continues at that step of the new order, so in this epoch samples may be left out or "
+                f"distroml: {change}. Training continues at that step of the new order, so in this epoch samples may be left out or "
                 "come twice. init_from.weights_only begins at step 0."
             )
         run.data = dict(now)

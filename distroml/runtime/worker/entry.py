@@ -1,8 +1,10 @@
-"""The life of a worker process, from its plan to its last frame.
+"""The main loop of a worker process.
 
-connect → Hello → adapter, data and model → for each generation that it is told to join: meet the other ranks → agree on the
-state → train → either the last step, or park and wait for the next one. A broken collective parks it: somebody else is
-gone, and its state is worth keeping. Any other exception ends it with one Failed frame.
+The worker connects to its agent, and builds the adapter, the data and the model. For each generation that it is
+assigned to, it connects to the other ranks, agrees with them on the state, and trains.
+
+If a collective breaks, another rank was lost, so the worker parks: it keeps its state and waits for the next
+generation. Any other exception makes it send one ``Failed`` message and exit.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ FAILURE_LIMIT_S = 0.25
 """How long a failure report may wait for the program to end. The coordinator blames other ranks'
 broken collectives if the real cause does not show up within half a second."""
 MOVE_LIMIT_S = 2.0
-"""The same for a run that resumes elsewhere: its node is about to stop, and waits for that report."""
+"""How long the final report may wait if the run resumes elsewhere. The stopping node waits for that report."""
 
 
 def main(plan: WorkerPlan, heir: socket.socket) -> int:
@@ -103,7 +105,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
 
 
 class Worker:
-    """One process and the generations that it is part of."""
+    """A worker process, which takes part in successive generations of one run."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self.plan = plan
@@ -113,13 +115,13 @@ class Worker:
         self.prepared: Prepared | None = None
         self._memory = MemoryCheck(plan)
         self._is_program = False
-        """Whether it has the job's directory and secrets."""
+        """Whether the job's working directory and secrets have been set up."""
         self._echo = False
         """Whether the generation was over already when an exception ended this process."""
         self._trained_in = 0
         """The newest generation that ``prepared`` has been part of; 0: none."""
         self._damage: Anomaly | None = None
-        """Why it takes part in no generation until the log has rolled the run back."""
+        """An anomaly that keeps this worker out of all generations until the run has been rolled back."""
         if plan.join is not None:
             self.orders.take(plan.join)
         self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)
@@ -134,7 +136,7 @@ class Worker:
         return self.join.steps_done if self.join else 0
 
     def tell(self, last: Finished | Failed) -> None:
-        """Report to the agent how it ended; a duplicate does no harm."""
+        """Send the worker's final message to the agent. Sending it twice is harmless."""
         self.link.send(last)
         self.link.flush()
 
@@ -169,7 +171,10 @@ class Worker:
                 self._prepare_again()
 
     def _refuse(self, group: RankGroup, damage: Anomaly) -> None:
-        """This generation was formed before the log knew of the damage, which others' states and checkpoints may have too."""
+        """Decline a generation that was formed before ``damage`` reached the log, and report the anomaly again.
+
+        The other ranks' states and the checkpoints may be damaged too.
+        """
         group.close()
         self._tell_preparing()
         self.link.send(AnomalyFound(anomaly=damage))
@@ -254,13 +259,13 @@ class Worker:
         return None
 
     def _give_up(self, reason: str) -> None:
-        """End at once, from any thread: the one that trains may be blocked for ever. Another rank is to blame."""
+        """Report a failure caused by another rank and exit, from any thread, since the main one may be stuck."""
         self._echo = True
         self.tell(Failed(failure=self.failure(CollectiveBroken(reason)), step=self.step))
         end_process(reason)
 
     def failure(self, error: BaseException) -> WorkerFailure:
-        """What the agent should know of ``error``."""
+        """Convert ``error`` to a failure report for the agent."""
         kind = kind_of(error)
         unusable = kind in CHECKPOINT_ERRORS
         checkpoint = self.join.checkpoint if self.join else None

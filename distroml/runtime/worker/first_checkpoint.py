@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def first_checkpoint(plan: WorkerPlan, join: Join | None, link: ControlLink) -> OtherWeights | None:
-    """None unless the generation starts from one. Nothing is read before it is called."""
+    """Return a lazy loader for the weights of ``init_from.weights_only``, if the generation starts from them."""
     if join is None or join.checkpoint is None or not join.weights_only:
         return None
     return partial(_Weights, plan, join.checkpoint, link)
@@ -39,7 +39,10 @@ def supplied(
     link: ControlLink,
     check: Callable[[], None] = lambda: None,
 ) -> T:
-    """``read`` a checkpoint, whose files the agent has fetched where no store has them all."""
+    """Call ``read`` once the files of ``checkpoint`` are available, and return its result.
+
+    For a node-local store, the agent first fetches the files from other nodes. A corrupt copy is fetched again once.
+    """
     if plan.store_for(checkpoint.store) != LOCAL:
         return read()
     link.supply.need(checkpoint, check=check)
@@ -52,7 +55,10 @@ def supplied(
 
 
 class _Weights(Mapping[str, Tensor]):
-    """Those that fit the model, by the names in its ``state_dict``. The settlement refuses a checkpoint that has others."""
+    """A lazy mapping from ``state_dict`` names to the checkpoint's weights that fit the model.
+
+    ``StateRecovery`` later rejects a checkpoint with weights that do not fit.
+    """
 
     def __init__(
         self, plan: WorkerPlan, checkpoint: Checkpoint, link: ControlLink, model: nn.Module
@@ -62,10 +68,10 @@ class _Weights(Mapping[str, Tensor]):
         read = partial(read_manifest, self._store, checkpoint)
         self._manifest = supplied(read, plan, checkpoint, link)
         plain, entries = plain_names(model), model.state_dict()
-        own = {plain(name): name for name, one in entries.items() if isinstance(one, Tensor)}
+        own = {plain(name): name for name, value in entries.items() if isinstance(value, Tensor)}
         shapes = {
-            name.removeprefix(MODEL_PREFIX): one.shape
-            for name, one in shapes_of(self._manifest).items()
+            name.removeprefix(MODEL_PREFIX): tensor.shape
+            for name, tensor in shapes_of(self._manifest).items()
             if name.startswith(MODEL_PREFIX)
         }
         self._saved_as = {
@@ -86,8 +92,8 @@ class _Weights(Mapping[str, Tensor]):
     def __getitem__(self, name: str) -> Tensor:
         saved = self._saved_as[name]
 
-        def wanted(one: str, shape: tuple[int, ...]) -> Region | None:
-            return Region.whole(shape) if one == saved else None
+        def wanted(candidate: str, shape: tuple[int, ...]) -> Region | None:
+            return Region.whole(shape) if candidate == saved else None
 
         read = partial(read_regions, self._store, self._checkpoint, self._manifest, wanted)
         blob = supplied(read, self._plan, self._checkpoint, self._link)

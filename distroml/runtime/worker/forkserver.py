@@ -51,11 +51,11 @@ MAX_UNSENT_FRAMES = 16_384
 FORK_AHEAD_AFTER_S = 0.4
 """The ``NextWorker`` is forked this long after a spawn, when that worker has done its first step."""
 LOG_MODE = 0o600
-"""What a worker prints is masked only when it is read."""
+"""The permissions of a worker's log. It may contain secrets, which are masked only when it is read."""
 
 
 class Forkserver:
-    """The loop: frames from the agent, children that end.
+    """The event loop that forks workers for the agent and reports their exits.
 
     Args:
         agent: connected stream socket to the agent.
@@ -98,7 +98,9 @@ class Forkserver:
         self._serve(self._agent)
         while True:
             waits_s = [
-                one for one in (self._orphan_timeout_s(), self._fork_ahead()) if one is not None
+                wait_s
+                for wait_s in (self._orphan_timeout_s(), self._fork_ahead())
+                if wait_s is not None
             ]
             for key, events in self._selector.select(min(waits_s, default=None)):
                 if key.fileobj == self._wake_read:
@@ -156,7 +158,7 @@ class Forkserver:
         self._unsent.clear()  # a successor is notified of all workers again
 
     def _agent_is_gone(self) -> None:
-        """The agent died. Its workers live on for a while if there are any and another agent could come."""
+        """Handle the agent's death: wait for a successor if there are workers to adopt, or else exit."""
         self._drop_agent()
         if self._listener is None or not self._workers:
             self._end()
@@ -267,7 +269,7 @@ class Forkserver:
         return pid
 
     def _fork_ahead(self) -> float | None:
-        """Fork the next worker if that is due; otherwise the seconds until it is."""
+        """Pre-fork the next worker if that is due. Otherwise return the seconds until it is, if scheduled."""
         if self._fork_ahead_s is None:
             return None
         if (left_s := self._fork_ahead_s - time.monotonic()) > 0:
@@ -306,14 +308,14 @@ def _kill_group(pid: int) -> None:
 
 
 def _is_gone(agent: socket.socket) -> bool:
-    """Whether the agent closed its end while everything was being imported, also after a last message."""
+    """Return whether the agent has closed its socket, even if unread messages remain."""
     poll = select.poll()
     poll.register(agent, select.POLLHUP)
     return bool(poll.poll(0))
 
 
 def _listen(path: Path) -> socket.socket:
-    """A Unix socket that only this user can connect to."""
+    """Create a listening Unix socket that only this user can connect to."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     mask = os.umask(0o177)
@@ -326,7 +328,7 @@ def _listen(path: Path) -> socket.socket:
 
 
 def main() -> NoReturn:
-    """Command line of the forkserver."""
+    """Parse the command line, preload the workers' modules, and run the forkserver."""
     parser = argparse.ArgumentParser(description="forks DistroML workers; started by distroml-node")
     parser.add_argument("--fd", type=int, required=True, help="descriptor of the agent's socket")
     parser.add_argument("--listen", type=Path, help="Unix socket at which the next agent connects")
@@ -335,10 +337,10 @@ def main() -> NoReturn:
         "--isolation", default="", help="fingerprint of its isolation settings, reported to agents"
     )
     parser.add_argument("--without-torch", default="", help="why torch is not to be imported")
-    given = parser.parse_args()
-    if given.open_files is not None:
-        open_files.set_limit(given.open_files)
-    agent = socket.socket(fileno=given.fd)
+    args = parser.parse_args()
+    if args.open_files is not None:
+        open_files.set_limit(args.open_files)
+    agent = socket.socket(fileno=args.fd)
     # Out of the terminal's session: its signals are the agent's to handle.
     with contextlib.suppress(PermissionError):
         os.setsid()
@@ -346,7 +348,7 @@ def main() -> NoReturn:
     gc.disable()  # collections would take a sixth of the time of the imports
     try:
         preload_for_scripts()
-        torch_warning = "" if given.without_torch else preload()
+        torch_warning = "" if args.without_torch else preload()
     except BaseException as error:
         with contextlib.suppress(OSError):
             agent.sendall(encode_frame(Unfit(reason=why_unfit(error))))
@@ -356,8 +358,8 @@ def main() -> NoReturn:
     gc.enable()
     if _is_gone(agent):
         sys.exit(0)  # a new agent has its own forkserver by now, which owns the socket
-    listener = _listen(given.listen) if given.listen else None
-    Forkserver(agent, listener, given.isolation, torch_warning, given.without_torch).run()
+    listener = _listen(args.listen) if args.listen else None
+    Forkserver(agent, listener, args.isolation, torch_warning, args.without_torch).run()
 
 
 if __name__ == "__main__":

@@ -17,18 +17,21 @@ from distroml.runtime.accelerators.health.probing import Stage
 BLOCK_BYTES: Final = 8 << 20
 MAX_BLOCKS: Final = 32
 PATTERNS: Final = (0, -1, 0x55555555, ~0x55555555)
-"""Each bit both ways, with neighbours that are equal and that differ."""
+"""Test patterns that set and clear every bit, next to both equal and different neighbors."""
 SIDE: Final = 256
 _DRIVER_IS_DOWN: Final = ("initialization failed", "GPUs are available", "CUDA unknown error")
-"""That says nothing of one GPU: the driver was updated, ``nvidia_uvm`` is not loaded, or a container has lost its devices."""
+"""Error messages that do not implicate a particular GPU.
+
+They occur after a driver update, without ``nvidia_uvm``, or when a container has lost its devices.
+"""
 
 
 class WrongAnswer(Exception):
-    """The device computed, or gave back, something else than it should."""
+    """The device returned a wrong result from a computation or from its memory."""
 
 
 def main() -> None:
-    """The process."""
+    """Probe the GPU named on the command line, print the result, and exit."""
     uuid, limit_s = sys.argv[1:]
     signal.alarm(int(limit_s))  # its agent may die before it
     _say(*_probe(uuid))
@@ -60,7 +63,7 @@ def _probe(uuid: str) -> tuple[Stage, str]:
 
 
 def of_error(error: Exception) -> tuple[Stage, str]:
-    """Whether an error of torch counts against the GPU, and its text."""
+    """Classify a torch error as ``FAILED`` if the GPU is at fault or else ``UNABLE``, and return its message too."""
     text = f"{type(error).__name__}: {error}"
     line = device_error_in(text)
     if line is None or any(words in line for words in _DRIVER_IS_DOWN):

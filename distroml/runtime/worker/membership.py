@@ -1,6 +1,6 @@
-"""A worker's part in one generation: meet, agree on the state, train, finish.
+"""Runs one generation on a worker: connect to the other ranks, recover the state, train, and finish.
 
-What outlives generations is ``Prepared``: adapter, data, the state and the memory of its checkpoints.
+Everything that outlives a generation is in ``Prepared``: the adapter, the data, the state and the checkpoint buffers.
 """
 
 from __future__ import annotations
@@ -60,17 +60,17 @@ from distroml.spec.frameworks.fine_tunes.schedule import total_steps
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""
 PATIENT_ARITHMETIC = 4
-"""Jobs with an older one may have ranks of a release that has no barrier after the final save."""
+"""The first arithmetic version with a barrier after the final save. Older jobs may have ranks without it."""
 TRANSFER_REPORT_S = 0.25
 """How often a rank reports that state is still arriving. Most recoveries are over sooner."""
 
 
 class Membership:
-    """One rank of one generation.
+    """A worker's participation in one generation, as one rank.
 
     Args:
-        flags: what this rank requests for the next step boundary.
-        save_request: the newest request for a checkpoint that it has received.
+        flags: returns this rank's requests for the next step boundary, such as ``STOP``.
+        save_request: returns the latest checkpoint request that this rank has received.
         on_stuck: see ``DeviceGroup``.
     """
 
@@ -107,7 +107,7 @@ class Membership:
         self._runner: StepRunner | None = None
         self._observers: list[StepObserver] = []
         self.damage: Anomaly | None = None
-        """What this rank has found, if nobody may go on from the generation's state."""
+        """An anomaly found by this rank that forbids continuing from this generation's state."""
         nodes = join.nodes or ("",) * join.world_size
         self._layout = layout_of(self._spec, nodes, join.owners, join.rank_locations)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
@@ -115,7 +115,7 @@ class Membership:
         self._transferred_bytes, self._told_s = 0, time.monotonic()
 
     def close(self) -> None:
-        """Leave, in whatever state the group is."""
+        """Leave the generation and release its resources, even if the group is broken."""
         try:
             self._group.close()  # first, because that aborts operations in flight
         finally:
@@ -127,12 +127,12 @@ class Membership:
             HostLine.forget(self._group)
 
     def drain(self) -> None:
-        """After ``close``, wait until the GPU is fit for another generation. A failure is not held up by this."""
+        """Wait until the GPU is ready for another generation. This follows ``close``, and a failing worker skips it."""
         if self._line is not None:
             self._line.drain()
 
     def live(self) -> WorkerOutcome | None:
-        """The outcome of the run, or None where the ranks left together for the next generation.
+        """Run the generation, and return the run's outcome, or None if the ranks move to a new generation.
 
         Raises:
             CollectiveBroken: another rank is gone, or the agent ended the generation.
@@ -152,7 +152,8 @@ class Membership:
         strategy.join(RankContext(self._group, self._dist.shards, self._layout, self._line))
         self._mark(met_at=host_time())
         self._tell(WorkerPhase.RESTORING)
-        # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.
+        # set_up cannot run earlier: it may wait for the other ranks, which start a planned change only once the new
+        # ranks are ready to connect.
         seed_build(self._spec.seed, "set_up")
         self._prepared.set_up(self._dist)
         self._prepared.note_settings()
@@ -188,7 +189,7 @@ class Membership:
         return self._runner
 
     def _attach(self, context: StepContext, run: Run) -> None:
-        """Train the run's model from now on, in place of any other."""
+        """Hook the step context into the run's current model, replacing any earlier one."""
         strategy = self._prepared.strategy
         also, optimizers = strategy.adapter.trained_beside(run.state)
         context.attach(
@@ -198,22 +199,22 @@ class Membership:
     # --- the state ---------------------------------------------------------------------------------------------
 
     def _settle(self, source: BatchSource) -> Run:
-        """Make this rank's state the one that all ranks resume from."""
-        prepared, settlement = self._prepared, self._settlement
+        """Recover the state from which all ranks resume, and position ``source`` accordingly."""
+        prepared, recovery = self._prepared, self._settlement
         self._told_s = time.monotonic()
-        told = settlement.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
+        origin = recovery.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
         run = prepared.run
         assert run is not None
         start = self._join.checkpoint
-        is_foreign = start is not None and not settlement.is_own(start)
+        is_foreign = start is not None and not recovery.is_own(start)
         resume(source, run, is_of_another_job=is_foreign, rank=self._group.rank)
         prepared.former, prepared.began_step = self._join.generation, run.state.step
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
-        if settlement.has_read:
-            settlement.meet_after_long_work()
+        if recovery.has_read:
+            recovery.meet_after_long_work()
         prepared.strategy.begin(run)
-        self._mark(restored_at=host_time(), resume_step=run.state.step, source=told)
-        if settlement.is_source and run.records:
+        self._mark(restored_at=host_time(), resume_step=run.state.step, source=origin)
+        if recovery.is_source and run.records:
             # Rank 0's last records may have been lost with it; duplicates are ignored.
             self._link.retell(list(run.records))
         return run
@@ -221,7 +222,7 @@ class Membership:
     # --- training and after ------------------------------------------------------------------------------------
 
     def _training(self, runner: StepRunner, run: Run, source: BatchSource) -> Training:
-        settlement = self._settlement
+        recovery = self._settlement
         self._observers = self._new_observers(runner, run, source)
         return Training(
             runner=runner,
@@ -232,7 +233,7 @@ class Membership:
             total_steps=self._total_steps,
             flags=self._flags,
             first_boundary=Boundary(
-                settlement.wishes, is_busy=settlement.busy, any_busy=settlement.any_busy
+                recovery.wishes, is_busy=recovery.busy, any_busy=recovery.any_busy
             ),
             save_request=self._save_request,
             on_first_step=self._on_first_step,
@@ -274,7 +275,7 @@ class Membership:
         self._link.send(AnomalyFound(anomaly=anomaly))
 
     def _checkpointer(self) -> Checkpointer:
-        """This process's checkpointer, set up for this rank of this generation."""
+        """Return this process's checkpointer, configured for the current rank and generation."""
         prepared = self._prepared
         if prepared.checkpointer is None:
             store = prepared.stores.of(prepared.plan.store_for(self._spec.checkpointing.store))
@@ -288,7 +289,7 @@ class Membership:
     def _on_first_step(self) -> None:
         self._mark(stepped_at=host_time())
         self._tell(WorkerPhase.TRAINING)
-        # Not before: it takes time, and the first step could use the memory that the recovery has left.
+        # Memory is released only now, because that takes time and the first step can reuse what the recovery left.
         own_memory.release_unused()
         prepared = self._prepared
         if prepared.checkpointer is not None and prepared.run is not None:
@@ -296,9 +297,7 @@ class Membership:
             prepared.checkpointer.make_room(run.blob(strategy), pieces=strategy.owned(run.state))
 
     def _leave_together(self) -> None:
-        """Leave together: all ranks have completed the step, and none should see another's sockets close before it knows
-        that.
-        """
+        """Wait at a barrier, so that no rank sees a closed socket before it has completed the step."""
         with contextlib.suppress(CollectiveBroken):  # its own step is done, and that is what counts
             self._group.barrier()
         self._prepared.left_at = host_time()
@@ -307,7 +306,7 @@ class Membership:
         """Save the last checkpoint and leave together. Unless the run ``moves`` or pauses, this waits for a store that fails."""
         checkpoint_step = training.save_last(None if moves else self._group.check)
         if self._prepared.plan.arithmetic >= PATIENT_ARITHMETIC:
-            self._group.wait_for_slowest()  # only some ranks' store may have been away
+            self._group.wait_for_slowest()  # a store outage may have delayed only some ranks
         run, strategy = training.run, training.strategy
         common = run.blob(strategy)
         if self._layout.holders:
@@ -352,7 +351,7 @@ class Membership:
         return ineffective.why_nothing_is_trained(self._spec, self._first_step, step, skips)
 
     def _on_transfer(self, size_bytes: int) -> None:
-        """While this count grows, the generation is not late, however large the state."""
+        """Report the bytes transferred so far, so that a long state transfer is not mistaken for a hang."""
         self._transferred_bytes += size_bytes
         if time.monotonic() - self._told_s >= TRANSFER_REPORT_S:
             self._told_s, position = time.monotonic(), self._position(WorkerPhase.RESTORING)

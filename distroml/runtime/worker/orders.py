@@ -25,14 +25,14 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.step.stop_request import MOVE, STOP, VACATE
 
 MAX_EARLY_KEYS = 4096
-"""Keys of generations that this worker has not been notified of yet."""
+"""The most rendezvous keys that are buffered for generations whose ``Join`` has not arrived yet."""
 
 
 class Orders:
-    """Takes messages in the link's thread; everything else is for the main thread.
+    """The agent's current orders, written by the control link's thread and read by the main thread.
 
     Args:
-        make_group: makes the (closed) group of a ``Join``, which can take keys from then on.
+        make_group: creates the unopened group for a ``Join``, so that it can receive rendezvous keys.
     """
 
     def __init__(self, make_group: Callable[[Join], RankGroup]) -> None:
@@ -41,7 +41,7 @@ class Orders:
         self._next: tuple[Join, RankGroup] | None = None
         self._present: RankGroup | None = None
         self._over = 0
-        """This generation and all before it are over."""
+        """The latest generation known to have ended. All earlier ones have ended too."""
         self._newest = 0
         self._early_keys: dict[str, bytes] = {}
         self._stop = False
@@ -54,7 +54,7 @@ class Orders:
         """The newest good checkpoint of the log, as far as this worker knows."""
 
     def take(self, message: ToWorker) -> None:
-        """A message of the agent."""
+        """Handle a message from the agent."""
         with self._changed:
             match message:
                 case Join():
@@ -74,7 +74,7 @@ class Orders:
             self._changed.notify_all()
 
     def wait_for_join(self) -> tuple[Join, RankGroup]:
-        """The next generation to be part of, once there is one that is not over."""
+        """Block until the agent assigns a generation that has not ended, and return its ``Join`` and group."""
         with self._changed:
             self._present, self._leave = None, False
             self._changed.wait_for(lambda: self._next is not None)
@@ -84,16 +84,16 @@ class Orders:
             return join, group
 
     def has_join(self) -> bool:
-        """Whether ``wait_for_join`` would return at once."""
+        """Return whether ``wait_for_join`` would return immediately."""
         return self._next is not None
 
     def present(self) -> RankGroup | None:
-        """The group that this worker is in, if it is in one; may be called from any thread."""
+        """Return the group of the current generation, or None. This is thread-safe."""
         return self._present
 
     @property
     def flags(self) -> int:
-        """What this rank requests for the next step boundary."""
+        """The ``STOP``, ``MOVE`` and ``VACATE`` flags that this rank requests for the next step boundary."""
         present = self._present
         vacated = present is not None and present.generation == self._vacated
         stop, move = STOP if self._stop else 0, MOVE if self._leave else 0

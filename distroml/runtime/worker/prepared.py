@@ -60,7 +60,7 @@ from distroml.runtime.worker.startup.settings.continuation import Beginning
 from distroml.runtime.worker.startup.settings.record import Settings, settings_of
 
 DATA = "data"
-"""The word that seeds whatever builds data."""
+"""The key from which the seed for building datasets and loaders is derived."""
 
 
 @dataclass
@@ -70,12 +70,12 @@ class Prepared:
     plan: WorkerPlan
     strategy: Strategy
     dataset: Dataset | None
-    """None: the adapter provides a stream or data loaders."""
+    """The training dataset, or None if the adapter provides a stream or data loaders."""
     fresh: TrainState
     """A state that has completed no step."""
     stores: Stores
     stream: Any = None
-    """What ``build_dataset`` returned where it can only be iterated, else None."""
+    """The result of ``build_dataset`` if it is only iterable, or else None."""
     least_samples: int = 1
     """The fewest samples that the model needs at a time; decided once, so that all ranks cut
     batches alike."""
@@ -85,23 +85,23 @@ class Prepared:
     committed: Callable[[], Checkpoint | None] = lambda: None
     """The log's newest good checkpoint, as far as this process knows."""
     former: int = 0
-    """The newest generation that it began with the others; 0: none."""
+    """The latest generation in which this worker completed the recovery, or 0."""
     left_at: float | None = None
-    """When (Unix seconds) it left the generation before."""
+    """The Unix time at which this worker left its previous generation."""
     source: BatchSource | None = None
     began_step: int = 0
-    """Where generation ``former`` resumed."""
+    """The step from which generation ``former`` resumed."""
     outline: dict[str, Tensor] = field(default_factory=dict)
     """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
     landing: LandingMemory = field(default_factory=LandingMemory)
     settings: Settings | None = None
-    """What ``fresh`` was built with; None before ``set_up``, and for a job of an earlier arithmetic."""
+    """The settings that ``fresh`` was built with. None before ``set_up``, and under older arithmetic versions."""
     beginning: Beginning | None = None
-    """Set with ``settings`` if the job continues another one."""
+    """The initial optimizer and scheduler state, recorded with ``settings`` if the job continues another one."""
     side_effects: SideEffects = field(default_factory=SideEffects)
-    """What the health checks have seen of the adapter's steps."""
+    """The side effects that the health checks have observed in the adapter's steps."""
     is_spent: bool = False
-    """Whether the run goes back further than this process can undo its training: then the process prepares once more."""
+    """Whether the run rolls back further than this process can undo, so that it must prepare again."""
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -109,14 +109,14 @@ class Prepared:
 
     @property
     def may_wait_for_data(self) -> bool:
-        """Whether it may read a registered dataset; what data loaders read is not known yet."""
+        """Whether the job may read a registered dataset. Data loaders are assumed to."""
         has_loaders = self.dataset is None and self.stream is None
         parts = (self.dataset, self.adapter.holdout)
-        is_registered = any(isinstance(one, Registered) for one in parts)
+        is_registered = any(isinstance(part, Registered) for part in parts)
         return has_loaders or is_registered or bool(self.plan.datasets)
 
     def take_first_weights(self, of_job: OtherWeights | None) -> bool:
-        """Record what the next generation starts from. False: it is too late, and the process must prepare again."""
+        """Set the initial weights for the next generation. Return False if the process must prepare again for them."""
         if self.run is not None:
             return True
         first = first_weights_of(self.adapter)
@@ -124,7 +124,7 @@ class Prepared:
         return of_job is None or not first.has_missed
 
     def compile_ahead(self) -> None:
-        """For a spare, which has the time: JAX and TensorFlow take seconds for their first step."""
+        """Compile a JAX or TensorFlow step while this worker is a spare, because the first step takes seconds."""
         if isinstance(self.adapter, Bridge):
             compile_ahead(self.adapter, self.fresh, self.dataset)
 
@@ -178,8 +178,11 @@ def prepare(
     choose_math_kernels()  # not before: the adapter's module may set MKL's variables
     adapter.device = prepare_device(plan.spec.backend, plan.gpu, plan.visible_gpus or ())
     adapter.init_distributed(plan)
-    found = {name: generators_of_module(one) for name, one in loaded().modules.items()}
-    keep_generators(adapter=adapter, modules={name: one for name, one in found.items() if one})
+    by_module = {name: generators_of_module(module) for name, module in loaded().modules.items()}
+    keep_generators(
+        adapter=adapter,
+        modules={name: generators for name, generators in by_module.items() if generators},
+    )
     before_data = find_generators({"self": adapter})
     seed_build(seed, DATA)
     dataset, stream = _training_data(adapter, plan)
@@ -207,7 +210,7 @@ def prepare(
 
 
 def _training_data(adapter: FrameworkAdapter, plan: WorkerPlan) -> tuple[Dataset | None, Any]:
-    """A dataset or a stream; neither where the adapter provides data loaders."""
+    """Build the training data, and return ``(dataset, stream)``. Both are None if the adapter has data loaders."""
     if overrides(type(adapter), "build_dataloader"):
         return None, None
     is_own = overrides(type(adapter), "build_dataset")
@@ -220,13 +223,13 @@ def _training_data(adapter: FrameworkAdapter, plan: WorkerPlan) -> tuple[Dataset
 def _holdout(
     adapter: FrameworkAdapter, plan: WorkerPlan, trained: Dataset | None
 ) -> Dataset | None:
-    """The adapter's, which a registered dataset is only once it gives batches like those of training."""
-    found: object = adapter.holdout
-    if found is None and isinstance(trained, Registered):
-        found = held_out_dataset(plan)
-    if isinstance(found, RegisteredDataset) and isinstance(trained, Registered):
-        found = job_labels.held_out(found, trained.dataset, plan.spec)
-        adapter.holdout = replace(trained, dataset=transformed(found, plan.spec))
-    elif isinstance(found, RegisteredDataset):
-        adapter.holdout = shaped_for(adapter, found)
+    """Return the adapter's held-out data. A registered dataset is first set up to batch like the training data."""
+    holdout: object = adapter.holdout
+    if holdout is None and isinstance(trained, Registered):
+        holdout = held_out_dataset(plan)
+    if isinstance(holdout, RegisteredDataset) and isinstance(trained, Registered):
+        holdout = job_labels.held_out(holdout, trained.dataset, plan.spec)
+        adapter.holdout = replace(trained, dataset=transformed(holdout, plan.spec))
+    elif isinstance(holdout, RegisteredDataset):
+        adapter.holdout = shaped_for(adapter, holdout)
     return adapter.holdout

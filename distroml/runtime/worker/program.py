@@ -44,7 +44,7 @@ def run_as(entrypoint: str | None) -> None:
 
 
 def find_module(name: str) -> ModuleSpec | None:
-    """Where a module is; unlike ``importlib.util.find_spec`` this runs nothing of the packages that it is in."""
+    """Find a module's spec without importing its parent packages, unlike ``importlib.util.find_spec``."""
     spec, path = None, None
     parts = name.split(".")
     for count in range(1, len(parts) + 1):
@@ -64,7 +64,7 @@ def _find(name: str, path: Any) -> ModuleSpec | None:
 
 
 def _main_module(name: str, path: str, spec: ModuleSpec | None) -> ModuleType:
-    """A ``__main__`` that forwards attribute lookups to the entry module, once that is imported."""
+    """Create a ``__main__`` that forwards attribute lookups to the entry module, once that is imported."""
 
     def forward(attribute: str) -> Any:
         entry = sys.modules.get(name)
@@ -80,7 +80,7 @@ def _main_module(name: str, path: str, spec: ModuleSpec | None) -> ModuleType:
 
 
 def open_streams() -> None:
-    """Standard streams over descriptors 0 to 2 that take any text, line by line."""
+    """Set up the standard streams on descriptors 0 to 2, with line-buffered UTF-8 output."""
     for name, descriptor, mode in STREAMS:
         stream: Any = getattr(sys, name)
         if stream is None:  # the node was started without

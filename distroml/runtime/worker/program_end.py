@@ -1,8 +1,8 @@
-"""The end of the user's program in a worker, as Python would end it.
+"""Shuts down the user's program in a worker, as the interpreter would at exit.
 
-Threads are waited for, exit handlers run, objects are finalized, files are flushed and closed. It is done here step by step
-since Python's own end stops daemon threads first: the one that must still report to the agent, and Gloo's, which may be blocked
-for good. All of it is the user's code, so it may raise, and it has ``END_LIMIT_S``.
+It joins threads, runs exit handlers, finalizes objects, and flushes and closes files. The interpreter's own shutdown is
+unsuitable because of two kinds of daemon threads: the one that must still report to the agent, and Gloo's, which may be
+blocked forever. Every step runs user code, so errors are caught and the total time is limited to ``END_LIMIT_S``.
 """
 
 from __future__ import annotations
@@ -26,14 +26,13 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import printed
 
 END_LIMIT_S = 20.0
-"""Time for a last upload. A thread that never ends would keep a plain program alive, but must not
-block a job."""
+"""The time limit for the shutdown. It allows a last upload, but keeps an endless thread from blocking the job."""
 STUCK_LIMIT_S = 5.0
 """Extra time for a process that is stuck outside Python, which only a signal or C code can end."""
 MAX_AWAITED = 4
 """Most threads and code locations that are named when the limit expires."""
 _KEPT = (ModuleType, type, FunctionType, BuiltinFunctionType)
-"""Names that a module's finalizers may need."""
+"""The types of module globals that are not cleared, because finalizers may need them."""
 
 
 class ProgramEnd:
@@ -41,7 +40,7 @@ class ProgramEnd:
 
     def __init__(self, limit_s: float = END_LIMIT_S) -> None:
         self.error: BaseException | None = None
-        """What ended the program, if something did."""
+        """The exception that ended the program, if any."""
         self._limit_s = limit_s
         self._step = ""
         self._done = threading.Event()
@@ -53,13 +52,12 @@ class ProgramEnd:
         overdue_s: float,
         exit_code: int,
     ) -> None:
-        """Return when the program has ended; if the limit expires, end the process.
+        """Shut the program down, and exit the process if that exceeds the time limit.
 
         Args:
-            modules: the user's own; what they hold is finalized.
-            overdue: called in a thread if the program has not ended within ``overdue_s``; it goes
-                on ending.
-            exit_code: of the process, if the limit ends it.
+            modules: the user's modules, whose globals are finalized.
+            overdue: called from another thread after ``overdue_s`` seconds, while the shutdown continues.
+            exit_code: the process's exit code if the time limit expires.
         """
         faulthandler.dump_traceback_later(self._limit_s + STUCK_LIMIT_S, exit=True, file=2)
         watch = partial(self._watch, overdue, overdue_s, exit_code)
@@ -119,7 +117,7 @@ def _is_dropped(name: str, kind: type) -> bool:
 
 
 def close_files() -> None:
-    """Write out what files still hold in memory, those of C libraries too."""
+    """Close all writable files, and flush the standard streams and the buffers of C libraries."""
     standard = _standard_streams()
     for file in sorted(_open_files(), key=_depth):
         with contextlib.suppress(Exception):
@@ -134,17 +132,16 @@ def close_files() -> None:
 
 
 def _open_files() -> Iterator[_IOBase]:
-    """Those made in this process; what is shared with the forkserver is not listed."""
-    for one in gc.get_objects():
-        if issubclass(type(one), _IOBase):  # io.IOBase would be asked about each class again
+    """Yield the open writable files of this process, except those inherited from the forkserver."""
+    for candidate in gc.get_objects():
+        if issubclass(type(candidate), _IOBase):  # io.IOBase would be asked about each class again
             with contextlib.suppress(Exception):
-                if not one.closed and one.writable():
-                    yield one
+                if not candidate.closed and candidate.writable():
+                    yield candidate
 
 
 def _depth(file: _IOBase) -> int:
-    """How many layers a file wraps (text over compression over a buffer); outer ones must be closed
-    first."""
+    """Return a sort key that closes outer layers first: text, then compression, then buffers and raw files."""
     if isinstance(file, io.TextIOBase):
         return 0
     return 2 if type(file).__module__ == "_io" else 1
@@ -156,13 +153,15 @@ def _standard_streams() -> list[object]:
 
 
 def _awaited() -> list[str]:
-    """The threads that keep the program from ending, and where the main thread is."""
+    """Describe the threads that keep the program from exiting, and the main thread's stack."""
     main = threading.main_thread()
-    threads = [one for one in threading.enumerate() if not one.daemon and one is not main]
-    told = [f"thread '{one.name}'" for one in threads]
+    threads = [
+        thread for thread in threading.enumerate() if not thread.daemon and thread is not main
+    ]
+    descriptions = [f"thread '{thread.name}'" for thread in threads]
     frame: FrameType | None = sys._current_frames().get(main.ident or 0)
     while frame is not None and frame.f_code.co_filename != __file__:
         name = frame.f_code.co_name
-        told.append(f"{name} in {frame.f_code.co_filename}, line {frame.f_lineno}")
+        descriptions.append(f"{name} in {frame.f_code.co_filename}, line {frame.f_lineno}")
         frame = frame.f_back
-    return told[:MAX_AWAITED]
+    return descriptions[:MAX_AWAITED]

@@ -1,1 +1,1 @@
-"""Checks for failures that do not crash: corrupt states, miscalculations, spikes of the loss and slow ranks."""
+"""Health checks for silent failures: corrupt state, miscalculations, loss spikes and slow ranks."""

@@ -1,7 +1,7 @@
-"""``Check``: what the step loop calls to look for one kind of failure that does not crash.
+"""The base class and the context of health checks.
 
-All ranks make the same calls in the same order, and a check decides from what all of them know. So they agree without the
-coordinator, which only hears the outcome.
+All ranks make the same calls in the same order, and a check decides only from data that all of them share. So they
+agree without the coordinator, which only receives the outcome.
 """
 
 from __future__ import annotations
@@ -24,27 +24,28 @@ from distroml.runtime.training.step.observer import StepObserver
 
 @dataclass
 class Requests:
-    """What one check may ask of another. All ranks ask together; nothing happens if that check does not run."""
+    """Callbacks with which one check triggers another, on all ranks together. They do nothing if it is disabled."""
 
     audit: Callable[[], None] = lambda: None
-    """In ``before_update``: have this step audited. It raises ``StepRepeated``, unless the pass is confirmed or cannot be.
+    """Audits the current step, from ``before_update``. It raises ``StepRepeated`` unless the pass is confirmed or
+    cannot be repeated.
 
     Audits come first among the checks, and ask for that by themselves where ``StepTotals.is_finite`` is false. So such totals
     reach a later check only if they are the model's own, or if the job does not let them be computed again.
     """
     compare_holders: Callable[[], None] = lambda: None
-    """In ``before_step``: make sure that the state is not damaged."""
+    """Verifies that the state is not corrupt, from ``before_step``."""
 
 
 @dataclass(frozen=True)
 class CheckContext(RankView):
-    """What the checks of one rank work with, for one generation."""
+    """Everything that one rank's health checks can access during a generation."""
 
     effects: SideEffects
-    """What the checks have seen of the adapter's steps, over all generations of this process."""
+    """The side effects observed in the adapter's steps, over all generations of this process."""
     health: RunHealth
     platforms: Sequence[Platform]
-    """Of each rank."""
+    """The platform of each rank."""
     send: Callable[[Anomaly], None]
     handover: Handover = Handover()
     requests: Requests = field(default_factory=Requests)
@@ -53,10 +54,10 @@ class CheckContext(RankView):
         return Suspect(rank=rank, node=self.strategy.rank_context.layout.nodes[rank])
 
     def report(self, anomaly: Anomaly) -> None:
-        """Make an incident of it. All ranks call this, so that the loss of one does not lose it.
+        """Report ``anomaly`` as an incident. All ranks call this, so that the report survives the loss of any.
 
         Raises:
-            CollectiveBroken: its remedy ends the generation.
+            CollectiveBroken: the anomaly's remedy ends the generation.
         """
         if self.dist.rank == 0:
             say(anomaly.reason)
@@ -69,16 +70,16 @@ class Check(StepObserver):
     """An observer that looks for one kind of silent failure during a generation."""
 
     repeats_steps = True
-    """Whether it needs trials, a ``Recorder`` or ``StepRepeated``. It is then left out unless ``Strategy.repeats_steps``."""
+    """Whether the check needs trials, a ``Recorder`` or ``StepRepeated``, and so ``Strategy.repeats_steps``."""
 
     def __init__(self, context: CheckContext) -> None:
         self.context = context
 
     def before_alignment(self) -> None:
-        """This and the next two are those of an ``alignment.Inspector``."""
+        """Called before the ranks align their copies of the state; see ``alignment.Inspector``."""
 
     def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None:
-        """Only on the ranks concerned, so it must not exchange."""
+        """Called on a rank whose tensor an alignment is about to replace. It must not use collectives."""
 
     def after_alignment(self) -> None:
-        """May come before ``begin``."""
+        """Called on all ranks after an alignment, which may happen before ``begin``."""

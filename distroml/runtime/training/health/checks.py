@@ -10,7 +10,10 @@ from distroml.runtime.training.health.slow.check import SlowRanks, can_examine
 
 
 def checks_of(context: CheckContext) -> list[Check]:
-    """Those for faults of hosts come first: what they find would explain a spike."""
+    """Create the job's health checks in calling order.
+
+    Checks for faulty hosts precede the divergence check, because their findings would explain a loss spike.
+    """
     checks: list[Check] = []
     failed = context.health.failed_checks
     if can_compare(context) and "comparisons" not in failed:

@@ -22,12 +22,12 @@ from distroml.runtime.training.step.attempt import StepHalfDone
 
 MAX_ERROR_CHARS = 200
 MAX_WAIT_S, POLL_S = 2.0, 0.01
-"""How long the rank waits for the coordinator to end the generation."""
+"""The timeout and polling interval while a rank waits for the coordinator to end the generation."""
 HOOKS = (
     *("begin", "after_reading", "before_step", "before_attempt", "before_update", "after_step"),
     *("between_steps", "before_alignment", "on_replacing", "after_alignment", "before_handing_on"),
 )
-"""The methods of a check in which a generation can end with a sound state."""
+"""The methods of a check in which a generation can end with a valid state."""
 
 CheckClass = TypeVar("CheckClass", bound=type[Check])
 
@@ -57,7 +57,7 @@ def _guard(name: CheckName, hook: Callable[..., None]) -> Callable[..., None]:
             is_no_fault_of_check = isinstance(error, CollectiveBroken | StepHalfDone)
             if is_no_fault_of_check or not arithmetic_flags.checks_spare_state():
                 raise
-            check.context.group.check()  # it may only be the echo of a rank that is gone
+            check.context.group.check()  # the error may only be a consequence of a lost rank
             say(traceback.format_exc().rstrip())
             _leave(check.context, name, error)
 

@@ -21,11 +21,11 @@ from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tens
 
 WORD_BYTES = 8
 SMALL_BYTES = 1024 * 1024
-"""Up to here NumPy's short calls count for more than torch's threads."""
+"""The size up to which NumPy's low call overhead beats torch's threads."""
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
-    """On its device. The host does not wait."""
+    """Return the wrapping sum of a tensor's 64-bit words on its device, without waiting for it."""
     data = flat_bytes(tensor.detach())
     if data.storage_offset() % WORD_BYTES:
         data = data.clone()
@@ -35,7 +35,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
 
 
 def fingerprint_of_bytes(data: memoryview) -> int:
-    """The same as that of a tensor with these bytes."""
+    """Return the fingerprint that a tensor with these bytes would have."""
     end = data.nbytes - data.nbytes % WORD_BYTES
     total = int(np.add.reduce(np.frombuffer(data[:end], np.int64)))
     return total if end == data.nbytes else wrapped(total + sum(data[end:]))
@@ -44,34 +44,39 @@ def fingerprint_of_bytes(data: memoryview) -> int:
 def fingerprints(
     tensors: Sequence[Tensor], wait_for: Callable[[torch.Event], None] | None = None
 ) -> list[int]:
-    """Those of all, after one wait if some are on an accelerator; see ``Readback``."""
+    """Return the fingerprints of ``tensors`` as integers, with at most one wait for an accelerator."""
     return on_host(queued(tensors), wait_for)
 
 
 def queued(tensors: Sequence[Tensor]) -> list[int | Tensor]:
-    """Those of all, for ``on_host``."""
+    """Start computing the fingerprints of ``tensors``. ``on_host`` converts the results to integers."""
     return [
-        fingerprint_of_bytes(_bytes(one)) if is_small(one) else fingerprint(one) for one in tensors
+        fingerprint_of_bytes(_bytes(tensor)) if is_small(tensor) else fingerprint(tensor)
+        for tensor in tensors
     ]
 
 
 def on_host(
     values: Sequence[int | Tensor], wait_for: Callable[[torch.Event], None] | None = None
 ) -> list[int]:
-    """Fingerprints as numbers, wherever they were computed."""
-    apart = {at: one for at, one in enumerate(values) if isinstance(one, Tensor) and not one.is_cpu}
-    came: dict[int, int] = {}
-    if apart:
-        stacked = torch.stack([*apart.values()])
+    """Convert fingerprints to integers, with at most one wait for an accelerator."""
+    on_device = {
+        at: value
+        for at, value in enumerate(values)
+        if isinstance(value, Tensor) and not value.is_cpu
+    }
+    fetched: dict[int, int] = {}
+    if on_device:
+        stacked = torch.stack([*on_device.values()])
         readback = Readback(stacked.device, wait_for)
         (copy,) = readback.request([stacked])
         readback.wait()
-        came = dict(zip(apart, copy.tolist(), strict=True))
-    return [came[at] if at in came else int(one) for at, one in enumerate(values)]
+        fetched = dict(zip(on_device, copy.tolist(), strict=True))
+    return [fetched[at] if at in fetched else int(value) for at, value in enumerate(values)]
 
 
 def summary(named: Mapping[str, int]) -> int:
-    """One number for many fingerprints, whatever their order; never 0."""
+    """Combine named fingerprints into one non-zero number, regardless of their order."""
     digest = blake3(msgspec.msgpack.encode(named, order="sorted")).digest(WORD_BYTES)
     return int.from_bytes(digest, signed=True) or 1
 
@@ -79,7 +84,7 @@ def summary(named: Mapping[str, int]) -> int:
 def verifying(
     sound: Mapping[str, int], check: Callable[[TensorBytes], bool]
 ) -> Callable[[TensorBytes], bool]:
-    """``check``, which first raises ``DistroMLError`` for a tensor that has another fingerprint than ``sound`` says."""
+    """Wrap ``check`` to raise ``DistroMLError`` if a tensor's fingerprint differs from its entry in ``sound``."""
 
     def verified(tensor: TensorBytes) -> bool:
         if tensor.name in sound and fingerprint_of_bytes(tensor.data) != sound[tensor.name]:
@@ -94,13 +99,13 @@ def is_small(tensor: Tensor) -> bool:
 
 
 def words_of(tensor: Tensor) -> NDArray[np.int64] | None:
-    """A view of a small tensor's memory whose sum is its fingerprint; None if there is none."""
+    """Return a small tensor's memory as 64-bit words that sum to its fingerprint, or None if impossible."""
     fits = is_small(tensor) and tensor.is_contiguous() and not tensor.nbytes % WORD_BYTES
     return np.frombuffer(_bytes(tensor), np.int64) if fits else None
 
 
 def wrapped(total: int) -> int:
-    """As a signed word."""
+    """Wrap ``total`` around into the range of a signed 64-bit integer."""
     return (total + 2**63) % 2**64 - 2**63
 
 

@@ -1,4 +1,4 @@
-"""What each logical shard gave in one pass over a step, before its gradients were added to the others'."""
+"""Records each logical shard's loss, gradient fingerprint and time, before gradients are summed."""
 
 from __future__ import annotations
 
@@ -32,31 +32,31 @@ RESULT_BYTES = 64
 
 
 class ShardResult(Struct, frozen=True, array_like=True):
-    """One logical shard, as one rank computed it."""
+    """The loss, gradient fingerprint and compute time of one logical shard in one pass."""
 
     shard: int
     rank: int
-    """With ``stages`` it has only read the shard; see ``culprit`` and ``work``."""
+    """The rank that computed the shard, or only read it if there are ``stages``; see ``culprit`` and ``work``."""
     loss: float
-    """Summed over what it counted."""
+    """The shard's loss, multiplied by its count."""
     gradients: int
-    """Their fingerprint."""
+    """The fingerprint of the shard's gradients."""
     norm: float
-    """Of its gradients; not finite if one of them is not."""
+    """The norm of the gradients, which is not finite if any of them is not."""
     seconds: float
-    """From its first forward pass to its last gradient, without waits for other ranks."""
+    """The time from the first forward pass to the last gradient, excluding waits for other ranks."""
     stages: tuple[StageResult, ...] = ()
-    """If a team of ranks has computed it."""
+    """The result of each stage and slice, if a team of ranks computed the shard."""
     is_finite: bool = True
-    """Its loss, and those of its gradients that count, as far as the strategy's probe has looked."""
+    """Whether the loss is finite, and so are the gradients that the strategy's probe has checked."""
 
     @property
     def work(self) -> list[tuple[int, float]]:
-        """Each rank that computed it, with its seconds. The same index is the same work in every pass."""
-        return [(one.rank, one.seconds) for one in self.stages] or [(self.rank, self.seconds)]
+        """The (rank, seconds) pairs of the ranks that computed the shard, in the same order of work in every pass."""
+        return [(stage.rank, stage.seconds) for stage in self.stages] or [(self.rank, self.seconds)]
 
     def culprit(self, sound: ShardResult) -> int:
-        """The rank that erred in this pass, given one that gave other bits and is right."""
+        """Return the rank that miscalculated in this pass, given the correct result ``sound``."""
         at = first_to_differ(self.stages, sound.stages)
         return self.rank if at is None else self.stages[at].rank
 
@@ -70,7 +70,9 @@ class Recorder(AttemptObserver):
         self._trained = context.step_context.trained
         self.has_seen_backward = False
         self._error: Exception | None = None
-        """Of a hook. It waits for ``results``, since it would look like the user's within the backward pass."""
+        """An error from a gradient hook. ``results`` raises it, since in the backward pass it would look like the
+        user's.
+        """
         self._watched: set[Tensor] = set()
         self._seen: dict[int, list[tuple[str, int | Tensor, Tensor]]] = defaultdict(list)
         self._began: dict[int, Mark] = {}
@@ -84,10 +86,10 @@ class Recorder(AttemptObserver):
             strategy.stage_recorder = self._stages
 
     def results(self, totals: StepTotals, *, goes_on: bool = False) -> list[ShardResult]:
-        """Those of all shards, in their order. All ranks call it, once the gradients are summed.
+        """Gather the results of all shards in order. All ranks call this once the gradients are summed.
 
         Args:
-            goes_on: it watches the step's next backward pass too.
+            goes_on: whether to continue recording for the step's next backward pass.
         """
         if not goes_on:
             self.close()
@@ -98,14 +100,16 @@ class Recorder(AttemptObserver):
             return _of_teams(self._dist, self._stages.gather(self._group), totals)
         places = zip(self._began, self._dist.shards.mine, strict=True)
         spoiled = self._probe.not_finite()
-        mine = [
+        local_results = [
             self._result(shard, totals.losses[place], is_finite=at not in spoiled)
             for at, (shard, place) in enumerate(places)
         ]
         of_ranks = gather_short(
-            self._group, mine, list[ShardResult], RESULT_BYTES * self._dist.shards.most
+            self._group, local_results, list[ShardResult], RESULT_BYTES * self._dist.shards.most
         )
-        return sorted((one for some in of_ranks for one in some), key=lambda one: one.shard)
+        return sorted(
+            (result for of_rank in of_ranks for result in of_rank), key=lambda result: result.shard
+        )
 
     def close(self) -> None:
         self._hooks.close()
@@ -134,12 +138,12 @@ class Recorder(AttemptObserver):
         self._ended[shard] = self._stopwatch.mark()
 
     def _result(self, shard: int, loss: float, *, is_finite: bool) -> ShardResult:
-        seen = sorted(self._seen.pop(shard, ()), key=lambda one: one[0])
+        seen = sorted(self._seen.pop(shard, ()), key=lambda entry: entry[0])
         gradients, norm = 0, 0.0
         if seen:
             _, fingerprints, norms = zip(*seen, strict=True)
             gradients = zlib.crc32(repr(on_host(fingerprints)).encode())
-            norm = math.hypot(*torch.stack([one.float() for one in norms]).tolist())
+            norm = math.hypot(*torch.stack([value.float() for value in norms]).tolist())
         began = self._began[shard]
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))
         is_finite &= math.isfinite(loss)
@@ -161,12 +165,14 @@ class RecordingCheck(Check):
 
 
 def unrecorded_results(context: CheckContext, totals: StepTotals) -> list[ShardResult]:
-    """Of a pass that no ``Recorder`` has watched: only its losses, and what is finite. All ranks call it."""
+    """Return each shard's loss and finiteness for a pass without a ``Recorder``. All ranks must call this."""
     dist, strategy = context.dist, context.strategy
     if strategy.last_stages is not None:
         return _of_teams(dist, strategy.last_stages.gather(context.group), totals)
     own = [dist.shards.mine[place] for place in strategy.probe.not_finite()]
-    spoiled = {one for some in gather_values(context.group, own, list[int]) for one in some}
+    spoiled = {
+        shard for of_rank in gather_values(context.group, own, list[int]) for shard in of_rank
+    }
     return [
         ShardResult(
             shard, dist.shards.owner_of(shard), loss, 0, 0.0, 0.0,
@@ -179,9 +185,9 @@ def unrecorded_results(context: CheckContext, totals: StepTotals) -> list[ShardR
 def _of_teams(dist: Dist, by_shard: dict[int, Staged], totals: StepTotals) -> list[ShardResult]:
     results = []
     for shard, (place, stages) in sorted(by_shard.items()):
-        bits = zlib.crc32(repr([(one.forward, one.backward) for one in stages]).encode())
-        norm = math.hypot(*(one.norm for one in stages))
-        rank, seconds = dist.shards.owner_of(place), sum(one.seconds for one in stages)
+        bits = zlib.crc32(repr([(stage.forward, stage.backward) for stage in stages]).encode())
+        norm = math.hypot(*(stage.norm for stage in stages))
+        rank, seconds = dist.shards.owner_of(place), sum(stage.seconds for stage in stages)
         loss = totals.losses[place]
         is_finite = math.isfinite(loss) and math.isfinite(norm)
         results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite))

@@ -1,7 +1,7 @@
-"""What each rank of a team gave for a logical shard, where stages and tensor slices compute it together.
+"""Records each rank's results for a logical shard that pipeline stages and tensor slices compute together.
 
-A wrong number spreads to all that is computed from it. So each rank notes fingerprints of what it hands on, and the one that erred
-is the first, in the order in which the numbers flow, whose fingerprint differs from that of another pass.
+A wrong number spreads to everything computed from it. So each rank records fingerprints of the tensors that it passes
+on. The faulty rank is the first, in data-flow order, whose fingerprint differs between two passes.
 """
 
 from __future__ import annotations
@@ -25,49 +25,51 @@ from distroml.runtime.training.health.fingerprint import fingerprint
 from distroml.runtime.training.recovery.transfer import gather_values
 
 PRIME: Final = 2**61 - 1
-"""Shortens a fingerprint so that any flipped bit still changes it."""
+"""The modulus that shortens a fingerprint, such that any flipped bit still changes it."""
 
 
 class StageResult(Struct, frozen=True, array_like=True):
-    """One tensor slice of one stage, for one logical shard."""
+    """The fingerprints and compute time of one tensor slice of one stage, for one logical shard."""
 
     stage: int
     tensor_slice: int
     rank: int
     forward: tuple[int, ...]
-    """Fingerprints of what it handed to other slices and stages, in order; on the last stage of the loss too.
+    """Fingerprints of the tensors passed to other slices and stages in order, and of the last stage's loss.
 
-    The lowest bit is set if that was not finite.
+    The lowest bit is set if the tensor was not finite.
     """
     backward: tuple[int, ...]
-    """The same for its backward passes, with the gradients of its weights."""
+    """The corresponding fingerprints of the backward passes, including the weight gradients."""
     norm: float
-    """Of the gradients of its weights that count."""
+    """The norm of the weight gradients that are attributed to this slice."""
     seconds: float
-    """That it computed, without waits."""
+    """The compute time, excluding waits."""
     is_exact: bool = True
-    """False: fingerprints have only their lowest bit, and ``norm`` only says whether it is finite."""
+    """Whether the fingerprints and ``norm`` are real values. If not, they only show what was finite."""
 
 
 class Staged(NamedTuple):
     """All results of a logical shard, in the order of stages and slices."""
 
     place: int
-    """The shard in whose place it was computed."""
+    """The shard whose ranks computed this one."""
     stages: tuple[StageResult, ...]
 
 
-def first_to_differ(one: Sequence[StageResult], other: Sequence[StageResult]) -> int | None:
-    """The index of the result in which two passes over a shard part; None: they are alike."""
-    stages = [list(ats) for _, ats in groupby(range(len(one)), lambda at: one[at].stage)]
+def first_to_differ(first: Sequence[StageResult], other: Sequence[StageResult]) -> int | None:
+    """Return the index of the first result, in data-flow order, that differs between two passes, or None."""
+    stages = [list(ats) for _, ats in groupby(range(len(first)), lambda at: first[at].stage)]
     flow = [("forward", ats) for ats in stages] + [("backward", ats) for ats in reversed(stages)]
-    mask = -1 if all(result.is_exact for result in (*one, *other)) else 1
+    mask = -1 if all(result.is_exact for result in (*first, *other)) else 1
     for direction, ats in flow:
         differences = [
             (turn, at)
             for at in ats
             for turn, (here, there) in enumerate(
-                zip_longest(getattr(one[at], direction), getattr(other[at], direction), fillvalue=0)
+                zip_longest(
+                    getattr(first[at], direction), getattr(other[at], direction), fillvalue=0
+                )
             )
             if (here ^ there) & mask
         ]
@@ -77,10 +79,10 @@ def first_to_differ(one: Sequence[StageResult], other: Sequence[StageResult]) ->
 
 
 class _Note(NamedTuple):
-    """Of tensors that a rank has computed, on their device."""
+    """A summary of some computed tensors, still on their device."""
 
     total: Tensor
-    """Finite if they are."""
+    """A number that is finite if the tensors are."""
     fingerprint: Tensor | None
 
 
@@ -93,35 +95,37 @@ class _Trace:
     norms: list[Tensor] = field(default_factory=list)
     spans: list[tuple[Mark, Mark]] = field(default_factory=list)
     share: float = 1.0
-    """Of the time, where a rank computes several slices together."""
+    """This slice's share of the measured time, if a rank computes several slices together."""
 
 
 class StageRecorder:
-    """Is told by a mesh's passes what they compute. The host waits for nothing before ``gather``.
+    """Records the results of a mesh's forward and backward passes, with no device wait before ``gather``.
 
     Args:
-        stopwatch: None: it only notes what is finite, which is cheap enough for every step.
+        stopwatch: times the passes. If None, only finiteness is recorded, which is cheap enough for every step.
     """
 
     def __init__(self, stopwatch: Stopwatch | None = None) -> None:
         self._stopwatch, self.is_exact = stopwatch, stopwatch is not None
         self._traces: dict[tuple[int, int, int], _Trace] = defaultdict(_Trace)
-        """By logical shard, stage and slice."""
+        """The traces by logical shard, stage and slice."""
         self._places: dict[int, int] = {}
         self._present: dict[int, _Trace] = {}
         self._is_forward = True
 
     def begin(self) -> None:
-        """The passes begin, maybe once more."""
+        """Discard earlier records before the passes start or are repeated."""
         self._traces.clear()
 
     @contextmanager
     def computing(
         self, shard: int, place: int, stage: int, slices: Sequence[int], *, is_forward: bool
     ) -> Iterator[None]:
-        """Wraps a pass of a micro-batch through this rank's slices of a stage."""
+        """Record and time the enclosed pass of a micro-batch through this rank's slices of a stage."""
         self._places[shard], self._is_forward = place, is_forward
-        self._present = {one: self._traces[shard, stage, one] for one in slices}
+        self._present = {
+            tensor_slice: self._traces[shard, stage, tensor_slice] for tensor_slice in slices
+        }
         if self._stopwatch is None:
             yield
             return
@@ -133,48 +137,54 @@ class StageRecorder:
             trace.share = 1 / len(slices)
 
     def note_slices(self, parts: Mapping[int, Tensor]) -> None:
-        """Each slice hands its part to the others."""
+        """Record the tensor that each slice contributes to an exchange with the others."""
         for tensor_slice, part in parts.items():
             self._noted(self._present[tensor_slice]).append(self._note_of([part]))
 
     def note(self, tensors: Iterable[Tensor | None]) -> None:
-        """The present pass has given these."""
-        notes = [self._note_of([one]) for one in tensors if _has_values(one)]
+        """Record the outputs of the current pass."""
+        notes = [self._note_of([tensor]) for tensor in tensors if _has_values(tensor)]
         for trace in self._present.values():
             self._noted(trace).extend(notes)
 
     def note_gradients(self, gradients: Iterable[tuple[int | None, Tensor | None]]) -> None:
-        """Those of the weights, each with its slice; None: all slices have it, and that of the first one counts."""
-        dense = [(at, one) for at, one in gradients if _has_values(one)]
+        """Record weight gradients, each paired with its slice.
+
+        A slice of None marks a weight that all slices hold. Its gradient is attributed to the first slice.
+        """
+        dense = [(at, gradient) for at, gradient in gradients if _has_values(gradient)]
         for tensor_slice, trace in self._present.items():
-            if counting := [one for at, one in dense if (at or 0) == tensor_slice]:
+            if counting := [gradient for at, gradient in dense if (at or 0) == tensor_slice]:
                 trace.backward.append(note := self._note_of(counting))
                 trace.norms += map(norm_of, counting) if self.is_exact else [note.total]
 
     def norms(self) -> Iterator[Tensor]:
-        """Finite if this rank's gradients are."""
-        if norms := [one for trace in self._traces.values() for one in trace.norms]:
+        """Yield a tensor that is finite if this rank's gradients are."""
+        if norms := [norm for trace in self._traces.values() for norm in trace.norms]:
             yield torch.stack(norms)
 
     def gather(self, group: RankGroup) -> dict[int, Staged]:
-        """The results of all ranks by logical shard. All ranks call it."""
-        mine = [
+        """Gather the results of all ranks by logical shard. All ranks must call this together."""
+        local_results = [
             (shard, self._places[shard], self._result(trace, stage, tensor_slice, group.rank))
             for (shard, stage, tensor_slice), trace in self._traces.items()
         ]
         by_shard: dict[tuple[int, int], list[StageResult]] = defaultdict(list)
-        for of_rank in gather_values(group, mine, list[tuple[int, int, StageResult]]):
+        for of_rank in gather_values(group, local_results, list[tuple[int, int, StageResult]]):
             for shard, place, result in of_rank:
                 by_shard[shard, place].append(result)
         return {
-            shard: Staged(place, tuple(sorted(some, key=lambda one: (one.stage, one.tensor_slice))))
-            for (shard, place), some in by_shard.items()
+            shard: Staged(
+                place,
+                tuple(sorted(results, key=lambda result: (result.stage, result.tensor_slice))),
+            )
+            for (shard, place), results in by_shard.items()
         }
 
     def _result(self, trace: _Trace, stage: int, tensor_slice: int, rank: int) -> StageResult:
         notes = [*trace.forward, *trace.backward]
-        numbers = [one for note in notes for one in note if one is not None]
-        values = (one.item() for one in on_host([*numbers, *trace.norms]))
+        numbers = [number for note in notes for number in note if number is not None]
+        values = (number.item() for number in on_host([*numbers, *trace.norms]))
         marks = [
             (not math.isfinite(next(values)))
             + 2 * (int(next(values)) % PRIME if self.is_exact else 0)
@@ -212,17 +222,24 @@ def total_of(gradient: Tensor | None) -> Tensor | None:
 
 
 def _total(tensors: Sequence[Tensor]) -> Tensor:
-    """Reads them once: by sums on the host, with few kernels on an accelerator."""
-    reals = [torch.view_as_real(one.resolve_conj()) if one.is_complex() else one for one in tensors]
+    """Reduce ``tensors`` to one number that shows whether they are finite, in a single pass.
+
+    The host uses sums. An accelerator uses a norm, which needs fewer kernels.
+    """
+    reals = [
+        torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+        for tensor in tensors
+    ]
     with torch.no_grad():
         if len(reals) > 1 and not reals[0].is_cpu:
             return nn.utils.get_total_norm(reals, math.inf).float()
         sums = [
-            one.sum(dtype=None if one.dtype == torch.float64 else torch.float32) for one in reals
+            tensor.sum(dtype=None if tensor.dtype == torch.float64 else torch.float32)
+            for tensor in reals
         ]
         return torch.stack(sums).sum() if len(sums) > 1 else sums[0]
 
 
 def norm_of(gradient: Tensor) -> Tensor:
-    """In single precision at least, where half precision would overflow."""
+    """Return the L2 norm of ``gradient`` in single precision, because half precision would overflow."""
     return torch.linalg.vector_norm(gradient if gradient.is_complex() else gradient.float())

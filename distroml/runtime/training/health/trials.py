@@ -1,6 +1,7 @@
-"""A **trial** is a pass over a step that is withdrawn before the update, in which ranks compute each other's shards.
+"""Runs **trials**: passes over a step in which ranks compute each other's shards, without an update.
 
-The ranks swap batches and seeds, and exchange gradients as always. The sums are then in another order, and are dropped.
+The ranks swap batches and seeds, and exchange gradients as usual. That changes the order of summation, so the sums are
+discarded.
 """
 
 from __future__ import annotations
@@ -39,22 +40,23 @@ from distroml.runtime.training.step.observer import AttemptObserver, StepRepeate
 
 ALIGNMENT_BYTES = 64
 MIN_ROOM_BYTES, MAX_ROOM_BYTES, GATHERED_BYTES = 64, 32 * 1024, 256 * 1024
-"""Batches that fit go to all ranks at once."""
+"""Size limits for batches that are small enough to send to all ranks in a single exchange."""
 
 
 def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int = 1) -> list[int]:
-    """For each shard, the shard of the same kind in whose place it is computed: on another node if possible.
+    """Map each shard to the position of another shard of the same kind, on another node if possible.
 
     Args:
-        nodes: of each shard. kinds: of each shard, such as how its rank rounds.
-        turn: each one leads a node further; 0 leaves all at home.
+        nodes: the node of each shard.
+        kinds: the kind of each shard, such as its rank's platform.
+        turn: the number of nodes to rotate by. With 0, no shard moves.
     """
-    alike: dict[Hashable, list[int]] = defaultdict(list)
+    by_kind: dict[Hashable, list[int]] = defaultdict(list)
     for shard in sorted(range(len(nodes)), key=nodes.__getitem__):
-        alike[kinds[shard]].append(shard)
+        by_kind[kinds[shard]].append(shard)
     places = list(range(len(nodes)))
-    for shards in alike.values():
-        most = max(Counter(nodes[one] for one in shards).values())
+    for shards in by_kind.values():
+        most = max(Counter(nodes[shard] for shard in shards).values())
         shift = turn * (most if most < len(shards) else 1)
         for at, shard in enumerate(shards):
             places[shard] = shards[(at + shift) % len(shards)]
@@ -62,9 +64,10 @@ def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int 
 
 
 def places_in(context: CheckContext, turn: int = 1) -> list[int]:
-    """``places_elsewhere`` for this generation, among ranks of the same platform.
+    """Return the position at which a trial computes each shard, among ranks of the same platform.
 
-    Where teams compute, a shard takes the same position in another team; with only one of its kind it stays.
+    If teams of ranks compute together, a shard takes the same position in another team. It stays if no other team has
+    the same platforms.
     """
     shards, nodes = context.dist.shards, context.strategy.rank_context.layout.nodes
     teams = context.strategy.teams or [[shard] for shard in range(shards.count)]
@@ -88,12 +91,13 @@ def trial(
     places: Sequence[int],
     clock: Clock = time.perf_counter,
 ) -> list[ShardResult]:
-    """Compute the next step with shard s in the place of shard ``places[s]``, and leave the state as it was.
+    """Compute the next step with shard ``s`` at the position ``places[s]``, and leave the state unchanged.
 
-    All ranks call it from ``Check.before_step``. If a batch cannot be sent, all shards stay at home.
+    All ranks call this from ``StepObserver.before_step``. If a batch cannot be sent, each rank computes its own shards.
 
     Returns:
-        No results, on all ranks, if the user's code has raised an error or had side effects that the job does not allow.
+        The shards' results. The list is empty on all ranks if the user's code raised an error, or had side effects that
+            the job does not allow.
     """
     context.backups.plan(shards)
     effects, health = effects_of(context), context.strategy.spec.health
@@ -172,27 +176,31 @@ class _Withdrawal(AttemptObserver):
 def swapped_batches(
     context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
 ) -> Sequence[LocalBatch]:
-    """Copies of the batches that this rank computes: ``train_step`` may change them in place."""
+    """Exchange batches between the ranks, and return those that this rank computes in a trial.
+
+    They are copies, because ``train_step`` may change them in place. If any batch cannot be sent, ``shards`` is
+    returned.
+    """
     dist, owner_of = context.dist, context.dist.shards.owner_of
     own: dict[int, StateBlob] = {}
     with suppress(DistroMLError):
-        own = {shard: _packed(one) for shard, one in zip(dist.shards.mine, shards, strict=True)}
+        own = {shard: _packed(batch) for shard, batch in zip(dist.shards.mine, shards, strict=True)}
     wanted = [places.index(place) for place in dist.shards.mine]
     # A step with small batches is short, and each further exchange would cost as much as the trial.
     room_bytes = max(MIN_ROOM_BYTES, min(MAX_ROOM_BYTES, GATHERED_BYTES // dist.world_size))
     is_small = (
-        sum(one.nbytes for blob in own.values() for one in blob.tensors.values()) < room_bytes
+        sum(tensor.nbytes for blob in own.values() for tensor in blob.tensors.values()) < room_bytes
     )
-    mine = {shard: _as_bytes(blob) for shard, blob in own.items()} if is_small else {}
-    told = gather_if_short(context.group, mine, dict[int, list[bytes]], room_bytes)
-    if told is not None and all(told):
-        here = {shard: _from_bytes(*told[owner_of(shard)][shard]) for shard in wanted}
+    encoded = {shard: _as_bytes(blob) for shard, blob in own.items()} if is_small else {}
+    gathered = gather_if_short(context.group, encoded, dict[int, list[bytes]], room_bytes)
+    if gathered is not None and all(gathered):
+        here = {shard: _from_bytes(*gathered[owner_of(shard)][shard]) for shard in wanted}
     elif all(gather_short(context.group, bool(own), bool)):
         moves = (
             Move(shard, owner_of(shard), owner_of(place)) for shard, place in enumerate(places)
         )
         here = own | send_pieces(
-            context.group, [one for one in moves if one.source != one.target], own
+            context.group, [move for move in moves if move.source != move.target], own
         )
     else:
         return shards
@@ -201,7 +209,7 @@ def swapped_batches(
 
 def _as_bytes(blob: StateBlob) -> list[bytes]:
     packed = pack(blob, 0)
-    return [packed.header, *(bytes(tensor_view(one)) for one in packed.tensors)]
+    return [packed.header, *(bytes(tensor_view(tensor)) for tensor in packed.tensors)]
 
 
 def _from_bytes(header: bytes, *contents: bytes) -> StateBlob:
@@ -212,7 +220,7 @@ def _from_bytes(header: bytes, *contents: bytes) -> StateBlob:
 
 
 def _packed(shard: LocalBatch) -> StateBlob:
-    """Raises ``DistroMLError`` if the batch would not arrive as it is."""
+    """Serialize a batch, or raise ``DistroMLError`` if it would not arrive unchanged."""
     structure, tensors = flatten(shard.batch)
     try:
         is_whole = _is_alike(shard.batch, unflatten(structure, tensors))
@@ -220,13 +228,13 @@ def _packed(shard: LocalBatch) -> StateBlob:
         is_whole = False
     if not is_whole:
         raise DistroMLError("A batch has more than its items.")
-    forms = {name: _form_of(one) for name, one in tensors.items()}
+    forms = {name: _form_of(tensor) for name, tensor in tensors.items()}
     values = {"structure": structure, "samples": shard.samples, "forms": forms}
-    return StateBlob({name: one.detach() for name, one in tensors.items()}, values)
+    return StateBlob({name: tensor.detach() for name, tensor in tensors.items()}, values)
 
 
 def _is_alike(value: Any, copy: Any) -> bool:
-    """In all but values: a subclass or an attribute would be lost."""
+    """Return whether ``copy`` has the types, keys and attributes of ``value``, ignoring the values."""
     if type(value) is not type(copy):
         return False
     if isinstance(value, Tensor):
@@ -242,18 +250,19 @@ def _is_alike(value: Any, copy: Any) -> bool:
 
 def _unpacked(blob: StateBlob, shard: int, like: LocalBatch) -> LocalBatch:
     forms = blob.values["forms"]
-    tensors = {name: _in_form(one, *forms[name]) for name, one in blob.tensors.items()}
+    tensors = {name: _in_form(tensor, *forms[name]) for name, tensor in blob.tensors.items()}
     batch = unflatten(blob.values["structure"], tensors)
     return replace(like, batch=batch, samples=blob.values["samples"], shard=shard)
 
 
 def _form_of(tensor: Tensor) -> tuple[tuple[int, ...], int, bool]:
-    """Kernels, and so their rounding, are chosen by strides and alignment."""
+    """Return a tensor's strides, alignment and ``requires_grad``, which select kernels and so affect rounding."""
     offset = tensor.data_ptr() % ALIGNMENT_BYTES // tensor.element_size()
     return tensor.stride(), offset, tensor.requires_grad
 
 
 def _in_form(values: Tensor, strides: Sequence[int], offset: int, requires_grad: bool) -> Tensor:
+    """Return a copy of ``values`` with the layout that ``_form_of`` has described."""
     span = 1 + sum(
         max(0, size - 1) * step for size, step in zip(values.shape, strides, strict=True)
     )

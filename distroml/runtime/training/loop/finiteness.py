@@ -1,4 +1,4 @@
-"""Whether training is still finite: the losses of a run's steps, and what a checkpoint holds."""
+"""Detects NaN and infinity in a run's losses and in its checkpoints."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState
 
 MAX_SKIPPED_STEPS = 20
-"""So many steps in a row whose loss overflows are no accident that a loss scale fixes: it has long fallen to 1."""
+"""The number of consecutive overflows that counts as a fault. By then a loss scale has fallen to 1."""
 RUNNING_STATISTICS = (".running_mean", ".running_var")
 
 
@@ -27,15 +27,15 @@ class LossRecord(Struct, frozen=True, omit_defaults=True):
     """The steps whose loss was NaN or infinite."""
 
     first_step: int | None = None
-    """The first one that counts as a fault."""
+    """The first non-finite step that counts as a fault."""
     since_step: int | None = None
-    """Where the row of them begins that the newest step belongs to; None: its loss was finite."""
+    """The first step of the current streak of non-finite losses, or None if the latest loss was finite."""
 
     def after(self, step: int, loss: float, *, is_scaled: bool) -> LossRecord:
-        """With the loss of the newest step.
+        """Return this record updated with the loss of ``step``.
 
         Args:
-            is_scaled: whether a loss scale skips steps that overflow. Those are no fault if finite ones follow.
+            is_scaled: whether a loss scale skips steps that overflow. These are not a fault if finite steps follow.
         """
         if math.isfinite(loss):
             return LossRecord(self.first_step)
@@ -49,30 +49,39 @@ class LossRecord(Struct, frozen=True, omit_defaults=True):
         return self.first_step or self.since_step
 
     def spoils(self, step: int) -> bool:
-        """Whether the state after ``step``, the newest one, is not to be trusted. One skipped step leaves it as it was."""
+        """Return whether non-finite losses make the state after the latest ``step`` untrustworthy.
+
+        A single skipped step leaves the state unchanged.
+        """
         return self.since_step is not None and (
             self.since_step < step or self.first_step is not None
         )
 
 
 def scales_loss(adapter: object, state: TrainState) -> bool:
-    """Whether the job has a loss scale: the runtime's, or a ``GradScaler`` of its own."""
+    """Return whether the job uses the runtime's loss scale or its own ``GradScaler``."""
     return state.loss_scale is not None or any(
-        isinstance(one, torch.amp.GradScaler) and one.is_enabled() for one in vars(adapter).values()
+        isinstance(attribute, torch.amp.GradScaler) and attribute.is_enabled()
+        for attribute in vars(adapter).values()
     )
 
 
 def trained_names(state: TrainState, *, frozen_too: bool = False) -> set[str]:
-    """The parameters that have gradients, by their names in a checkpoint."""
+    """Return the checkpoint names of the trainable parameters, or of all with ``frozen_too``."""
     plain = plain_names(state.model)
     named = state.model.named_parameters(remove_duplicate=False)
-    return {MODEL_PREFIX + plain(name) for name, one in named if one.requires_grad or frozen_too}
+    return {
+        MODEL_PREFIX + plain(name)
+        for name, parameter in named
+        if parameter.requires_grad or frozen_too
+    }
 
 
 def finite_check(state: TrainState, losses: LossRecord) -> Callable[[TensorBytes], bool]:
-    """What each tensor must pass for a checkpoint of ``state`` to count as finite. Another thread may call it later.
+    """Return the test that each tensor must pass for a checkpoint of ``state`` to count as finite.
 
-    Other buffers, frozen parameters and the user's values are not looked at: masks and bounds are infinite on purpose.
+    The test covers trained parameters, optimizer and strategy state, and running statistics. Other tensors, such as
+    masks and bounds, may be infinite on purpose. Another thread may run the test later.
     """
     if losses.spoils(state.step):
         return lambda tensor: False

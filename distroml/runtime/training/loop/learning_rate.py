@@ -1,4 +1,4 @@
-"""The metric ``lr``. An optimizer need not have one: some derive their rates themselves."""
+"""Reads the learning rate for the ``lr`` metric. Optimizers that derive their own rates may have none."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from distroml.runtime.training.state.train_state import TrainState, param_groups
 
 
 def lr_metric(state: TrainState) -> dict[str, float]:
-    """The rate of the first parameter group that has a single number as its ``lr``; empty if none has."""
+    """Return the ``lr`` metric from the first parameter group with a numeric rate, or an empty dict."""
     for group in param_groups_of(state):
         try:
             return {"lr": float(group["lr"])}

@@ -1,8 +1,8 @@
-"""Who steps the learning-rate scheduler: the runtime once after each step, or the user's own code.
+"""Decides whether the runtime or the user's code steps the learning-rate scheduler.
 
-Both together would step it twice. Scripts step it in each step, in every k-th one or once per
-epoch, so the first call may come when the runtime has stepped it many times already. Therefore the
-adapter's code is looked at before the first step, unless it has a declaration.
+If both did, it would advance twice. User code may step it only every few steps or once per epoch, when the runtime
+would already have stepped it many times. So the adapter's code is inspected before the first step, unless the adapter
+declares ``steps_scheduler``.
 """
 
 from __future__ import annotations
@@ -23,38 +23,38 @@ _DECLARE = "write steps_scheduler = True in the adapter's class"
 
 
 def calls_step(adapter: object, scheduler: object) -> bool:
-    """Whether the code of ``adapter``'s class mentions ``….scheduler.step`` and may mean ``scheduler``.
+    """Return whether the adapter's methods contain a ``.scheduler.step`` that may refer to ``scheduler``.
 
-    What it keeps itself under that name may be of another kind, such as the noise schedule of a diffusion model.
+    The adapter's own ``self.scheduler`` may be something else, such as the noise schedule of a diffusion model.
     """
-    kept = getattr(adapter, "scheduler", None) is scheduler
+    is_attribute = getattr(adapter, "scheduler", None) is scheduler
     methods = (
-        getattr(each, "__func__", each)
+        getattr(member, "__func__", member)
         for kind in type(adapter).__mro__
-        for each in vars(kind).values()
+        for member in vars(kind).values()
     )
     return scheduler is not None and any(
-        _mentions_step(each.__code__, of_self=kept)
-        for each in methods
-        if isinstance(each, FunctionType)
+        _mentions_step(method.__code__, of_self=is_attribute)
+        for method in methods
+        if isinstance(method, FunctionType)
     )
 
 
 def places(scheduler: Any) -> Places:
-    """The positions of a scheduler and of its inner schedulers; they change with any ``step``."""
+    """Return the step counters of a scheduler and its nested schedulers, which every ``step`` changes."""
     return tuple(
-        (getattr(one, torch_compat.STEP_COUNT, None), getattr(one, "last_epoch", None))
-        for one in schedulers_in(scheduler)
+        (getattr(inner, torch_compat.STEP_COUNT, None), getattr(inner, "last_epoch", None))
+        for inner in schedulers_in(scheduler)
     )
 
 
 def is_declared(adapter: object) -> bool:
-    """Whether the adapter says that it steps its scheduler itself."""
+    """Return whether the adapter declares that it steps its scheduler itself."""
     return getattr(adapter, "steps_scheduler", False) is True
 
 
 def is_left_to(adapter: object, scheduler: object) -> bool:
-    """Whether the runtime leaves the scheduler alone from the first step on. A decision by reading is logged."""
+    """Return whether the adapter steps the scheduler itself, and log it if that is inferred from its code."""
     if is_declared(adapter):
         return True
     if is_read := calls_step(adapter, scheduler):
@@ -81,9 +81,11 @@ def check_ranks_step_alike(scheduler: Any, shards: int) -> None:
     """Warn if ``train_step`` has stepped a scheduler by a value that may differ between ranks.
 
     Args:
-        shards: into how many each batch is cut.
+        shards: the number of logical shards in each batch.
     """
-    if shards > 1 and any(isinstance(one, ReduceLROnPlateau) for one in schedulers_in(scheduler)):
+    if shards > 1 and any(
+        isinstance(inner, ReduceLROnPlateau) for inner in schedulers_in(scheduler)
+    ):
         guesses.unsure(
             "plateau",
             "train_step steps a ReduceLROnPlateau, whose value must be the same on all ranks, unlike a rank's own loss.",
@@ -93,12 +95,8 @@ def check_ranks_step_alike(scheduler: Any, shards: int) -> None:
 
 
 def check_needs_no_loss(scheduler: Any, strategy: str) -> None:
-    """Check that the runtime can step ``scheduler`` before the loss of the whole batch is known.
-
-    Raises:
-        DistroMLError: it cannot.
-    """
-    if any(isinstance(one, ReduceLROnPlateau) for one in schedulers_in(scheduler)):
+    """Raise ``DistroMLError`` if stepping ``scheduler`` requires the loss of the whole batch."""
+    if any(isinstance(inner, ReduceLROnPlateau) for inner in schedulers_in(scheduler)):
         raise DistroMLError(
             f"With the strategy '{strategy}' a worker continues before it knows the others' loss, so the runtime cannot step a "
             "ReduceLROnPlateau. Call state.scheduler.step(value) in evaluate."
@@ -106,33 +104,37 @@ def check_needs_no_loss(scheduler: Any, strategy: str) -> None:
 
 
 def schedulers_in(scheduler: Any) -> Iterator[Any]:
-    """Yield a scheduler, or each of a collection, followed by those that it is made of."""
+    """Yield a scheduler, or each one in a collection, followed by its nested schedulers."""
     if scheduler is None:
         return
     if isinstance(scheduler, Mapping):
         scheduler = list(scheduler.values())
     if isinstance(scheduler, Iterable):
-        for one in scheduler:
-            yield from schedulers_in(one)
+        for inner in scheduler:
+            yield from schedulers_in(inner)
         return
     yield scheduler
     yield from schedulers_in(getattr(scheduler, torch_compat.INNER_SCHEDULERS, None))
 
 
 def _mentions_step(code: CodeType, *, of_self: bool) -> bool:
-    """Whether ``code``, or a function in it, reads ``step`` straight off something's ``scheduler``.
+    """Return whether ``code`` or a nested function accesses ``scheduler.step``.
 
     Args:
         of_self: ``self.scheduler`` counts as well.
     """
     # Disassembling takes a millisecond for each function, and a recovery waits for it.
-    read = [one.argval for one in dis.get_instructions(code)] if "step" in code.co_names else []
+    read = (
+        [instruction.argval for instruction in dis.get_instructions(code)]
+        if "step" in code.co_names
+        else []
+    )
     # From Python 3.13 on, one instruction may name two variables. An attribute is read off the second.
-    read = [one[-1] if isinstance(one, tuple) and one else one for one in read]
+    read = [operand[-1] if isinstance(operand, tuple) and operand else operand for operand in read]
     if any(
         (name, method) == ("scheduler", "step") and (of_self or owner != "self")
         for owner, name, method in zip(read, read[1:], read[2:], strict=False)
     ):
         return True
-    inner = (one for one in code.co_consts if isinstance(one, CodeType))
-    return any(_mentions_step(one, of_self=of_self) for one in inner)
+    inner = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return any(_mentions_step(nested, of_self=of_self) for nested in inner)

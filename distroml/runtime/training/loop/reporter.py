@@ -20,7 +20,7 @@ from distroml.runtime.training.step.observer import AttemptObserver
 
 @dataclass(frozen=True, kw_only=True)
 class StepTimes:
-    """Where the time of one step went on this rank."""
+    """A breakdown of one step's time on this rank."""
 
     step_s: float
     read_s: float

@@ -1,4 +1,4 @@
-"""``Run``: what a process carries from generation to generation, and what a checkpoint holds of a run."""
+"""``Run``: the training state and bookkeeping that survive generations and are saved in checkpoints."""
 
 from __future__ import annotations
 
@@ -39,53 +39,50 @@ from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.training.step.undo.state_copy import Serializer
 
 EVALUATED_VALUE = "evaluated"
-"""Key, among a blob's values, of when the model was last evaluated. Like the ledger it belongs to the run, not to the
-user.
-"""
+"""The blob key for the step of the last evaluation. Like the ledger, it belongs to the runtime."""
 RUN_VALUE = "distroml"
 """Key of everything else that belongs to the run: ``control``, ``data`` and the loss scale."""
 GRADIENT_PREFIX = f"{VALUES_PREFIX}gradients/"
 """Prefix of the names of gradients that no optimizer has used yet."""
 VARIABLES_TENSOR = f"{VALUES_PREFIX}variables"
-"""Name of the bytes of ``Variables.dump``."""
+"""The name of the tensor that holds the bytes of ``Variables.dump``."""
 IN_ANOTHER_JOB = -1
-"""In place of the step at which a metric was measured. The job of ``init_from`` may have had other data."""
+"""The ``measured_at`` value for metrics inherited through ``init_from``, possibly measured on other data."""
 MAX_KEPT_METRICS = 4 * MAX_METRIC_NAMES
-"""Names of which the newest value is kept; it is part of each checkpoint, and user code may make new ones in each step."""
+"""The most metrics whose latest value is stored. They go into each checkpoint, and each step may add names."""
 MAX_KEPT_RECORDS = 2048
-"""Records that each rank keeps, since those that rank 0 reported last may have died with its node."""
+"""The most metric records that each rank retains, in case rank 0's last reports are lost with its node."""
 
 
 class RunControl(msgspec.Struct, omit_defaults=True):
-    """What decides how a run continues and when it ends, beside its step."""
+    """The checkpointed bookkeeping that determines how a run continues and when it ends."""
 
     ended: str = ""
-    """Why it is over before its last step; all ranks with this state know it."""
+    """The reason why the run ended before its last step, known to all ranks with this state."""
     asked_to_end: bool = False
-    """Whether ``train_step`` asked for that, here or on another rank. It takes effect once all
-    ranks have heard of it."""
+    """Whether ``train_step`` asked to stop on any rank. It takes effect once all ranks have the request."""
     stopping: Progress = Progress()
     """Progress of the metric that ``early_stopping`` watches."""
     epochs: int = 0
-    """Passes over the data that are complete."""
+    """The number of completed epochs."""
     epoch_step: int = 0
-    """The step that completed the last of them."""
+    """The step that completed the latest epoch."""
     schedules_itself: bool = False
     """Whether the user's code steps the learning-rate scheduler."""
     own_loss: bool | None = None
-    """Whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet."""
+    """Whether ``train_step`` returns a different loss than it passes to ``dist.backward``, or None if unknown."""
     count_units: list[tuple[float, ...]] = []
-    """For each call of ``dist.backward`` in a step: how its parts are weighted (``weighting.choice.Weighting``)."""
+    """The stored ``Weighting`` of each call of ``dist.backward`` in a step."""
     losses: LossRecord = LossRecord()
     platforms: tuple[PlatformUse, ...] = ()
-    """What its steps were computed with."""
+    """The platforms on which the run's steps were computed."""
     may_have_drifted: bool = False
     """Whether ranks that round differently have taken a step together."""
     audits_ended: bool = False
-    """Whether passes over a step have differed by the code's own doing."""
+    """Whether audits have stopped because the job's code is not deterministic."""
     holders: HolderRecord = HolderRecord()
     skips: Ranges = ()
-    """The steps that it has skipped, and those that it is to skip because of a spike."""
+    """The steps that the run has skipped, or will skip because of a loss spike."""
     spikes: SpikeRecord | None = None
     best: tuple[Score, ...] = ()
     """The evaluations whose checkpoints are kept as the best."""
@@ -93,11 +90,11 @@ class RunControl(msgspec.Struct, omit_defaults=True):
 
 @dataclass
 class Run:
-    """What a process carries from generation to generation."""
+    """The training state, metrics and data position that a worker carries from one generation to the next."""
 
     state: TrainState
     metrics: dict[str, float] = field(default_factory=dict)
-    """The newest value of each; ``note`` adds to it."""
+    """The latest value of each metric, updated by ``note``."""
     ledger: str = EMPTY_LEDGER
     evaluated: int = -1
     """The newest step after which the model was evaluated."""
@@ -106,11 +103,11 @@ class Run:
     for a generation as complete."""
     control: RunControl = field(default_factory=RunControl)
     data: dict[str, Any] = field(default_factory=dict)
-    """What the source of batches needs to resume from the state's step; plain values."""
+    """The plain values that the batch source needs to resume from the state's step."""
     trace: dict[int, dict[str, int | Tensor]] = field(default_factory=dict)
-    """This process's own ``holders.trace``, which no blob has."""
+    """This process's fingerprints of recent steps (see ``holders.trace``), which are never serialized."""
     variables: Variables = field(default_factory=Variables)
-    """What the user's code changes outside of the state."""
+    """The variables outside the training state that the user's code changes."""
     measured_at: dict[str, int] = field(default_factory=dict)
     """The step of each metric that must not rank the checkpoint of another step."""
 
@@ -139,11 +136,11 @@ class Run:
         step: int,
         records: Sequence[MetricRecord] = (),
     ) -> None:
-        """Take over the run that ``blob`` holds, in place. ``records`` are the newest ones of the rank that had it."""
-        theirs, gradients = _without_gradients(blob)
-        variables = theirs.tensors.pop(VARIABLES_TENSOR, None)
+        """Restore this run in place from ``blob``. ``records`` are the sender's latest metric records."""
+        adapter_blob, gradients = _without_gradients(blob)
+        variables = adapter_blob.tensors.pop(VARIABLES_TENSOR, None)
         self.variables.arrived = b"" if variables is None else bytes(tensor_view(variables))
-        self.state = serializer.restore_state(self.state, theirs)
+        self.state = serializer.restore_state(self.state, adapter_blob)
         self.state.gradients = gradients
         self.state.step = step
         # JSON has no NaN: a checkpoint holds null in its place
@@ -162,7 +159,7 @@ class Run:
         self._go_on_from(step, records)
 
     def begin_anew(self) -> None:
-        """Continue in another job: what ended the one before does not end this one."""
+        """Reset the per-job bookkeeping, such as the reason to stop, when the run continues in a new job."""
         control = self.control
         control.ended, control.asked_to_end, control.stopping = "", False, Progress()
         control.losses, control.platforms, control.may_have_drifted = LossRecord(), (), False
@@ -172,11 +169,11 @@ class Run:
         control.audits_ended = False
 
     def records_since(self, step: int) -> list[MetricRecord]:
-        """Records that a rank with the state of ``step`` does not have yet. A step may have two."""
+        """Return the metric records from ``step`` on, inclusive, because a step may have two records."""
         return [record for record in self.records if record.step >= step]
 
     def _go_on_from(self, step: int, records: Sequence[MetricRecord]) -> None:
-        """Keep those of the own records that continue without a gap into the others', or up to ``step``."""
+        """Adopt ``records``, and keep the older local ones only if no gap separates them from these or ``step``."""
         first = records[0].step if records else step + 1
         own = [record for record in self.records if record.step < first]
         self.records.clear()
@@ -185,7 +182,7 @@ class Run:
         self.records.extend(records)
 
     def blob(self, serializer: Serializer, position: DataPosition | None = None) -> StateBlob:
-        """The state at rest, with what belongs to the run; a checkpoint also has its ``position``."""
+        """Serialize the state and the run's bookkeeping between steps. Checkpoints also pass a data ``position``."""
         blob = serializer.serialize_state(self.state)
         more: dict[str, Any] = {"course": msgspec.to_builtins(self.control)}
         if self.data:
@@ -214,10 +211,10 @@ class Run:
 
 
 def _without_gradients(blob: StateBlob) -> tuple[StateBlob, dict[str, Tensor]]:
-    """What an adapter made of ``blob``, and the gradients that no optimizer has used yet."""
+    """Split ``blob`` into the adapter's state and the gradients that no optimizer has used yet."""
     gradients = {
-        name: one for name, one in blob.tensors.items() if name.startswith(GRADIENT_PREFIX)
+        name: tensor for name, tensor in blob.tensors.items() if name.startswith(GRADIENT_PREFIX)
     }
-    others = {name: one for name, one in blob.tensors.items() if name not in gradients}
-    named = {name.removeprefix(GRADIENT_PREFIX): one for name, one in gradients.items()}
+    others = {name: tensor for name, tensor in blob.tensors.items() if name not in gradients}
+    named = {name.removeprefix(GRADIENT_PREFIX): tensor for name, tensor in gradients.items()}
     return StateBlob(others, blob.values), named

@@ -1,4 +1,4 @@
-"""The metrics of a step, and which number is its loss.
+"""Averages a step's metrics over the ranks, and decides which value is reported as its loss.
 
 The loss is what ``train_step`` returns under that name, else what it gave to ``dist.backward``. It
 is shown, kept in checkpoints and compared by ``keep_best``. A ``ReduceLROnPlateau`` that the
@@ -29,18 +29,20 @@ from distroml.runtime.training.step.notes import StepTotals
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4
 """Limit on the user's metrics, in addition to loss, lr, step_time and throughput."""
 CHECK_EVERY_N_STEPS = 64
-"""Most scripts return the loss that they gave to ``dist.backward``, or none, and need no exchange
-for it. That is rechecked at this interval."""
+"""The interval at which the returned loss is compared with the one passed to ``dist.backward``.
+
+Most adapters return the same loss or none, and need no exchange for it in between.
+"""
 ROUNDING = 1e-6
-"""How much the two may differ, relative to their size, and be the same loss."""
+"""The relative tolerance within which the returned loss equals the one passed to ``dist.backward``."""
 HOLDS_METRICS = 128
-"""A flag of a step: this rank returned metrics in the step before, after which the ranks exchanged none."""
+"""Step flag that this rank holds metrics from the previous step, which have not been exchanged."""
 EXPECTS_METRICS = 256
-"""A flag of a generation's first step: the run is new or has had metrics, so the ranks exchange after it."""
+"""Step flag that forces an exchange after a generation's first step, if the run is new or has had metrics."""
 
 
 class MetricExchange:
-    """Averages returned metrics during one generation, and decides alike on all ranks after which steps to do so.
+    """Averages the metrics that ``train_step`` returns, after steps on which all ranks agree.
 
     Many adapters return none, and should pay no round trip for that. So the first metrics that a rank returns wait for the next
     step, whose flags tell the other ranks. From then on, they exchange after each step.
@@ -56,7 +58,7 @@ class MetricExchange:
 
     @property
     def flags(self) -> int:
-        """What this rank adds to the flags of the next step."""
+        """The flags that this rank adds to the next step."""
         return HOLDS_METRICS if self._held[0] else 0
 
     @property
@@ -93,12 +95,12 @@ class MetricExchange:
 
 
 class StepMetrics:
-    """The metrics of one step, as they become known.
+    """Collects the metrics of one step as they become available.
 
     Args:
-        step: steps completed with this one.
-        returned: by this rank's last call of ``train_step``.
-        counted: what the loss of that call is a mean over.
+        step: the number of steps completed with this one.
+        returned: the metrics from this rank's last call of ``train_step``.
+        counted: the number of samples or targets over which that call's loss is averaged.
         whole: whether that call saw all of this rank's samples.
     """
 
@@ -118,33 +120,33 @@ class StepMetrics:
     def add_returned(
         self, exchange: MetricExchange, samples: int, own_loss: bool | None, *, can_wait: bool
     ) -> bool | None:
-        """Add the means over all ranks of what they returned.
+        """Average the metrics that ``train_step`` returned over all ranks, and add them to ``values``.
 
         Args:
-            samples: of the returned means on this rank.
-            own_loss: whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet.
-            can_wait: whether nothing needs the means before the next step has ended.
+            samples: the number of samples that this rank's metrics cover.
+            own_loss: the current value of ``RunControl.own_loss``.
+            can_wait: whether the means may be deferred until the next step has ended.
 
         Returns:
-            ``own_loss`` as this step shows it.
+            The updated value of ``own_loss``.
 
         Raises:
-            CollectiveBroken: a rank is gone, and the means with it.
-            DistroMLError: something returned is no metric; the message names it.
+            CollectiveBroken: a rank was lost, so the means are unavailable.
+            DistroMLError: a returned value is not a valid metric.
         """
         due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
         needs_loss, room = due or own_loss, MAX_METRIC_NAMES - len(self.values) - 3
-        loss, further = None, {}
+        loss, metrics = None, {}
         if needs_loss or self._returned.keys() - {"loss"}:
             returned = Readback().request_numbers(self._returned)  # one wait for the device
             loss = loss_in(returned)
             others = {name: value for name, value in returned.items() if name != "loss"}
-            further = first_of(as_metrics(others, "train_step"), room)
-        if not (needs_loss or exchange.is_due(further, can_wait=can_wait)):
-            exchange.hold(further, samples)
+            metrics = first_of(as_metrics(others, "train_step"), room)
+        if not (needs_loss or exchange.is_due(metrics, can_wait=can_wait)):
+            exchange.hold(metrics, samples)
             return own_loss
         try:
-            loss, means = exchange.average(further, samples, loss, self._counted)
+            loss, means = exchange.average(metrics, samples, loss, self._counted)
         except CollectiveBroken:
             if own_loss:
                 del self.values["loss"]  # better to show no loss than a different kind
@@ -153,7 +155,10 @@ class StepMetrics:
         return self._judge(loss, own_loss) if needs_loss or means else own_loss
 
     def _judge(self, loss: float | None, own_loss: bool | None) -> bool | None:
-        """Take the returned ``loss`` if it differs; None: not all ranks returned one."""
+        """Use the returned ``loss`` if it differs from the backward loss, and return the updated ``own_loss``.
+
+        ``loss`` is None unless all ranks returned one.
+        """
         if self._whole:
             own_loss = loss is not None and not math.isclose(
                 loss, self.values["loss"], rel_tol=ROUNDING
@@ -166,9 +171,7 @@ class StepMetrics:
 
 
 def loss_in(returned: Mapping[str, Any]) -> float | None:
-    """The returned ``loss`` as a number. None: there is none, or it is not one number, such as the losses of all
-    samples.
-    """
+    """Return the ``loss`` entry as a float, or None if it is missing or not a scalar."""
     if returned.get("loss") is None:
         return None
     try:
@@ -181,13 +184,13 @@ def loss_in(returned: Mapping[str, Any]) -> float | None:
 
 
 def _row(
-    further: Mapping[str, float], samples: int, loss: float | None, counted: float
+    metrics: Mapping[str, float], samples: int, loss: float | None, counted: float
 ) -> list[float]:
     """Pack metrics into a fixed-length row, so that ranks can detect differing names; mismatched
     sizes would break the collective."""
-    names = sorted(further)
+    names = sorted(metrics)
     digest = hashlib.sha256(repr(names).encode()).digest()[:6]  # a float64 holds 6 bytes exactly
-    sums = [further[name] * samples if samples else 0.0 for name in names]
+    sums = [metrics[name] * samples if samples else 0.0 for name in names]
     return [
         float(int.from_bytes(digest)),
         samples,
@@ -200,15 +203,17 @@ def _row(
 
 
 def _means(rows: Sequence[Sequence[float]]) -> tuple[float | None, list[float]]:
-    """The means of the loss over what was counted (None unless all ranks have one), and of the metrics over all samples,
-    summed in the order of the rows."""
+    """Return the mean loss and the mean metrics of the gathered rows, summed in row order.
+
+    The loss is weighted by counts, and is None unless all ranks have one. Metrics are weighted by samples.
+    """
     _, samples, with_loss, counted, loss, *sums = (
         sum(column) for column in zip(*rows, strict=True)
     )
     if not samples:
         return None, []
     mean = loss / (counted or 1.0) if with_loss == samples else None
-    return mean, [one / samples for one in sums]
+    return mean, [total / samples for total in sums]
 
 
 def _means_by_name(ranks: Sequence[tuple[dict[str, float], int]]) -> dict[str, float]:

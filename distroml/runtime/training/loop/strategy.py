@@ -5,7 +5,7 @@ have the same names under all strategies, so recovery, checkpoints and digests n
 as long as its process, which calls::
 
     new_state()                                      once
-    join(rank_context)                                       in each generation, when the ranks have met
+    join(rank_context)                               in each generation, when the ranks have met
         give, initial, region_of                     while they find out what to resume from; these change nothing
         restore_state(state, common)                 if this rank's common part is another
         take(state, pieces)                          if the layout has pieces; these two must not wait for other ranks
@@ -47,69 +47,69 @@ from distroml.runtime.training.torch_compat import Part
 
 @dataclass(frozen=True)
 class RankContext:
-    """One rank's place in one generation."""
+    """One rank's process group, logical shards and state layout in one generation."""
 
     group: RankGroup
     shards: LogicalShards
     layout: Layout
     line: DeviceGroup | None = None
-    """Connects the ranks' GPUs, if they have some."""
+    """The group that connects the ranks' GPUs, if they have any."""
 
 
 class Strategy(StepRules):
     """Base of all strategies. By default there are no pieces, and everything is common."""
 
     torch_parts: ClassVar[tuple[Part, ...]] = (Part.TRAINING,)
-    """The private names of torch that it needs."""
+    """The groups of private torch APIs that this strategy needs."""
     stage_recorder: StageRecorder | None = None
-    """To be told what the passes compute, if there are ``teams``."""
+    """The recorder that receives the results of the passes, if there are ``teams``."""
     last_stages: StageRecorder | None = None
-    """What it was told of the last pass; without one, which results were finite, while ``probe`` is on."""
+    """The record of the last pass. Without a ``stage_recorder``, it only has finiteness, while ``probe`` is on."""
     shards_optimizers = False
-    """Whether its pieces hold the optimizers' state."""
+    """Whether the pieces hold the optimizers' state."""
     keeps_whole_model = True
     """Whether each rank has all parameters between steps."""
     rank_context: RankContext
-    """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
+    """The context of the latest generation. The pieces belong to an earlier one until ``take`` is called."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter.spec)
         self.adapter = adapter
         self.kept: dict[int, dict[int, StateBlob]] = {}
-        """Versions beside the present one that a recovery may use, by step and piece. Emptied before ``take``."""
+        """Other versions of the state that a recovery may use, by step and piece. Cleared before ``take``."""
 
     # --- generations -------------------------------------------------------------------------------------------
 
     def new_state(self) -> TrainState:
-        """A state that has completed no step."""
+        """Create the state of step 0."""
         return self.adapter.new_state()
 
     def outline(self, state: TrainState) -> dict[str, Tensor]:
-        """The whole tensors of a new state's model, named as in checkpoints, on the meta device."""
+        """Return the unsharded tensors of a new state's model on the meta device, by checkpoint name."""
         tensors = model_of(self.adapter.serialize_state(state))
         return {name: tensor.to("meta") for name, tensor in tensors.items()}
 
     def load_weights(self, state: TrainState, file: str) -> int:
-        """Make a file's weights those that a new state begins with, and count its tensors."""
+        """Use the weights in ``file`` as a new state's initial ones, and return the number of tensors."""
         return first_weights_of(self.adapter).load(state, file)
 
     def join(self, rank_context: RankContext) -> None:
-        """The ranks have met."""
+        """Enter a generation, after its ranks have connected and before they recover the state."""
         self.rank_context = rank_context
 
     def begin(self, run: Run) -> None:
-        """All of ``run`` is in place for this generation."""
+        """Prepare for training, once ``run`` is fully recovered in this generation."""
 
     def leave(self) -> None:
-        """The generation is over, maybe within a step or before ``join``. The pieces stay."""
+        """Release the generation's resources, but keep the pieces. May be called mid-step or before ``join``."""
 
     # --- the state at rest -------------------------------------------------------------------------------------
 
     def before_saving(self, state: TrainState) -> None:
-        """All ranks are about to save a checkpoint. May wait for other ranks."""
+        """Called on all ranks before they save a checkpoint. May wait for other ranks."""
 
     def serialize_state(self, state: TrainState) -> StateBlob:
-        """The common part, of a new state too."""
+        """Serialize the part of the state that is common to all ranks. This also works on a new state."""
         blob = self.adapter.serialize_state(state)
         reserved = [name for name in blob.tensors if name.startswith(STRATEGY_PREFIX)]
         if reserved and has_pieces(self.spec):
@@ -120,34 +120,37 @@ class Strategy(StepRules):
         return blob
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
-        """Take over a common part, which may be from a checkpoint of any strategy."""
+        """Restore the common part of the state, which may come from a checkpoint of any strategy."""
         return self.adapter.restore_state(state, blob)
 
     def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
-        """What a piece, or ``COMMON``, has of a checkpoint's tensor; None: nothing."""
+        """Return the region of a checkpoint tensor that belongs to ``piece`` (or ``COMMON``), or None."""
         is_common = piece == COMMON and not name.startswith(STRATEGY_PREFIX)
         return Region.whole(shape) if is_common else None
 
     def initial(self, state: TrainState, piece: int) -> StateBlob:
-        """A piece of a new state."""
+        """Return the initial contents of ``piece`` for a new state."""
         return StateBlob({}, {})
 
     def give(self, state: TrainState) -> dict[int, StateBlob]:
-        """The pieces that this rank has as of ``state.step``; their tensors are the live ones."""
+        """Return this rank's pieces as of ``state.step``, without copying their tensors."""
         return {}
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
-        """Hold these pieces from now on, and no others.
+        """Replace all of this rank's pieces with ``pieces``.
 
         Their tensors may be kept without a copy; some are those that ``give`` returned. What is missing, such as an
         optimizer's state or tensors with ``STRATEGY_PREFIX``, is reset.
         """
 
     def owned(self, state: TrainState) -> list[StateBlob]:
-        """The pieces that this rank saves."""
+        """Return the pieces that this rank writes to checkpoints."""
         held = self.give(state)
         return (
-            [held[one] for one in self.rank_context.layout.owned_by(self.rank_context.group.rank)]
+            [
+                held[piece]
+                for piece in self.rank_context.layout.owned_by(self.rank_context.group.rank)
+            ]
             if held
             else []
         )
@@ -166,17 +169,17 @@ class Strategy(StepRules):
 
     @property
     def teams(self) -> list[list[int]]:
-        """The logical shards of each group of positions that compute theirs together; none: each rank computes its own."""
+        """The logical shards of each team of ranks that compute together. Empty if each rank computes alone."""
         return []
 
     def refresh(self, state: TrainState) -> None:
-        """Derive from the pieces what the model computes with, unless it is current. May wait for other ranks."""
+        """Rebuild the model's working weights from the pieces if they are stale. May wait for other ranks."""
 
     def outdate(self) -> None:
-        """Have the next ``refresh`` derive everything again."""
+        """Mark the working weights as stale, so that the next ``refresh`` rebuilds them."""
 
     def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
-        """What steps compute with, by piece, as far as all its holders have the same until the update."""
+        """Return the working weights, by piece, that are identical on all holders until the update."""
         return {COMMON: list(state.model.parameters())}
 
     def take_step(self, attempt: StepAttempt) -> AttemptResult:
@@ -184,15 +187,16 @@ class Strategy(StepRules):
         return attempt.run()
 
     def skip_step(self, state: TrainState) -> None:
-        """In the place of ``take_step``: the pieces are about to be those of the next step as they are. May wait for other ranks."""
+        """Carry the pieces over to the next step unchanged, instead of ``take_step``. May wait for other ranks."""
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
-        """A step is complete. May wait for other ranks.
+        """Called after a step is complete. May wait for other ranks.
 
         Args:
-            lasting: no recovery may go back behind it, since a checkpoint or the end of the generation follows.
+            lasting: whether no recovery may roll back past this step, because a checkpoint or the end of the generation
+                follows.
         """
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
-        """What the adapter's ``evaluate`` returns."""
+        """Run the adapter's ``evaluate`` and return its result."""
         return self.adapter.evaluate(state, dist)

@@ -1,4 +1,4 @@
-"""Where a rank's time goes, step by step: samples, computing, communication, waiting for slower ranks."""
+"""Breaks a rank's step time down into data loading, computation, communication and idle time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SLOWEST_OF = 64
 
 
 class StepClock:
-    """Moving means of the parts of a step."""
+    """Exponential moving averages of the phases of a step."""
 
     def __init__(self) -> None:
         self._means: list[float] | None = None
@@ -28,14 +28,13 @@ class StepClock:
         least_waited_s: float,
         data_wait_s: float | None = None,
     ) -> None:
-        """A step took ``step_s``; of that ``data_s`` went to samples and ``waited_s`` to exchanges.
-
-        What the rank that waited least had to wait (one step earlier: it travels with the note) is the price of the
-        exchange itself; the rest is idleness, because others were late.
+        """Record a step of ``step_s`` seconds, with ``data_s`` spent reading and ``waited_s`` in exchanges.
 
         Args:
-            data_wait_s: what it waited for registered datasets, if it reads any. That says nothing of how long steps
-                take, so it is no part of ``slowest_s``.
+            least_waited_s: the shortest wait of any rank, from the previous step. It is taken as the cost of
+                communication, and the rest of ``waited_s`` as idle time.
+            data_wait_s: the wait for registered datasets, if any are read. It does not reflect how long steps take, so
+                ``slowest_s`` excludes it.
         """
         communication_s = min(waited_s, least_waited_s)
         self._reads_registered |= data_wait_s is not None
@@ -64,7 +63,7 @@ class StepClock:
             self._recent[-1] += seconds
 
     def timing(self) -> StepTiming | None:
-        """The present means; None before the first step."""
+        """Return the current averages, or None before the first step."""
         if self._means is None:
             return None
         step_s, data_s, compute_s, communication_s, idle_s, data_wait_s = (

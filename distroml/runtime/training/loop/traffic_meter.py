@@ -1,4 +1,4 @@
-"""What a rank sends, step by step, and whether compression is worth it."""
+"""Measures the bytes that a rank sends per step, and warns if compression does not pay off."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MIN_SAVING = 0.1
 
 
 class TrafficMeter:
-    """For the steps of one generation; what its recovery sent does not count."""
+    """Counts the bytes sent during the steps of one generation, excluding its recovery."""
 
     def __init__(self, group: RankGroup, spec: JobSpec) -> None:
         self._group, self._spec = group, spec
@@ -26,10 +26,10 @@ class TrafficMeter:
         if spec.compression.has_error_feedback:
             period = spec.compression.copy_every_n_steps
         self._judged_steps = -(-MIN_JUDGED_STEPS // period) * period + 1
-        """Complete periods, and the step to which the last copy is counted."""
+        """The steps after which compression is assessed: whole periods, plus the step that counts the last copy."""
 
     def step(self) -> dict[str, float]:
-        """The metrics of the step that has just ended, with all that was sent since the one before."""
+        """Return the traffic metrics of the step that has just ended, covering all bytes since the previous call."""
         before, self._last = self._last, self._counters()
         self._steps += 1
         codec = self._spec.compression.codec
@@ -45,7 +45,7 @@ class TrafficMeter:
         return metrics
 
     def added_to(self, timing: StepTiming | None) -> StepTiming | None:
-        """``timing`` with the mean bytes of a step."""
+        """Return ``timing`` with the mean bytes per step added."""
         if timing is None or not self._steps:
             return timing
         sent, uncompressed = self._means()
@@ -60,7 +60,7 @@ class TrafficMeter:
 
 
 def why_not_worth_it(sent_bytes: int, uncompressed_bytes: int, *, in_memory: bool) -> str:
-    """Why a job is better off without its compression, and what to do; empty if nothing speaks against it."""
+    """Return why compression does not pay off and what to do about it, or an empty string if it does."""
     if not sent_bytes:
         return "a single worker sends nothing"
     if in_memory:

@@ -67,14 +67,14 @@ class StepResult:
     epoch: int
     ends_epoch: bool
     data: dict[str, object]
-    """The position of the batch source after it, for ``Run.data``."""
+    """The position of the batch source after this step, for ``Run.data``."""
     ended_at: float
     sample_ids: Sequence[tuple[float, float]] | None
     """A digest of each logical shard's sample ids; None for a skipped step."""
 
 
 class Boundary(NamedTuple):
-    """What the ranks have agreed on when they meet after a step."""
+    """The stop and checkpoint requests that the ranks have agreed on after a step."""
 
     flags: int = 0
     """Requests to leave the loop, such as ``STOP``."""
@@ -123,7 +123,7 @@ class Training:
     flags: Callable[[], int]
     """Returns what the agent asks of this rank for the next step boundary, such as ``STOP``."""
     first_boundary: Boundary = Boundary()
-    """What the ranks agreed on during their recovery, for the step from which they resume."""
+    """The requests that the ranks agreed on during recovery, for the step from which they resume."""
     save_request: Callable[[], int] = lambda: 0
     """Returns the newest checkpoint request that this rank has received."""
     on_first_step: Callable[[], None] = lambda: None
@@ -218,7 +218,7 @@ class Training:
     # --- the start of a generation -----------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """Take up what earlier generations have left: steps to skip, copies that differ, and the user's variables."""
+        """Set up the generation: determine the steps to skip, align drifted replicas, and load the user's variables."""
         if lr_scheduling.is_left_to(self.adapter, self.state.scheduler):
             self.run.control.schedules_itself = True
         spec, log = self.adapter.spec, say if self.dist.rank == 0 else lambda text: None
@@ -398,6 +398,7 @@ class Training:
         return max(0, self.state.step - 1) // every * every
 
     def has_reached(self, every_n_steps: int) -> bool:
+        """Return whether a multiple of ``every_n_steps`` has been reached since the ranks last met."""
         return self.state.step // every_n_steps > self._previous_meeting // every_n_steps
 
     def is_due(self, frequency: schedule.Frequency) -> bool:
@@ -476,7 +477,7 @@ class Training:
         if checkpointer is None or not (is_required or self.save_is_due(asked=asked)):
             return
         if self.replicas.drift:
-            # Also if none is saved: the speed of a disk must not change the result.
+            # Align even if the checkpoint is skipped, so that disk speed cannot change the result.
             self._align()
         if is_required:
             awaited = AwaitedSave(
@@ -497,7 +498,7 @@ class Training:
         checkpointer.save(blob, step, cursor, self.handled_request, pieces, self._copy_check())
 
     def save_and_wait(self) -> None:
-        """The job is about to fail, after which nothing is committed."""
+        """Save a checkpoint and wait for its commit, because nothing is committed once the job has failed."""
         if self.checkpointer is None or self.state.step == 0:
             return
         group = self.strategy.rank_context.group
@@ -508,8 +509,11 @@ class Training:
                 self.checkpointer.wait_for_commit(self.state.step, group.check)
 
     def save_last(self, retry_check: Callable[[], None] | None = None) -> int | None:
-        """Bring the ranks to one final state, save it and return its step; None if checkpoints are off or it was
-        abandoned. ``retry_check`` is that of ``Checkpointer.save_last``."""
+        """Bring the ranks to one final state, save it, and return its step.
+
+        Return None if checkpoints are off or the save was abandoned. ``retry_check`` is passed to
+        ``Checkpointer.save_last``.
+        """
         losses = self.run.control.losses
         if self.dist.rank == 0 and losses.at_the_end != losses.first_step:
             warn_of_loss(losses.at_the_end)
@@ -541,16 +545,19 @@ class Training:
             self.checkpointer.is_audited = any(observer.is_auditing for observer in self.observers)
 
     def _copy_check(self) -> Callable[[TensorBytes], bool]:
-        """For the thread that writes a shard: whether a tensor is finite. It raises if the copy is not what was compared."""
-        sound = {
-            name: one
+        """Return the function with which the checkpoint writer tests whether a tensor is finite.
+
+        The function raises if a copied tensor no longer matches the fingerprint that the ranks have verified.
+        """
+        verified = {
+            name: fingerprint
             for observer in self.observers
-            for name, one in observer.fingerprints().items()
+            for name, fingerprint in observer.fingerprints().items()
         }
-        return verifying(sound, finite_check(self.state, self.run.control.losses))
+        return verifying(verified, finite_check(self.state, self.run.control.losses))
 
     def _to_save(self) -> StateBlob:
-        """A checkpoint has the values of rank 0."""
+        """Serialize the run for a checkpoint. Only rank 0, whose values are stored, adds the data position."""
         if self.variables:
             self.variables.before_saving()
         step, shards = self.state.step, self.dist.shards.count

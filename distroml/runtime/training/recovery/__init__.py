@@ -1,1 +1,1 @@
-"""Restores a state among the ranks: who has which version, its transfer, and the vote by which pieces change together."""
+"""Recovers the training state from surviving ranks: status exchange, transfers, and the vote before updates."""

@@ -1,4 +1,7 @@
-"""Copies, made now and then, of pieces whose updates a buddy cannot repeat. A recovery goes back to the newest complete set."""
+"""Periodically copies pieces whose updates a buddy cannot repeat.
+
+A recovery rolls back to the newest complete set of copies.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ Kept = dict[int, dict[int, StateBlob]]
 
 
 def keep(kept: Kept, step: int, common: StateBlob, pieces: Mapping[int, StateBlob]) -> None:
-    """Keep a copy of the state at ``step``. A generation begins so: its buddies have just been given their pieces."""
+    """Store a host copy of this rank's state at ``step`` in ``kept``.
+
+    At the start of a generation nothing needs to be sent, because the buddies have just received their pieces.
+    """
     kept[step] = {piece: copy_of(blob) for piece, blob in {COMMON: common, **pieces}.items()}
 
 
@@ -28,10 +34,10 @@ def copy_to_buddies(
     group: RankGroup,
     layout: Layout,
 ) -> None:
-    """Make ``step`` the version that all holders keep. All ranks call it together.
+    """Copy the state at ``step``, and send the owned pieces to their buddies. All ranks must call this together.
 
     Raises:
-        CollectiveBroken: a rank is gone. Either this version or the one before is with all its holders.
+        CollectiveBroken: a rank was lost. All holders still have either this version or the previous one.
     """
     keep(kept, step, common, owned)
     send_kept(kept, step, group, layout)
@@ -45,6 +51,6 @@ def send_kept(kept: Kept, step: int, group: RankGroup, layout: Layout) -> None:
         for buddy in buddies
     ]
     kept[step] |= send_pieces(group, moves, kept[step])
-    group.barrier()  # whoever passes it knows that nobody needs an older version
-    for older in [one for one in kept if one < step]:
+    group.barrier()  # after this, no rank needs an older version
+    for older in [version for version in kept if version < step]:
         del kept[older]

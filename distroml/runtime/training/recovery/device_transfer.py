@@ -17,28 +17,28 @@ from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.recovery.rounds import in_rounds, joined
 
 DEVICE_ROUND_BYTES = 64 * 1024 * 1024
-"""Under way in each direction at once."""
+"""The most bytes in flight in each direction."""
 ROW_BYTES = 4096
-"""Messages are whole rows of this size, which a checksum weights by their place."""
+"""The unit of message sizes. The checksum weights each row of this size by its position."""
 _MIXER = 0x5851F42D4C957F2D
-"""Odd, so that multiplying by it loses no bit."""
+"""The checksum's multiplier. It is odd, so that multiplying by it loses no bits."""
 
 
 class Delivery(NamedTuple):
-    """How a state travels; the same device on all ranks."""
+    """The options of a state transfer. All ranks must use the same type of device."""
 
     device: torch.device = CPU
-    """Weights and optimizer state that are on it stay out of host memory."""
+    """The device whose weights and optimizer state are sent directly, bypassing host memory."""
     on_progress: Callable[[int], None] = lambda size_bytes: None
     """Called for each part that this rank has sent or received."""
     is_on_host: bool = False
     """Whether the state is a copy in host memory at both ends, all of which only passes through the device."""
     most_bytes: int = DEVICE_ROUND_BYTES
-    """Lowers the size of a part, and with it the memory that the device needs."""
+    """A limit on the size of each part, which reduces the device memory needed."""
 
     @property
     def target(self) -> torch.device:
-        """Where what is streamed ends up."""
+        """The device on which streamed tensors are stored when they arrive."""
         return CPU if self.is_on_host else self.device
 
     @property
@@ -50,10 +50,10 @@ THROUGH_THE_HOST = Delivery()
 
 
 class _Messages:
-    """The bytes of some tensors as one message after another, in the same memory; for the sender or the receiver."""
+    """Packs or unpacks tensors as a sequence of messages in one staging buffer, and checksums them."""
 
     def __init__(self, tensors: Sequence[Tensor], device: torch.device, part_bytes: int) -> None:
-        size_bytes = sum(one.nbytes for one in tensors)
+        size_bytes = sum(tensor.nbytes for tensor in tensors)
         self.count = -(-size_bytes // part_bytes)
         self._rounds = in_rounds(tensors, part_bytes)
         self._parts: list[Tensor] = []
@@ -62,13 +62,13 @@ class _Messages:
         self._checksum = torch.zeros(1, dtype=torch.int64, device=device)
 
     def advance(self) -> Tensor:
-        """The memory of the next message."""
+        """Move to the next message, and return its buffer."""
         self._parts = next(self._rounds)
         self.message = self._staging[: _whole_rows(sum(map(len, self._parts)))]
         return self.message
 
     def pack(self) -> Tensor:
-        """The next message, filled."""
+        """Fill the next message from the tensors, and return it."""
         self.advance()
         if len(self._parts) > 1 and self._parts[0].device == self.message.device:
             joined(self._parts, self.message)
@@ -81,19 +81,19 @@ class _Messages:
     def unpack(self) -> None:
         """Put the message that has arrived into its tensors."""
         self._add_up()
-        for part, came in self._places():
-            part.copy_(came)
+        for part, received in self._places():
+            part.copy_(received)
 
     def _places(self) -> Iterator[tuple[Tensor, Tensor]]:
         sizes = [len(part) for part in self._parts]
         return zip(self._parts, self.message[: sum(sizes)].split(sizes), strict=True)
 
     def checksum(self) -> Tensor:
-        """Of all messages so far, in host memory."""
+        """Return the checksum of all messages so far, in host memory."""
         return self._checksum.cpu()
 
     def _add_up(self) -> None:
-        """Integers wrap around, so the sum is the same in any order and on any GPU."""
+        """Add the current message to the checksum. Integer sums are identical in any order and on any GPU."""
         rows = self.message.view(-1, ROW_BYTES).view(torch.int64).sum(dim=1)
         weights = torch.arange(1, 2 * len(rows), 2, device=rows.device)
         self._checksum.mul_(_MIXER).add_((rows * weights).sum())
@@ -102,12 +102,12 @@ class _Messages:
 def relay(
     group: RankGroup, delivery: Delivery, tensors: Sequence[Tensor], chain: Sequence[int]
 ) -> None:
-    """Fill the ``tensors`` of the ranks of ``chain`` with those of its first; only they call this.
+    """Copy ``tensors`` from the first rank of ``chain`` to the others. Only these ranks call this.
 
-    Each passes a part on while it receives the next, so that many ranks take hardly longer than one.
+    Each rank forwards a part while it receives the next, so many receivers take hardly longer than one.
 
     Raises:
-        CollectiveBroken: a rank is gone, or other bytes arrived than were sent.
+        CollectiveBroken: a rank was lost, or a checksum does not match.
     """
     if not tensors:
         return
@@ -138,23 +138,29 @@ def exchange(
     outgoing: Sequence[Sequence[Tensor]],
     incoming: Sequence[Sequence[Tensor]],
 ) -> None:
-    """Fill the ``incoming`` tensors from each rank with its ``outgoing`` ones for this rank; all ranks call this.
+    """Send ``outgoing[r]`` to each rank ``r``, and receive into ``incoming[r]``. All ranks must call this.
 
     Raises:
-        CollectiveBroken: as ``relay``.
+        CollectiveBroken: a rank was lost, or a checksum does not match.
     """
     partners = max(1, *(sum(map(bool, side)) for side in (outgoing, incoming)))
     partners = int(group.all_gather(torch.tensor(partners)).max())
     part_bytes, line = _whole_rows(delivery.round_bytes // partners), group.on(delivery.device)
     sending, receiving = (
-        {rank: _Messages(one, delivery.device, part_bytes) for rank, one in enumerate(side) if one}
+        {
+            rank: _Messages(tensors, delivery.device, part_bytes)
+            for rank, tensors in enumerate(side)
+            if tensors
+        }
         for side in (outgoing, incoming)
     )
     for number in range(
-        max((one.count for one in (*sending.values(), *receiving.values())), default=0)
+        max((stream.count for stream in (*sending.values(), *receiving.values())), default=0)
     ):
-        sends = [(one.pack(), rank) for rank, one in sending.items() if number < one.count]
-        receives = [(one.advance(), rank) for rank, one in receiving.items() if number < one.count]
+        sends = [(stream.pack(), rank) for rank, stream in sending.items() if number < stream.count]
+        receives = [
+            (stream.advance(), rank) for rank, stream in receiving.items() if number < stream.count
+        ]
         line.transfer(sends, receives)
         for _, rank in receives:
             receiving[rank].unpack()
@@ -165,13 +171,13 @@ def exchange(
 def _verify(
     group: RankGroup, sent: Mapping[int, _Messages], received: Mapping[int, _Messages]
 ) -> None:
-    theirs = {rank: torch.empty(1, dtype=torch.int64) for rank in received}
+    expected = {rank: torch.empty(1, dtype=torch.int64) for rank in received}
     group.sub(group.ranks, "checksums").transfer(
-        [(one.checksum(), rank) for rank, one in sent.items()],
-        [(checksum, rank) for rank, checksum in theirs.items()],
+        [(stream.checksum(), rank) for rank, stream in sent.items()],
+        [(checksum, rank) for rank, checksum in expected.items()],
     )
-    for rank, one in received.items():
-        if not one.checksum().equal(theirs[rank]):
+    for rank, stream in received.items():
+        if not stream.checksum().equal(expected[rank]):
             raise group.break_off(
                 "the transfer of the state",
                 f"the GPU of rank {group.rank} has other bytes than rank {rank} sent",

@@ -24,7 +24,7 @@ class Held(NamedTuple):
     piece: int
     whole_name: str
     name: str
-    """As a checkpoint stores it, with the region."""
+    """The tensor's name in a checkpoint, including its region."""
     tensor: Tensor
 
 
@@ -33,13 +33,13 @@ class Handover:
     """How a generation got its state from the survivors of earlier ones. The same on all ranks."""
 
     copied: Set[tuple[int, int]] = frozenset()
-    """Each piece with a rank that got it from another one, and so is no witness for it."""
+    """The (piece, rank) pairs in which the rank received the piece, and so is not an independent witness of it."""
     disputed: tuple[tuple[int, ...], ...] = ()
-    """The survivors that had different bits of a piece which one of them has given up."""
+    """The groups of survivors whose copies of a piece differed when one of them dropped it."""
 
 
 def held_in(blobs: Mapping[int, StateBlob], but_for: str = VALUES_PREFIX) -> Iterator[Held]:
-    """The tensors of ``blobs``, which are by piece, without empty ones and those whose names begin with ``but_for``."""
+    """Yield the non-empty tensors of each piece in ``blobs``, except those with the name prefix ``but_for``."""
     for piece, blob in blobs.items():
         for name, tensor in blob.tensors.items():
             if tensor.numel() and not name.startswith(but_for):
@@ -48,7 +48,7 @@ def held_in(blobs: Mapping[int, StateBlob], but_for: str = VALUES_PREFIX) -> Ite
 
 
 def losing_a_witness(layout: Layout, held: Sequence[Collection[int]]) -> set[int]:
-    """The pieces that several ranks have, of which one is not their holder in ``layout``."""
+    """Return the pieces that several ranks hold, and that one of these ranks must drop under ``layout``."""
     counts = Counter(piece for pieces in held for piece in pieces)
     return {
         piece
@@ -59,15 +59,18 @@ def losing_a_witness(layout: Layout, held: Sequence[Collection[int]]) -> set[int
 
 
 def disputed_among(group: RankGroup, own: Mapping[int, StateBlob]) -> tuple[tuple[int, ...], ...]:
-    """Compare pieces, and return the ranks of each one whose bits differ. No rank returns before all have called it."""
+    """Compare pieces across ranks, and return the holders of each piece whose copies differ.
+
+    No rank returns before all have called this.
+    """
     held = list(held_in(own))
     named: dict[int, dict[str, int]] = {piece: {} for piece in own}
-    found = fingerprints([one.tensor for one in held], group.wait_for)
-    for one, value in zip(held, found, strict=True):
-        named[one.piece][one.name] = value
-    mine = {piece: summary(one) for piece, one in named.items()}
+    hashes = fingerprints([entry.tensor for entry in held], group.wait_for)
+    for entry, value in zip(held, hashes, strict=True):
+        named[entry.piece][entry.name] = value
+    own_summaries = {piece: summary(by_name) for piece, by_name in named.items()}
     by_piece: dict[int, dict[int, int]] = {}
-    for rank, theirs in enumerate(gather_values(group, mine, dict[int, int])):
-        for piece, value in theirs.items():
+    for rank, summaries in enumerate(gather_values(group, own_summaries, dict[int, int])):
+        for piece, value in summaries.items():
             by_piece.setdefault(piece, {})[rank] = value
-    return tuple(tuple(one) for one in by_piece.values() if len(set(one.values())) > 1)
+    return tuple(tuple(by_rank) for by_rank in by_piece.values() if len(set(by_rank.values())) > 1)

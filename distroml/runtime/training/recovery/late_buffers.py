@@ -14,13 +14,13 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState
 
 
 def names_in(state: TrainState) -> set[str]:
-    """Return their names in a serialized state."""
+    """Return the serialized names of the buffers that change after ``dist.backward``."""
     places = places_of(state.model)
     return {MODEL_PREFIX + path for path in places.late_buffers} if places else set()
 
 
 def take_from_first_rank(strategy: Strategy, state: TrainState) -> None:
-    """Give them the values of rank 0. All ranks call it together.
+    """Copy the late buffers of rank 0 to all ranks. All ranks must call this together.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -29,7 +29,9 @@ def take_from_first_rank(strategy: Strategy, state: TrainState) -> None:
     if places is None or not places.late_buffers or strategy.rank_context.group.world_size == 1:
         return
     group, late = strategy.rank_context.group, places.late_buffers
-    values = {path: one.value.detach() for path, one in late.items() if one.value is not None}
+    values = {
+        path: buffer.value.detach() for path, buffer in late.items() if buffer.value is not None
+    }
     moves = [Move(0, 0, rank) for rank in range(1, group.world_size)]
     own = {0: StateBlob(values, {})} if group.rank == 0 else {}
     for blob in send_pieces(group, moves, own).values():

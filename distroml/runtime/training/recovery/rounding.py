@@ -1,4 +1,4 @@
-"""Finds out what this process computes with, and how that rounds."""
+"""Identifies this process's hardware and libraries, and how they round floating-point results."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 CPU_INFO = "/proc/cpuinfo"
 INSTRUCTION_SETTINGS = ("MKL_ENABLE_INSTRUCTIONS", "MKL_CBWR", "ONEDNN_MAX_CPU_ISA")
 PROBE_SIDE = 67
-"""No multiple of a vector's length, so that the kernels for what is left over run too."""
+"""The side of the probe matrix. It is not a multiple of any vector width, so remainder kernels run too."""
 ROUNDING_CHARS = 12
 
 
 def this_platform(device: torch.device) -> Platform:
-    """That of this process, if it computes on ``device``."""
+    """Return the platform of this process when it computes on ``device``."""
     capability, threads = torch.backends.cpu.get_cpu_capability(), torch.get_num_threads()
     settings = [f"{name}={os.environ[name]}" for name in INSTRUCTION_SETTINGS if name in os.environ]
     gpu = gpu_model(device)
@@ -49,7 +49,10 @@ def _processor() -> str:
 
 @cache
 def _probe() -> bytes:
-    """A hash of some results. Torch's libraries choose their kernels by maker, model and settings, and do not report which."""
+    """Return a hash of the results of several CPU kernels.
+
+    Torch's libraries choose kernels by vendor, model and settings, and do not report their choice.
+    """
     digest = hashlib.sha256()
     for dtype in (torch.float32, torch.float64):
         counted = torch.arange(PROBE_SIDE**2, device="cpu") * 7919 % 1009 + 1

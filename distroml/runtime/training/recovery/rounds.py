@@ -11,7 +11,7 @@ from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 
 def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tensor]]:
-    """The tensors' memory as lists of byte views of at most ``round_bytes`` together."""
+    """Yield the tensors' memory as lists of byte views, each totaling at most ``round_bytes``."""
     parts: list[Tensor] = []
     remaining = round_bytes
     for tensor in tensors:
@@ -28,12 +28,14 @@ def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tens
 
 
 def staging_buffer(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
-    """Memory for all rounds of these tensors. A new block for each round would leave the heap full of holes."""
-    return torch.empty(min(round_bytes, sum(one.nbytes for one in tensors)), dtype=torch.uint8)
+    """Allocate one buffer for all rounds of ``tensors``. A new buffer per round would fragment the heap."""
+    return torch.empty(
+        min(round_bytes, sum(tensor.nbytes for tensor in tensors)), dtype=torch.uint8
+    )
 
 
 def joined(parts: list[Tensor], staging: Tensor) -> Tensor:
-    """The bytes of a round as one tensor; in ``staging`` if they have to be copied."""
+    """Concatenate the parts of a round, using ``staging`` only if there are several."""
     if len(parts) <= 1:
         return parts[0] if parts else staging[:0]
     return torch.cat(parts, out=staging[: sum(map(len, parts))])

@@ -1,7 +1,7 @@
-"""The digest of a state that is spread over ranks: the same as if one had it whole.
+"""Computes the digest of a sharded state, with the same result as for the unsharded state.
 
-It is one SHA-256 over all tensors in order. So the state of the hash travels, about a hundred bytes, and each rank hashes its
-own rows when their turn has come.
+The digest is one SHA-256 over all tensors in order. The ranks pass on the hash's internal state, about a hundred bytes,
+and each hashes its own rows in turn.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 )
 
 GATHERED_BYTES = 256 * 1024
-"""The parts of a smaller tensor reach one rank sooner than the hash visits them all."""
+"""The size up to which gathering a tensor on one rank is faster than passing the hash around."""
 MEETING_BYTES = 4 * 1024**3
-"""The ranks meet whenever so much has been hashed, so that none waits for its turn until a message times out."""
+"""The bytes hashed between barriers, which keep ranks from timing out while they wait for their turn."""
 
 
 class _Part(Struct, frozen=True):
-    """A region that a rank has."""
+    """The region of a tensor that one rank holds."""
 
     rank: int
     stored_name: str
@@ -57,15 +57,15 @@ _parts_decoder = msgspec.json.Decoder(list[_Part])
 
 
 def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateBlob]) -> str:
-    """``state_digest`` of a state that no rank has whole. All ranks call it.
+    """Return the ``state_digest`` of a sharded state. All ranks must call this together.
 
-    A rank whose copy of what several have has drifted gets another digest.
+    A rank whose copy of a replicated tensor has drifted gets a different digest.
 
     Args:
-        pieces: those that this rank owns.
+        pieces: the pieces that this rank owns.
 
     Raises:
-        CollectiveBroken: another rank is gone.
+        CollectiveBroken: another rank was lost.
         DistroMLError: the pieces of all ranks do not add up to whole tensors.
     """
     own = stored_pieces(pieces)
@@ -88,7 +88,10 @@ def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateB
 
 
 class _TravelingHash:
-    """A SHA-256 that is with one rank at a time, at first with rank 0. It stays there unless all ranks can continue it."""
+    """A SHA-256 computation that moves between ranks, starting on rank 0.
+
+    It stays on rank 0 unless all ranks can save and restore its state.
+    """
 
     def __init__(self, group: RankGroup) -> None:
         self._group, self._holder = group, 0
@@ -96,7 +99,7 @@ class _TravelingHash:
         self.sha256 = portable_sha256.PortableSha256() if self.can_move else hashlib.sha256()
 
     def move_to(self, rank: int) -> None:
-        """Hand it to ``rank``. All ranks call this, and only those two wait."""
+        """Send the hash's state to ``rank``. All ranks call this, but only the sender and receiver wait."""
         group, holder, self._holder = self._group, self._holder, rank
         if holder == rank or group.rank not in (holder, rank):
             return
@@ -124,11 +127,11 @@ def _hash_in_turns(
             update(heading(name, dtype_name(common[name].dtype), common[name].shape))
             feed(update, common[name])
             continue
-        found = sorted(parts[name], key=lambda part: part.region.offsets)
+        tensor_parts = sorted(parts[name], key=lambda part: part.region.offsets)
         if group.rank == 0:
-            update(heading(name, found[0].dtype, found[0].region.shape))
-        _hash_parts(group, traveling, found, own)
-        unmet_bytes += sum(part.size_bytes for part in found)
+            update(heading(name, tensor_parts[0].dtype, tensor_parts[0].region.shape))
+        _hash_parts(group, traveling, tensor_parts, own)
+        unmet_bytes += sum(part.size_bytes for part in tensor_parts)
         if unmet_bytes >= MEETING_BYTES:
             group.barrier()
             unmet_bytes = 0
@@ -140,29 +143,31 @@ def _hash_parts(
 ) -> None:
     """Hash the bytes of one tensor. The hash begins and ends on rank 0, which gathers the parts unless they are large rows."""
     # Copied from a GPU before this rank's turn, while others hash.
-    mine = {part: own[part.stored_name].detach().cpu() for part in parts if part.rank == group.rank}
+    local = {
+        part: own[part.stored_name].detach().cpu() for part in parts if part.rank == group.rank
+    }
     are_rows = all(part.region.cut_dimensions in ([], [0]) for part in parts)
     if traveling.can_move and are_rows and sum(part.size_bytes for part in parts) > GATHERED_BYTES:
         for part in parts:
             traveling.move_to(part.rank)
-            if part in mine:
-                feed(traveling.sha256.update, mine[part])
+            if part in local:
+                feed(traveling.sha256.update, local[part])
         traveling.move_to(0)
     elif group.rank == 0:
-        feed(traveling.sha256.update, _gather_on_first(group, parts, mine))
+        feed(traveling.sha256.update, _gather_on_first(group, parts, local))
     else:
-        group.transfer(sends=[(tensor.contiguous(), 0) for tensor in mine.values()])
+        group.transfer(sends=[(tensor.contiguous(), 0) for tensor in local.values()])
 
 
 def _gather_on_first(
     group: RankGroup, parts: Sequence[_Part], own: Mapping[_Part, Tensor]
 ) -> Tensor:
-    """Return the tensor that ``parts`` are of. Only rank 0 calls this."""
+    """Receive ``parts`` and assemble them into the whole tensor. Only rank 0 calls this."""
     whole = torch.empty(parts[0].region.shape, dtype=dtype_of(parts[0].dtype))
-    came = {one: whole.new_empty(one.region.sizes) for one in parts if one.rank > 0}
-    group.transfer(receives=[(values, one.rank) for one, values in came.items()])
-    for one in parts:
-        whole[one.region.index].copy_(came[one] if one.rank else own[one])
+    received = {part: whole.new_empty(part.region.sizes) for part in parts if part.rank > 0}
+    group.transfer(receives=[(values, part.rank) for part, values in received.items()])
+    for part in parts:
+        whole[part.region.index].copy_(received[part] if part.rank else own[part])
     return whole
 
 
@@ -175,7 +180,9 @@ def _unless_drifted(group: RankGroup, digest: str, tensors: Mapping[str, Tensor]
         *gather_values(group, (digest, own), tuple[str, dict[str, str]]), strict=True
     )
     first = ChainMap(*hashes)
-    if drifted := [(name, one) for name, one in own.items() if first[name] != one]:
+    if drifted := [
+        (name, short_hash) for name, short_hash in own.items() if first[name] != short_hash
+    ]:
         return hashlib.sha256(repr((digests[0], drifted)).encode()).hexdigest()
     return str(digests[0])
 
@@ -193,10 +200,10 @@ def _parts_of_all(group: RankGroup, own: StateBlob) -> list[_Part]:
             _Part(
                 group.rank,
                 name,
-                dtype_name(one.dtype),
-                own.regions.get(name) or Region.whole(one.shape),
+                dtype_name(tensor.dtype),
+                own.regions.get(name) or Region.whole(tensor.shape),
             )
-            for name, one in own.tensors.items()
+            for name, tensor in own.tensors.items()
         ]
     )
     sizes = group.all_gather(torch.tensor(len(encoded) + 1)).tolist()
@@ -213,15 +220,15 @@ def _by_tensor(listed: Sequence[_Part]) -> dict[str, list[_Part]]:
     for part in first.values():
         parts[whole_name(part.stored_name, part.region)].append(part)
     try:
-        for name, found in parts.items():
-            check_cover(name, [part.region for part in found])
+        for name, tensor_parts in parts.items():
+            check_cover(name, [part.region for part in tensor_parts])
     except ValueError as error:
         raise DistroMLError(f"The pieces of the state do not fit together: {error}.") from None
     return parts
 
 
 def _gather_on_all(group: RankGroup, parts: Sequence[_Part], own: Mapping[str, Tensor]) -> Tensor:
-    """The tensor that ``parts`` are of."""
+    """Assemble ``parts`` into the whole tensor on every rank."""
     sizes = [0] * group.world_size
     for part in parts:
         sizes[part.rank] += part.size_bytes
@@ -229,8 +236,10 @@ def _gather_on_all(group: RankGroup, parts: Sequence[_Part], own: Mapping[str, T
     data = _gather_bytes(group, sent, sizes)
     whole = torch.empty(parts[0].region.shape, dtype=dtype_of(parts[0].dtype))
     for part in parts:
-        came = as_tensor(TensorBytes("", part.dtype, part.region.sizes, data[: part.size_bytes]))
-        whole[part.region.index].copy_(own.get(part.stored_name, came).detach())
+        received = as_tensor(
+            TensorBytes("", part.dtype, part.region.sizes, data[: part.size_bytes])
+        )
+        whole[part.region.index].copy_(own.get(part.stored_name, received).detach())
         data = data[part.size_bytes :]
     return whole
 
@@ -238,7 +247,7 @@ def _gather_on_all(group: RankGroup, parts: Sequence[_Part], own: Mapping[str, T
 def _gather_bytes(
     group: RankGroup, own: Sequence[bytes | memoryview], sizes: list[int]
 ) -> memoryview:
-    """The bytes of all ranks, one after the other; ``sizes`` says how many each has."""
+    """Gather and concatenate the bytes of all ranks, where rank ``r`` contributes ``sizes[r]`` bytes."""
     data = bytearray().join(own)
     if group.world_size == 1 or not any(sizes):
         return memoryview(data)

@@ -1,4 +1,4 @@
-"""Sends the furthest state to the ranks that are behind.
+"""Sends the newest state to the ranks that are behind.
 
 The holder of the furthest state describes it, and sends its small tensors in a few flat blocks of memory: to all at once, or
 straight to the one rank that is missing them. Those that are on GPUs stay there (``device_transfer``). The large tensors of a
@@ -35,19 +35,19 @@ from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 
 ROUND_BYTES = 16 * 1024 * 1024
-"""Sent at once: bounds the memory that a transfer needs beside the state itself."""
+"""The most bytes sent at once, which bounds the extra memory that a transfer needs."""
 FIRST_BYTES = 64 * 1024
 """Size of the first message, which holds the sizes and as much of the header as fits."""
 STRIPED_TENSOR_BYTES = 256 * 1024
-"""From this size on, a message of its own costs a tensor less than two copies."""
+"""The tensor size from which a separate message is cheaper than two copies through a staging buffer."""
 STRIPED_STATE_BYTES = 32 * 1024 * 1024
-"""A smaller state has arrived before striping would pay for its exchanges."""
+"""The smallest state for which striping is worth its extra exchanges."""
 _SIZES = struct.Struct(">qq")
 _HEADER_BYTES = FIRST_BYTES - _SIZES.size
 
 Form = tuple[list[int], torch.dtype]
 Memory = Callable[[Mapping[str, Form]], Mapping[str, Tensor]]
-"""Offers contiguous tensors, by name, in which some of those described may arrive. A broken transfer leaves garbage in them."""
+"""A callback that offers contiguous tensors to receive into, by name. A failed transfer leaves garbage in them."""
 
 
 class Contents(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,11 +57,11 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     dtypes: list[str]
     shapes: list[list[int]]
     streamed: list[str] = []
-    """The names of those that go from device to device."""
+    """The names of the tensors that are sent from device to device."""
     striped: list[str] = []
-    """The names of those that all senders send a share of."""
+    """The names of the tensors of which each sender sends a share."""
     tied: dict[str, str] = {}
-    """Further names of striped weights, each with the name under which it is sent."""
+    """The aliases of striped weights, each mapped to the name under which the weight is sent."""
 
     def forms(self) -> dict[str, Form]:
         kinds = zip(self.names, self.shapes, self.dtypes, strict=True)
@@ -69,7 +69,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tensors(Contents, frozen=True, kw_only=True):
-    """The whole header of a state: also its step, the blob's values, and the newest records."""
+    """The full header of a state transfer: ``Contents``, the step, plain values and recent metric records."""
 
     step: int
     values: dict[str, Any]
@@ -78,7 +78,7 @@ class Tensors(Contents, frozen=True, kw_only=True):
 
 
 class Arrived(NamedTuple):
-    """What a rank that was behind receives."""
+    """The state that a lagging rank has received."""
 
     blob: StateBlob
     step: int
@@ -92,7 +92,7 @@ class PackedState:
 
     header: bytes
     tensors: list[Tensor]
-    """In host memory."""
+    """The tensors that are sent through host memory."""
     streamed: list[Tensor]
     striped: list[Tensor] = field(default_factory=list)
 
@@ -103,7 +103,7 @@ class PackedState:
 
 
 class Landing(NamedTuple):
-    """A state whose tensors are yet to be filled: those that come through host memory, are streamed, or are striped."""
+    """An allocated state that is about to be received, with its tensors grouped by transport."""
 
     arrived: Arrived
     tensors: list[Tensor]
@@ -116,7 +116,10 @@ def worth_striping(
     device: torch.device,
     prefixes: tuple[str, ...] = (MODEL_PREFIX, OPTIMIZER_PREFIX),
 ) -> list[str]:
-    """Name the large tensors on ``device`` that all holders have alike, which begin with ``prefixes``; none for a small state."""
+    """Return the names of the large tensors on ``device`` to stripe, or none if the state is small.
+
+    Only names with one of ``prefixes`` qualify, because those tensors are identical on all holders.
+    """
     sizes = {
         name: tensor.nbytes
         for name, tensor in blob.tensors.items()
@@ -136,14 +139,14 @@ def pack(
     is_on_host: bool = False,
     striped: Collection[str] = (),
 ) -> PackedState:
-    """What others need to have this state, without a copy of what is on the CPU or is streamed from ``device``.
+    """Prepare a state for sending, without copying tensors that are on the CPU or streamed from ``device``.
 
     Args:
         is_on_host: see ``Delivery``.
-        striped: see ``worth_striping``; only for a ``Transfer`` with ``senders``.
+        striped: the result of ``worth_striping``. This requires a ``Transfer`` with ``senders``.
 
     Raises:
-        DistroMLError: something in it cannot be sent; names it.
+        DistroMLError: a value in the state cannot be serialized.
     """
     large = {name: blob.tensors[name] for name in striped}
     small = {name: tensor for name, tensor in blob.tensors.items() if name not in large}
@@ -178,7 +181,10 @@ def pack(
 
 
 def _tied_weights(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    """Map each further name of a weight to its first. Not so for an optimizer's slots: it would keep them as one tensor."""
+    """Map each alias of a tied weight to its first name.
+
+    Optimizer state is excluded, because the optimizer would keep the aliases as one tensor.
+    """
     firsts: dict[object, str] = {}
     tied = {}
     for name, tensor in tensors.items():
@@ -189,28 +195,31 @@ def _tied_weights(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 
 def allocate(header: bytes, device: torch.device = CPU, memory: Memory | None = None) -> Landing:
-    """Find memory for what a parcel's header describes; for striped tensors first in ``memory``."""
+    """Allocate the tensors that ``header`` describes. Striped tensors reuse ``memory`` where it offers any."""
     described = msgspec.msgpack.decode(header, type=Tensors)
     forms, streamed, striped = described.forms(), described.streamed, described.striped
-    found = dict(memory({name: forms[name] for name in striped})) if memory and striped else {}
-    missing = {name: forms[name] for name in (*streamed, *striped) if name not in found}
-    found |= _where_there_is_room(missing, device)
-    found |= {name: found[first] for name, first in described.tied.items()}
+    allocated = dict(memory({name: forms[name] for name in striped})) if memory and striped else {}
+    missing = {name: forms[name] for name in (*streamed, *striped) if name not in allocated}
+    allocated |= _where_there_is_room(missing, device)
+    allocated |= {name: allocated[first] for name, first in described.tied.items()}
     tensors = {
-        name: found[name] if name in found else torch.empty(shape, dtype=dtype)
+        name: allocated[name] if name in allocated else torch.empty(shape, dtype=dtype)
         for name, (shape, dtype) in forms.items()
     }
     blob = StateBlob(tensors, from_store(described.values), described.regions)
     return Landing(
         Arrived(blob, described.step, described.records),
-        [tensor for name, tensor in tensors.items() if name not in found],
-        [found[name] for name in streamed],
-        [found[name] for name in striped],
+        [tensor for name, tensor in tensors.items() if name not in allocated],
+        [allocated[name] for name in streamed],
+        [allocated[name] for name in striped],
     )
 
 
 def _where_there_is_room(forms: Mapping[str, Form], device: torch.device) -> dict[str, Tensor]:
-    """A new process has room on its device. A survivor may not, since it keeps its own state until the other is whole."""
+    """Allocate tensors on ``device``, or on the CPU if they do not fit.
+
+    A survivor may run out of device memory, because it keeps its own state until the new one is complete.
+    """
 
     def on(where: torch.device) -> dict[str, Tensor]:
         return {
@@ -229,15 +238,14 @@ def _where_there_is_room(forms: Mapping[str, Form], device: torch.device) -> dic
 
 
 class Transfer:
-    """The transfer of one state from its holder to the ranks behind; all ranks of the group take
-    part.
+    """Transfers one state from its holder to the lagging ranks. All ranks of the group take part.
 
-    The first message goes to all: how much is to come, and how the state is described.
+    The first message is broadcast, and contains the sizes and the start of the header.
 
     Args:
-        behind: at least one rank, in order.
-        senders: the ranks that send the striped tensors. Without any, nothing may be striped, and ranks of earlier releases
-            can take part.
+        behind: the receiving ranks in order. There must be at least one.
+        senders: the ranks that send the striped tensors. If empty, nothing may be striped, and ranks of earlier
+            releases can take part.
     """
 
     def __init__(
@@ -273,8 +281,10 @@ class Transfer:
         for parts in in_rounds(tensors, ROUND_BYTES):
             flat = staging[: sum(map(len, parts))]
             self._pass_on(flat)
-            for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
-                part.copy_(came)
+            for part, received in zip(
+                parts, flat.split([len(part) for part in parts]), strict=True
+            ):
+                part.copy_(received)
         self._stream(streamed)
         self._stripe(striped)
         return arrived
@@ -297,7 +307,10 @@ class Transfer:
             self._stripe([_or_zeros(tensors.get(name), forms[name]) for name in contents.striped])
 
     def _receive_header(self) -> tuple[bytes, int]:
-        """Return the header, and the bytes that follow through the host. Without senders, only ranks behind get all of it."""
+        """Return the header, and the number of bytes that follow through host memory.
+
+        Without senders, only the lagging ranks are sure to receive the whole header.
+        """
         first = torch.empty(FIRST_BYTES, dtype=torch.uint8)
         self._group.broadcast(first, self._source)
         data = bytes(first.numpy())

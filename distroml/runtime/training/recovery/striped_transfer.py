@@ -1,4 +1,4 @@
-"""Copies large tensors from all ranks that have them, at once, into the memory of the ranks that lack them.
+"""Copies large tensors from several holders in parallel, directly into the receivers' memory.
 
 The tensors are cut into blocks. Each sender sends a share of them to the first receiver, and each receiver forwards a round of
 blocks while it receives the next. So no rank sends or receives more than one state, however many lack it.
@@ -27,7 +27,7 @@ from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 from distroml.runtime.training.state.values.words import WORD_BYTES, rows_of_words
 
 MAX_SENDERS = 8
-"""More would only make the messages smaller, since the receiver's link is the limit by then."""
+"""The most senders. Beyond this the receiver's link is the limit, and messages would only get smaller."""
 _ROUTE = Route(group=0, tag=TAGS + 1, in_turn=True)
 
 
@@ -96,14 +96,16 @@ def replicate(
     *,
     source: int | None = None,
 ) -> None:
-    """Overwrite the ``tensors`` of the ``receivers`` with those of the source. Ranks that are not named return at once.
+    """Overwrite the ``tensors`` of the ``receivers`` with those of the source. Other ranks return at once.
 
     Args:
-        tensors: of the same sizes on all these ranks, and contiguous on receivers. Each takes a message, so join small ones.
-        source: the rank whose copy counts; by default the first sender.
+        tensors: the tensors to copy, with the same sizes on all ranks, and contiguous on receivers. Each needs its own
+            message, so concatenate small ones.
+        source: the rank whose copy is authoritative. The default is the first sender.
 
     Raises:
-        CollectiveBroken: a rank is gone, or a block was wrong twice. The receivers' tensors are then partly overwritten.
+        CollectiveBroken: a rank was lost, or a block was corrupt twice. The receivers' tensors are then partly
+            overwritten.
     """
     source = senders[0] if source is None else source
     if group.rank not in (source, *senders, *receivers):
@@ -136,7 +138,7 @@ class _Chain:
         self._bytes_of = lru_cache(maxsize=2)(lambda index: flat_bytes(tensors[index].detach()))
 
     def copy(self, blocks: Sequence[Block], senders: Sequence[int]) -> list[Block]:
-        """Pass the blocks on. On the source and the receivers, return those that some receiver has wrong."""
+        """Transfer ``blocks``. On the source and the receivers, return the blocks whose checksums differ."""
         group, delivery = self._group, self._delivery
         line, verifies = group.on(delivery.device), group.rank in self._verifiers
         checksums = torch.zeros(len(blocks), dtype=torch.int64, device=delivery.device)
@@ -177,7 +179,10 @@ class _Chain:
         return current if rank == receivers[0] else []
 
     def _wrong_among(self, blocks: Sequence[Block], checksums: Tensor) -> list[Block]:
-        """Compare through host memory, because an aborted exchange between GPUs leaves garbage without an error."""
+        """Return the blocks whose checksum on any receiver differs from the source's.
+
+        The comparison uses host memory, because an aborted exchange between GPUs leaves garbage without an error.
+        """
         verifiers = self._group.sub(self._verifiers, "checksums")
         expected = checksums.clone()
         verifiers.broadcast(expected, 0)

@@ -29,7 +29,7 @@ def send_pieces(
     own: Mapping[int, StateBlob],
     delivery: Delivery = THROUGH_THE_HOST,
 ) -> dict[int, StateBlob]:
-    """Carry out ``moves``, the same on all ranks, and return the pieces that came to this one.
+    """Transfer pieces as ``moves`` specifies, and return those received. All ranks pass the same moves.
 
     Raises:
         CollectiveBroken: a rank is gone; nothing has changed.
@@ -65,12 +65,15 @@ def send_pieces(
 
 
 def gather_values(group: RankGroup, mine: _T, kind: type[_T]) -> list[_T]:
-    """A small value of each rank, in rank order."""
+    """Gather a small serializable value from each rank, in rank order."""
     return exchange_values(group, [mine] * group.world_size, kind)
 
 
 def gather_if_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int) -> list[_T] | None:
-    """``gather_values`` in one exchange, which on one host needs no Gloo; None on all ranks if one value needs more room."""
+    """Gather values in a single exchange, or return None on all ranks if any exceeds ``room_bytes``.
+
+    On a single host the exchange does not need Gloo.
+    """
     if group.world_size == 1:
         return [mine]
     encoded = msgspec.msgpack.encode(mine)
@@ -81,12 +84,12 @@ def gather_if_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int)
     HostLine.of(group).all_gather_into(gathered, copies)
     data = memoryview(gathered.numpy())
     rows = (data[at : at + len(row)] for at in range(0, len(data), len(row)))
-    parts = [one[_SIZE_BYTES:][: int.from_bytes(one[:_SIZE_BYTES])] for one in rows]
-    return [msgspec.msgpack.decode(one, type=kind) for one in parts] if all(parts) else None
+    parts = [padded[_SIZE_BYTES:][: int.from_bytes(padded[:_SIZE_BYTES])] for padded in rows]
+    return [msgspec.msgpack.decode(part, type=kind) for part in parts] if all(parts) else None
 
 
 def gather_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int = 64) -> list[_T]:
-    """``gather_values`` for values that usually fit into so many bytes."""
+    """Gather a value from each rank, with a fast path for values that fit into ``room_bytes``."""
     return gather_if_short(group, mine, kind, room_bytes) or gather_values(group, mine, kind)
 
 
@@ -94,15 +97,17 @@ def exchange_values(group: RankGroup, to_each: Sequence[Any], kind: type[_T]) ->
     """Send each rank a small value, and return what each has sent to this one."""
     if group.world_size == 1:
         return list(to_each)
-    encoded = [msgspec.msgpack.encode(one) for one in to_each]
-    sent, ones = [len(one) for one in encoded], [1] * group.world_size
+    encoded = [msgspec.msgpack.encode(value) for value in to_each]
+    sent, ones = [len(part) for part in encoded], [1] * group.world_size
     sizes = torch.empty(group.world_size, dtype=torch.int64)
     group.all_to_all(sizes, torch.tensor(sent), ones, ones)
     received = sizes.tolist()
-    came = torch.empty(sum(received), dtype=torch.uint8)
+    incoming = torch.empty(sum(received), dtype=torch.uint8)
     data = torch.frombuffer(bytearray().join(encoded), dtype=torch.uint8)
-    group.all_to_all(came, data, received, sent)
-    return [msgspec.msgpack.decode(bytes(one.numpy()), type=kind) for one in came.split(received)]
+    group.all_to_all(incoming, data, received, sent)
+    return [
+        msgspec.msgpack.decode(bytes(part.numpy()), type=kind) for part in incoming.split(received)
+    ]
 
 
 def _exchange_tensors(
@@ -111,17 +116,17 @@ def _exchange_tensors(
     outgoing: Sequence[Sequence[Tensor]],
     incoming: Sequence[Sequence[Tensor]],
 ) -> None:
-    """Fill the ``incoming`` tensors from each rank with its ``outgoing`` ones for this rank."""
+    """Send ``outgoing[r]`` to each rank ``r`` and receive into ``incoming[r]``, through host memory."""
     partners = max(1, *(sum(map(bool, side)) for side in (outgoing, incoming)))
-    longest_bytes = max(sum(tensor.nbytes for tensor in one) for one in outgoing)
+    longest_bytes = max(sum(tensor.nbytes for tensor in tensors) for tensors in outgoing)
     partners, longest_bytes = (
         group.all_gather(torch.tensor([partners, longest_bytes])).amax(dim=0).tolist()
     )
     share_bytes = max(1, ROUND_BYTES // partners)
-    sending = [in_rounds(one, share_bytes) for one in outgoing]
-    receiving = [in_rounds(one, share_bytes) for one in incoming]
+    sending = [in_rounds(tensors, share_bytes) for tensors in outgoing]
+    receiving = [in_rounds(tensors, share_bytes) for tensors in incoming]
     out, into = (
-        staging_buffer([tensor for one in side for tensor in one], share_bytes * partners)
+        staging_buffer([tensor for tensors in side for tensor in tensors], share_bytes * partners)
         for side in (outgoing, incoming)
     )
     for _ in range(-(-longest_bytes // share_bytes)):
@@ -131,10 +136,10 @@ def _exchange_tensors(
         group.duplex.all_to_all(flat, joined(parts, out), received, sent)
         delivery.on_progress(sum(sent) + sum(received))
         if targets:
-            torch_compat.foreach_copy(targets, flat.split([len(one) for one in targets]))
+            torch_compat.foreach_copy(targets, flat.split([len(target) for target in targets]))
 
 
 def _next_round(by_rank: Sequence[Iterator[list[Tensor]]]) -> tuple[list[Tensor], list[int]]:
-    """The bytes of the next round in rank order, and how many they are for each rank."""
-    rounds = [next(one, []) for one in by_rank]
-    return [part for one in rounds for part in one], [sum(map(len, one)) for one in rounds]
+    """Return the byte views of the next round in rank order, and the number of bytes for each rank."""
+    rounds = [next(remaining, []) for remaining in by_rank]
+    return [part for parts in rounds for part in parts], [sum(map(len, parts)) for parts in rounds]

@@ -28,17 +28,20 @@ from distroml.spec.strategies import MESH_AXES
 _FIRST_BIT, _CHECKSUM_BITS = 10, 16
 _CHECKSUM_MASK = 2**_CHECKSUM_BITS - 1
 VARIABLE_FLAGS = (2 ** (2 * _CHECKSUM_BITS) - 1) << _FIRST_BIT
-"""These flags of a step hold a checksum of the agreed variables and its complement. The ranks' flags are combined by OR, so a bit
-that is set in both halves shows that the ranks differ, without a further exchange."""
+"""The step flags that hold a checksum of the agreed variables, and its complement.
+
+The ranks' flags are combined by OR. A bit that is set in both halves therefore shows that ranks differ, without an
+extra exchange.
+"""
 MAX_SCAN_INTERVAL = 1024
-"""Scans follow the steps 1, 2, 4 and so on of a generation, and then each multiple of this."""
+"""The longest interval between scans, which follow steps 1, 2, 4 and so on of a generation."""
 MAX_MIRRORED_BYTES, MAX_ALL_MIRRORED_BYTES = 2**20, 16 * 2**20
-"""For one rank, and for all ranks together."""
+"""The size limits for mirrored variables, per rank and in total."""
 SHORT_MESSAGE_BYTES = 1024
 
 
 class _Finding(NamedTuple):
-    """What one rank tells the others of a variable."""
+    """One rank's report on a variable, for comparison with the other ranks."""
 
     digest: bytes
     is_common: bool
@@ -81,7 +84,7 @@ class VariableSync(AttemptObserver):
 
     @property
     def flags(self) -> int:
-        """What this rank adds to the flags of the next step."""
+        """The checksum flags that this rank adds to the next step."""
         tracked, checksum = self._tracker.tracked, 0
         if not (tracked and self._variables.is_carried):
             return 0
@@ -107,7 +110,7 @@ class VariableSync(AttemptObserver):
         self._report()
 
     def before_shard(self, index: int) -> None:
-        """Let a rank's further shards begin as its first one did, so that a counter still counts steps."""
+        """Reset the agreed variables before each shard but the first, so that a counter still counts steps."""
         # A mesh has run all of its passes before it goes through the shards.
         if index > 0 and not self._is_mesh:
             self._tracker.put_back(self._variables.agreed)
@@ -119,7 +122,7 @@ class VariableSync(AttemptObserver):
             self._staged = self._exchanged(self._variables.mirrors)
 
     def end_step(self, flags: int) -> None:
-        """Take note of a step, or of a round of local steps, that is done. It needs no other rank."""
+        """Commit the variables after a completed step or round of local steps, without any collective."""
         self._steps += 1
         halves = flags >> _FIRST_BIT
         self._may_differ = bool(halves & halves >> _CHECKSUM_BITS)
@@ -132,7 +135,9 @@ class VariableSync(AttemptObserver):
         variables, is_scanned = self._variables, _is_due(self._steps)
         if before := variables.mirrors:
             variables.mirrors = self._exchanged(before)
-            self._late |= {at for at, each in variables.mirrors.items() if each != before[at]}
+            self._late |= {
+                at for at, by_shard in variables.mirrors.items() if by_shard != before[at]
+            }
         is_first = self._begins_run and self._steps == 1
         may_have_any = is_first or self._has_rounds or bool(self._compared)
         if variables.is_carried and (self._may_differ or (is_scanned and may_have_any)):
@@ -140,7 +145,7 @@ class VariableSync(AttemptObserver):
         self._report()
 
     def after_evaluation(self) -> None:
-        """Take note of what an evaluation has changed."""
+        """Record and mirror the variables that an evaluation has changed."""
         self._evaluations += 1
         self._tracker.settle(scans=_is_due(self._evaluations))
         if self._variables.mirrors:
@@ -155,14 +160,15 @@ class VariableSync(AttemptObserver):
         self._report()
 
     def undo(self) -> None:
-        """Go back to the last step boundary, since a rank is gone."""
+        """Roll the variables back to the last step boundary, after a rank was lost."""
         if self._variables.is_carried:
             self._tracker.undo()
 
     def _compare(self) -> None:
+        """Compare the variables across ranks, and classify each as agreed, differing or impossible to copy."""
         variables, tracker, dist = self._variables, self._tracker, self._dist
         lists = gather_short(self._group, [*tracker.tracked], list[Address], SHORT_MESSAGE_BYTES)
-        addresses = sorted({address for one in lists for address in one})
+        addresses = sorted({address for of_rank in lists for address in of_rank})
         if not addresses:
             return
         tracker.track(addresses)
@@ -170,21 +176,21 @@ class VariableSync(AttemptObserver):
         of_ranks = gather_short(self._group, own, list[_Finding], SHORT_MESSAGE_BYTES)
         self._compared, self._checked, variables.uncopied = set(addresses), [], {}
         for address, *findings in zip(addresses, *of_ranks, strict=True):
-            is_common = all(one.is_common for one in findings)
+            is_common = all(finding.is_common for finding in findings)
             # Where ranks round differently, the common state is aligned instead.
-            differs = len({one.digest for one in findings}) > 1 and (
+            differs = len({finding.digest for finding in findings}) > 1 and (
                 self._rounds_alike or not is_common
             )
-            if risk := next((one.risk for one in findings if one.risk), None):
+            if risk := next((finding.risk for finding in findings if finding.risk), None):
                 variables.uncopied[address] = risk
             elif differs or address in variables.differing:
                 variables.differing.add(address)
             elif dist.shards.most == 1 < dist.shards.count and not is_common:
                 variables.agreed.add(address)
-                self._checked += [address] * all(one.is_kept for one in findings)
+                self._checked += [address] * all(finding.is_kept for finding in findings)
             tracker.tracked[address].is_common = is_common and address not in variables.differing
         self._share_verdicts()
-        self._checked = [one for one in self._checked if one in variables.agreed]
+        self._checked = [address for address in self._checked if address in variables.agreed]
         self._choose_mirrors()
 
     def _choose_mirrors(self) -> None:
@@ -194,13 +200,13 @@ class VariableSync(AttemptObserver):
         empty = {address: [b""] * dist.shards.count for address in wanted}
         variables.mirrors = self._exchanged(empty) if can_mirror else {}
         for address in wanted:
-            one = self._tracker.tracked[address]
+            variable = self._tracker.tracked[address]
             # Undoing a step on the survivors would not make up for the value of the lost rank.
-            one.kept, one.is_too_large = None, address not in variables.mirrors
+            variable.kept, variable.is_too_large = None, address not in variables.mirrors
         self._tracker.renew_copies()
 
     def _share_verdicts(self) -> None:
-        """Unite what the ranks know, since a failure may have cut an earlier comparison short on some of them."""
+        """Merge the ranks' classifications, because a failure may have interrupted an earlier comparison on some."""
         variables = self._variables
         own = _Verdicts([*variables.agreed], [*variables.differing], [*variables.unmerged])
         for agreed, differing, unmerged in gather_short(
@@ -217,21 +223,21 @@ class VariableSync(AttemptObserver):
         tracker, findings, room_bytes = self._tracker, [], MAX_SAVED_BYTES
         roles = tracker.inventory.roles()
         for address in addresses:
-            one, copy, risk = tracker.tracked[address], None, None
-            one.is_common &= tracker.inventory.role_of(address, roles) is not Role.UNSAVED
-            if one.is_common:
+            variable, copy, risk = tracker.tracked[address], None, None
+            variable.is_common &= tracker.inventory.role_of(address, roles) is not Role.UNSAVED
+            if variable.is_common:
                 copy = tracker.copy_of(address, MAX_KEPT_BYTES)
             elif address not in self._variables.differing:
-                copy = one.kept or tracker.copy_of(address, room_bytes)
+                copy = variable.kept or tracker.copy_of(address, room_bytes)
                 room_bytes -= copy.cost_bytes if copy else 0
                 risk = None if copy else risks.TOO_LARGE
-            if one.obstacle:
-                risk = risks.of_obstacle(one.obstacle)
+            if variable.obstacle:
+                risk = risks.of_obstacle(variable.obstacle)
             findings.append(
                 _Finding(
                     blake3(copy.data).digest(16) if copy else b"",
-                    one.is_common,
-                    bool(one.kept),
+                    variable.is_common,
+                    bool(variable.kept),
                     risk,
                 )
             )
@@ -242,10 +248,10 @@ class VariableSync(AttemptObserver):
         shards = self._dist.shards
         room_bytes = min(MAX_MIRRORED_BYTES, MAX_ALL_MIRRORED_BYTES // shards.count)
         own: list[bytes | None] = []
-        for address, each in mirrors.items():
+        for address, by_shard in mirrors.items():
             if copy := self._tracker.copy_of(address, room_bytes):
                 room_bytes -= copy.cost_bytes
-                own.append(b"" if copy.data == each[shards.mine[0]] else copy.data)
+                own.append(b"" if copy.data == by_shard[shards.mine[0]] else copy.data)
             else:
                 own.append(None)
         of_ranks = gather_short(self._group, own, list[bytes | None], SHORT_MESSAGE_BYTES)
@@ -261,17 +267,17 @@ class VariableSync(AttemptObserver):
         buffers = self._places.late_buffers if self._dist.shards.count > 1 else {}
         if not (tracker.tracked or tracker.failure or buffers):
             return
-        found = {at: risk for at in tracker.tracked if (risk := self._risk_of(at))}
+        variable_risks = {at: risk for at in tracker.tracked if (risk := self._risk_of(at))}
         # A variable that is at risk gets the warning below instead.
-        for address in sorted(tracker.tracked.keys() - self._announced - found.keys()):
+        for address in sorted(tracker.tracked.keys() - self._announced - variable_risks.keys()):
             self._announced.add(address)
             warn_if_unmerged(address, tracker.inventory, self._places)
         at_risk: dict[object, Risk] = dict.fromkeys(buffers, risks.LATE_BUFFER)
-        at_risk.update(found.items())
+        at_risk.update(variable_risks.items())
         if at_risk == self._risks and not tracker.failure:
             return
         self._risks, self._variables.risk = at_risk, risks.summary(at_risk, tracker.failure)
-        for address, risk in found.items():
+        for address, risk in variable_risks.items():
             place = self._places.get(tracker.inventory.owner_of(address), address.name)
             if place is None or not place.is_declared:
                 guesses.unsure(
@@ -282,17 +288,17 @@ class VariableSync(AttemptObserver):
                 )
 
     def _risk_of(self, address: Address) -> Risk | None:
-        variables, one = self._variables, self._tracker.tracked[address]
-        if one.is_common:
+        variables, variable = self._variables, self._tracker.tracked[address]
+        if variable.is_common:
             return None
         if not variables.is_carried:
             return risks.NOT_CARRIED
-        if one.obstacle or address in variables.uncopied:
-            return variables.uncopied.get(address) or risks.of_obstacle(one.obstacle)
+        if variable.obstacle or address in variables.uncopied:
+            return variables.uncopied.get(address) or risks.of_obstacle(variable.obstacle)
         if address not in variables.differing:
             if (self._has_rounds or self._is_mesh) and self._may_shrink:
                 return risks.MAY_SHRINK
-            is_exposed = one.changes_early or (one.is_too_large and self._has_rounds)
+            is_exposed = variable.changes_early or (variable.is_too_large and self._has_rounds)
             return risks.NOT_UNDONE if is_exposed and self._dist.shards.count > 1 else None
         if not self._can_mirror:
             return risks.NOT_MIRRORED

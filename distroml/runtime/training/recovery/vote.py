@@ -1,12 +1,12 @@
-"""The vote before an update, which lets pieces change in place.
+"""The vote before an optimizer update, which lets sharded state be updated in place.
 
-A failure can leave some ranks before a step and others after it. Pieces of two versions make no state, and a copy of the
-older version in each step would cost the memory that sharding saves. So each rank first announces that it has all that its update
-needs, and waits until the others have done so:
+A failure can leave some ranks before a step and others after it. Pieces from two steps do not form a valid state, and
+copying the older version in every step would cost the memory that sharding saves. So each rank first announces that it
+has everything its update needs, and waits until the others have done the same:
 
-- A rank that is cut off before it votes rolls back. Then no rank has heard all votes.
-- A rank that hears all votes updates in place. Then no rank rolls back.
-- A rank that is cut off in between cannot know which it is. It copies its pieces, updates, and has both versions.
+- A rank that is disconnected before it votes rolls back. In that case no rank has received all votes.
+- A rank that receives all votes updates in place. In that case no rank rolls back.
+- A rank that is disconnected in between is *in doubt*. It copies its pieces and then updates, so it has both versions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from distroml.runtime.training.state.values.tensor_bytes import as_tensor, is_st
 
 
 def all_will_update(group: RankGroup) -> bool:
-    """Vote. False: this rank is in doubt; it must keep the older version and finish the step all the same."""
+    """Vote for the update, and return whether the votes of all ranks have arrived.
+
+    If they have not, this rank is in doubt. It must keep a copy of its state and still finish the step.
+    """
     try:
         group.barrier()
     except CollectiveBroken:
@@ -36,36 +39,43 @@ def all_will_update(group: RankGroup) -> bool:
 
 
 def copy_of(blob: StateBlob) -> StateBlob:
-    """A copy in host memory, which training does not change."""
-    tensors = {name: one.detach().to("cpu", copy=True) for name, one in blob.tensors.items()}
+    """Return an independent copy of ``blob`` in host memory."""
+    tensors = {name: tensor.detach().to("cpu", copy=True) for name, tensor in blob.tensors.items()}
     return StateBlob(tensors, copy.deepcopy(blob.values), dict(blob.regions))
 
 
 @dataclass(frozen=True)
 class OnDisk(StateBlob):
-    """A piece with tensors that are in a mapped file. Training needs a ``copy_of`` it."""
+    """A piece with tensors in a memory-mapped file. Pass it to ``copy_of`` before training on it."""
 
 
 def spill_copies(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
-    """Copies for a rank in doubt. Most are never used, and in memory they would nearly double what the rank needs."""
+    """Copy the pieces of a rank that is in doubt, spilling large tensors to disk.
+
+    Most such copies are never used, and in memory they would nearly double the rank's footprint.
+    """
     return {piece: _aside(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()}
 
 
 def take_in_memory(
     take: Callable[[Mapping[int, StateBlob]], None], pieces: Mapping[int, StateBlob]
 ) -> None:
-    """Let ``take`` hold the pieces. Those on disk are read only when it has released the newer version, which frees memory."""
+    """Pass ``pieces`` to ``take``, then pass them again with the spilled ones loaded into memory.
+
+    The first call releases the newer version of the state, which frees the memory for loading.
+    """
     take(pieces)
-    if on_disk := {at: one for at, one in pieces.items() if isinstance(one, OnDisk)}:
-        take({**pieces, **{at: copy_of(one) for at, one in on_disk.items()}})
+    if on_disk := {at: blob for at, blob in pieces.items() if isinstance(blob, OnDisk)}:
+        take({**pieces, **{at: copy_of(blob) for at, blob in on_disk.items()}})
 
 
 def _aside(blob: StateBlob, room_bytes: int) -> StateBlob:
+    """Copy ``blob``, spilling to disk the tensors that do not fit into ``room_bytes``."""
     _, large = split_at(blob.tensors, room_bytes)
-    large = {name: one for name, one in large.items() if is_storable(one)}
+    large = {name: tensor for name, tensor in large.items() if is_storable(tensor)}
     if not large:
         return copy_of(blob)
-    others = {name: one for name, one in blob.tensors.items() if name not in large}
+    others = {name: tensor for name, tensor in blob.tensors.items() if name not in large}
     rest = copy_of(StateBlob(others, blob.values, blob.regions))
-    copies = rest.tensors | {one.name: as_tensor(one) for one in spilled(large).tensors}
+    copies = rest.tensors | {tensor.name: as_tensor(tensor) for tensor in spilled(large).tensors}
     return OnDisk({name: copies[name] for name in blob.tensors}, rest.values, rest.regions)

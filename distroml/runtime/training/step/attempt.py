@@ -61,14 +61,14 @@ class StepHalfDone(DistroMLError):
 
 @dataclass(frozen=True)
 class AttemptResult:
-    """What a finished attempt has produced on this rank."""
+    """The result of a finished attempt on this rank."""
 
     state: TrainState
     totals: StepTotals
     returned: dict[str, Any]
     """The metrics that the last call of ``train_step`` returned."""
     counted: float
-    """What this rank's last loss is a mean over."""
+    """The number of samples or targets over which this rank's last loss is averaged."""
     is_busy: bool
     """Whether this rank was still writing an earlier checkpoint."""
     was_withdrawn: bool = False
@@ -134,7 +134,7 @@ class StepAttempt:
         return self.finish()
 
     def _begin(self, restore_weights: Restore | None) -> None:
-        """Record in the undo log what the step starts from."""
+        """Start the attempt, and record in the undo log how to restore the current state."""
         context, undo = self.context, self.undo
         if restore_weights is not None:
             undo.cover_weights(restore_weights)

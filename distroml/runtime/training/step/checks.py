@@ -1,4 +1,4 @@
-"""What the runtime refuses in a model or a step, or warns of, and what it advises."""
+"""Errors and warnings about unsupported behavior of a model or its ``train_step``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from distroml.runtime.training.step.notes import CALLED, SKIPPED, StepTotals
 
 
 def check_loss(loss: Tensor) -> None:
-    """Refuse a loss of several elements."""
+    """Raise ``DistroMLError`` unless ``loss`` has exactly one element."""
     if loss.numel() != 1:
         raise DistroMLError(
             f"dist.backward needs one number, the mean loss, and was given a tensor of shape {list(loss.shape)}."
@@ -21,7 +21,7 @@ def check_loss(loss: Tensor) -> None:
 
 
 def warn_of_additions(state: TrainState) -> None:
-    """Warn of tensors that a new worker could not have."""
+    """Warn about tensors added after ``build_model``, which a replacement worker could not restore."""
     names = added(state.model, state.built.model) if state.built is not None else []
     if names:
         say(
@@ -66,7 +66,7 @@ def check_differing_parameters(*, can_copy: bool) -> None:
 
 
 def needs_one_part(does: str) -> DistroMLError:
-    """The error for what cannot be done where ``train_step`` runs several times in a step."""
+    """Return the error for an action that requires ``train_step`` to run only once per step."""
     return DistroMLError(
         f"train_step {does} in one step. That needs one part of the batch per worker, so leave out "
         "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call.",
@@ -75,7 +75,7 @@ def needs_one_part(does: str) -> DistroMLError:
 
 
 def check_ranks_agree(totals: StepTotals) -> None:
-    """Refuse a step in which ``train_step`` did different things on the ranks."""
+    """Raise ``DistroMLError`` if only some parts of the batch called ``dist.backward``."""
     if totals.flags & CALLED and totals.flags & SKIPPED:
         raise DistroMLError(
             "train_step called dist.backward for some parts of the batch and not for others. Call it for each of them; where a "

@@ -1,4 +1,4 @@
-"""What the steps of one rank share during a generation: hooks on the model, buffers, and a few carried values."""
+"""The hooks, buffers and values that all steps of one rank share during a generation."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class StepContext:
         self.may_shrink = spec.resources.fewest < spec.resources.workers and not is_solo
         """Whether a rank may come to compute several logical shards in one step."""
         self.sync: GradientExchange | None = None
-        """What sums the gradients; None if there is nothing to add."""
+        """The exchange that sums the gradients, or None if there is nothing to sum."""
         self.weightings = Weights(self.group, dist.shards)
         self.readback = Readback(dist.device, self.group.wait_for)
         self.scaling = Scaling()

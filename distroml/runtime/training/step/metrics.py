@@ -1,6 +1,6 @@
-"""Metrics as the user's code gives them, made plain: floats by name, and no more of them than are kept of a record.
+"""Validates the user's metrics, converts them to floats, and limits their number.
 
-Scripts without torch use this too.
+Scripts without torch use this module too.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ MAX_SHOWN_CHARS = 100
 
 
 def as_metrics(values: object, giver: str) -> dict[str, float]:
-    """``values`` as floats: anything that is one number will do, of torch and numpy too; None is no metric.
+    """Convert a mapping of metrics to floats. None yields an empty dict.
+
+    Any scalar is accepted, including tensors and arrays with one element.
 
     Args:
-        giver: whose they are, for errors.
+        giver: the name of the function that produced the values, for error messages.
 
     Raises:
-        DistroMLError: something is not a number, or has no name; the message names it.
+        DistroMLError: a value is not a number, or a name is not a string.
     """
     if values is None:
         return {}
@@ -42,14 +44,14 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
 
 
 def first_of(metrics: dict[str, float], count: int) -> dict[str, float]:
-    """At most ``count`` of them, the first in name order: the same on all ranks."""
+    """Return the first ``count`` metrics by name, so that all ranks select the same ones."""
     if len(metrics) <= count:
         return metrics
     return {name: metrics[name] for name in sorted(metrics)[:count]}
 
 
 def _on_host(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """One wait for all that a device has. A program that has not loaded torch has no tensors."""
+    """Copy device tensors to the host with a single synchronization, without importing torch."""
     if sys.modules.get("torch") is None:
         return values
     from distroml.runtime.training.communication.staging import Readback

@@ -1,6 +1,6 @@
-"""What the ranks exchange in each step beside gradients: a few numbers for each logical shard.
+"""Step notes: the loss, counts and flags that ranks exchange for each logical shard in every step.
 
-A note is packed as float64; running statistics follow it in the same row of bytes, so that all travels in one exchange.
+A note is packed as float64. The running statistics follow it in the same row of bytes, so one exchange carries both.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.runtime.training.step.weighting.evidence import Evidence, combined
 from distroml.runtime.training.step.weighting.shares import DIVISORS, FROM_KEYWORD, Share
 
 BUSY = 8
-"""A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
+"""Flag that this rank is still writing its previous checkpoint shard."""
 CALLED, SKIPPED = 32, 64
 """Flags that ``train_step`` called ``dist.backward`` for a part of the batch, and that it returned without doing so."""
 ANY_REQUEST = 2**53
@@ -28,29 +28,33 @@ ANY_REQUEST = 2**53
 
 
 class Pace(NamedTuple):
-    """Where one rank's time went in its last complete step."""
+    """A breakdown of one rank's time in its last complete step."""
 
     waited_s: float = 0.0
     read_s: float = 0.0
     compute_s: float = 0.0
-    """Until it had its gradients."""
+    """The time until the rank had computed its gradients."""
     update_s: float = 0.0
     queued_s: float = 0.0
-    """How much of all that it waited for a CPU."""
+    """The part of the step that the rank spent waiting for a CPU."""
     processors: float = 0.0
-    """Equal for ranks that run on the same CPUs."""
+    """An identifier that is equal for ranks that run on the same CPUs."""
 
     @property
     def own_s(self) -> float:
-        """Without waiting for others."""
+        """The rank's step time, excluding waits for other ranks."""
         return self.read_s + self.compute_s + self.update_s
 
 
 class Fixed(NamedTuple):
-    """The numbers that each note has, before the sums of the metrics."""
+    """The fixed header of a packed note.
+
+    It is followed by the divisors of a representative part, the rank's ``Pace``, ``_more_evidence``, and the metric
+    sums.
+    """
 
     step: float
-    """The step that the note belongs to. A rank that is in another step sends something else."""
+    """The step that the note belongs to, which reveals a rank that is in a different exchange."""
     loss_sum: float
     samples: float
     flags: float
@@ -69,7 +73,7 @@ class Fixed(NamedTuple):
     part_samples: float
     part_counted: float
     part_factor: float
-    """Of one of its parts, whose divisors follow the note. After them comes its rank's ``Pace``, and then ``_more_evidence``."""
+    """The loss factor of the representative part, which the other ``part_`` fields describe too."""
 
 
 _DIVISORS_AT = len(Fixed._fields)
@@ -95,24 +99,24 @@ class StepTotals:
     any_busy: bool = False
     """Whether a rank was still writing an earlier shard."""
     agree: bool = True
-    """Whether all had the same parameters, as far as they looked."""
+    """Whether all ranks sent the same parameter fingerprint, or none was needed."""
     data_wait_s: float = 0.0
     """The longest that a rank waited for a registered dataset."""
     samples: float = 0.0
     counted: float = 0.0
-    """What ``loss`` is the mean over."""
+    """The number of samples or targets over which ``loss`` is averaged."""
     evidence: Evidence = Evidence()
-    """What is known about the losses of the parts."""
+    """A summary of how the losses of the batch's parts were averaged and weighted."""
     part: Share = Share(0, 0.0)
-    """One of the parts, for comparing workers that step by themselves."""
+    """A representative part, for comparing workers that step independently."""
     losses: tuple[float, ...] = ()
-    """Of each shard, summed over what it counted."""
+    """Each shard's loss, multiplied by its count."""
     balance: int = 0
     """The sum of all ranks' ``ShardNote.balance``."""
     paces: tuple[Pace, ...] = ()
-    """Of each shard's rank, in the previous step."""
+    """The timings of the previous step on each shard's rank."""
     has_finite_gradients: bool = True
-    """Those of each shard in the newest backward pass, if a ``GradientProbe`` has looked."""
+    """False if a ``GradientProbe`` found NaN or infinity in any shard's latest backward pass."""
 
     @property
     def is_finite(self) -> bool:
@@ -130,7 +134,7 @@ class StepTotals:
 
 @dataclass
 class ShardNote:
-    """One logical shard of a step, while its parts are computed."""
+    """The loss and metrics of one logical shard, accumulated while its parts are computed."""
 
     ids: tuple[float, float] = NO_IDS
     data_wait_s: float = 0.0
@@ -145,7 +149,7 @@ class ShardNote:
     """A fingerprint of the parameters, where they changed before this exchange."""
 
     def add(self, loss: float, metrics: dict[str, float], part: Evidence) -> None:
-        """A part had these means: the loss over what it counted, the metrics over its samples."""
+        """Add a part's loss, weighted by its count, and its metrics, weighted by its samples."""
         if self.sums and set(self.sums) != set(metrics):
             raise DistroMLError(
                 f"dist.backward was given different metrics for the parts of a batch: {sorted(metrics)}, "
@@ -185,12 +189,12 @@ def write(note: ShardNote, facts: RankFacts, row: Tensor) -> None:
 
 
 def size_of(note: ShardNote) -> int:
-    """Bytes that ``write`` needs."""
+    """Return the packed size of ``note`` in bytes."""
     return 8 * (_MORE_AT + len(_more_evidence(Evidence())) + len(note.sums))
 
 
 def _more_evidence(shard: Evidence) -> tuple[Any, ...]:
-    """Return the numbers that notes lack in older jobs, whose ranks may be of an earlier release."""
+    """Return the remaining evidence fields, or none in older jobs, whose ranks may run an earlier release."""
     if not arithmetic_flags.compares_losses():
         return ()
     return shard.part.is_keyword, *shard[_FIXED_EVIDENCE:]
@@ -207,14 +211,14 @@ def _evidence_in(note: Fixed, row: Sequence[Any]) -> Evidence:
 
 
 def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, list[float]]:
-    """The totals of all shards' notes (uint8 of shape [shards, size]), and each shard's sample
-    count.
+    """Unpack the notes of all shards, and return their totals and each shard's sample count.
 
     Args:
-        names: of the metrics, in name order.
+        rows: the packed notes, as uint8 of shape [shards, size].
+        names: the sorted names of the metrics.
 
     Raises:
-        DistroMLError: a rank was not in this step's exchange.
+        DistroMLError: a rank was in a different exchange, or the optimizers' options differ between ranks.
     """
     packed = rows.contiguous().view(torch.float64).view(len(rows), -1).tolist()
     width = len(packed[0]) - len(names)

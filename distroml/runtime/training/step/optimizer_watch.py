@@ -1,4 +1,4 @@
-"""Notices optimizers at work: which gradients have been used, and whether parameters may have moved."""
+"""Observes optimizer steps, to clip gradients and to know when parameters may have changed."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from torch.optim.optimizer import (
 )
 
 _in_thread = threading.local()
-"""Its ``watch`` is the one that sees this thread's optimizers; for ``is_within`` see ``as_one_step``."""
+"""Per-thread state: the active ``watch``, and ``is_within``, which ``as_one_step`` sets."""
 
 
 class OptimizerWatch:
-    """Sees every ``step`` of every optimizer that this thread calls between ``begin`` and ``end``.
+    """Observes every optimizer step that this thread runs between ``begin`` and ``end``.
 
     Args:
-        clip_norm: the gradients of each optimizer are clipped to this norm just before it uses them.
-        device_type: of the autocast region in which a training step runs; an optimizer computes outside of it.
-        clipping: in place of ``clip``, where this rank has only a part of the gradients.
+        clip_norm: the norm to which each optimizer's gradients are clipped just before its step.
+        device_type: the device type of the training step's autocast region. Optimizers run with autocast disabled.
+        clipping: a replacement for ``clip``, for a rank that holds only part of the gradients.
     """
 
     def __init__(
@@ -40,18 +40,18 @@ class OptimizerWatch:
         self._clip_norm, self._device_type = clip_norm, device_type
         self._casting = False
         self.used: list[Optimizer] = []
-        """Optimizers that made a step since ``begin``."""
+        """The optimizers that have stepped since ``begin``."""
         self.idle: list[Optimizer] = []
-        """Those of them that had no gradient at all."""
+        """The optimizers in ``used`` that had no gradients at all."""
         _hooks.add(self)
 
     def begin(self) -> None:
-        """A training step begins in this thread."""
+        """Start observing this thread's optimizers for a new training step."""
         _in_thread.watch = self
         self.used, self.idle = [], []
 
     def end(self) -> None:
-        """The training step is over."""
+        """Stop observing until the next ``begin``."""
         _in_thread.watch = None
 
     def close(self) -> None:
@@ -63,10 +63,13 @@ class OptimizerWatch:
     def before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """What it returns takes the place of the step's arguments."""
+        """Clip the gradients and disable autocast before an optimizer steps.
+
+        For a step with a closure, return replacement arguments that clip after the closure has run.
+        """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         self._casting = closure is None and torch.is_autocast_enabled(self._device_type)
-        if closure is not None:  # it computes the gradients, and the model as the step did
+        if closure is not None:  # a closure runs the model, so autocast stays on
             return args[:1], {"closure": partial(self._compute, optimizer, closure)}
         self._note(optimizer)
         if self._casting:
@@ -98,12 +101,12 @@ class OptimizerWatch:
     def after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """The optimizer has made its step."""
-        if not any(one is optimizer for one in self.used):
+        """Record that ``optimizer`` has stepped, and restore autocast."""
+        if not any(other is optimizer for other in self.used):
             self.used.append(optimizer)
         if self._casting:
             torch.set_autocast_enabled(self._device_type, True)
-            torch.clear_autocast_cache()  # it holds the weights as they were
+            torch.clear_autocast_cache()  # the cache holds casts of the old weights
 
 
 def _current() -> OptimizerWatch | None:
@@ -146,7 +149,9 @@ _hooks = _GlobalHooks()
 
 @contextmanager
 def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
-    """Meanwhile the steps of inner optimizers are not watched: they have only some of the gradients, and must not clip them.
+    """Treat the steps of the optimizers inside ``optimizer`` as a single step.
+
+    The inner steps are not observed, because each has only some of the gradients and must not clip them.
 
     Args:
         is_seen: whether torch's hooks report the step of ``optimizer`` itself.
@@ -164,14 +169,14 @@ def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
 
 
 def is_within_step() -> bool:
-    """Whether this thread is within ``as_one_step``."""
+    """Return whether this thread is inside ``as_one_step``."""
     return getattr(_in_thread, "is_within", False)
 
 
 def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
     """Scale the gradients of ``parameters`` so that their norm is at most ``norm``. Returns the
     norm before clipping."""
-    gradients = [one.grad for one in parameters if one.grad is not None]
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     total = norm_of(gradients)
     share = clip_factor(total, norm)
     for gradient in gradients:
@@ -180,13 +185,15 @@ def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
 
 
 def clip_factor(total: Tensor, norm: float) -> Tensor:
-    """The factor that scales gradients of the norm ``total`` down to ``norm``."""
+    """Return the factor that scales gradients with the norm ``total`` to at most ``norm``."""
     return (norm / (total + 1e-6)).clamp(max=1.0)
 
 
 def norm_of(gradients: Iterable[Tensor]) -> Tensor:
-    """The norm of all of them together, sparse ones too."""
-    dense = [one.coalesce().values() if one.is_sparse else one for one in gradients]
+    """Return the total L2 norm of ``gradients``, which may be sparse."""
+    dense = [
+        gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients
+    ]
     total: Tensor = nn.utils.get_total_norm(dense)
     return total
 
@@ -207,8 +214,12 @@ def add_late_momenta(optimizer: Optimizer) -> None:
     state = optimizer.state
     for group in optimizer.param_groups:
         if group["fused"] and group["momentum"] and not group["dampening"]:
-            moving = [one for one in group["params"] if one.grad is not None]
-            late = [one for one in moving if state.get(one, {}).get("momentum_buffer") is None]
+            moving = [parameter for parameter in group["params"] if parameter.grad is not None]
+            late = [
+                parameter
+                for parameter in moving
+                if state.get(parameter, {}).get("momentum_buffer") is None
+            ]
             for parameter in late if len(late) < len(moving) else ():
                 # Adding -0.0 changes no bit, not even the sign of a zero.
                 state[parameter]["momentum_buffer"] = torch.full_like(parameter, -0.0)

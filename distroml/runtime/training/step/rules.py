@@ -1,4 +1,4 @@
-"""The part of a strategy that ``StepAttempt`` calls within a step. The defaults are those of ranks that each hold everything."""
+"""The strategy hooks that ``StepAttempt`` calls within a step. The defaults suit fully replicated state."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class GradientExchange(Protocol):
 
 
 class StepRules:
-    """What becomes of gradients between the backward pass and the optimizer."""
+    """Sums, normalizes, unscales and clips gradients between the backward pass and the optimizer."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
@@ -58,7 +58,7 @@ class StepRules:
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange | None:
-        """What adds up gradients in this generation; None: there is nothing to add."""
+        """Create the gradient exchange for this generation, or return None if there is nothing to sum."""
         if shards.count == 1 and self.spec.hyperparameters.accumulate == 1:
             return None
         magnitude = self._magnitude if self.spec.precision == "fp16" else None
@@ -68,18 +68,25 @@ class StepRules:
         )
 
     def begin_step(self) -> None:
-        """``train_step`` is about to run for the rank's first part of a batch."""
+        """Called before ``train_step`` runs for the rank's first part of a batch."""
 
     def before_backward(self, state: TrainState, loss: Tensor) -> None:
-        """``dist.backward`` was given this loss."""
+        """Called with the loss of each ``dist.backward``, before its backward pass."""
 
     def measure(self, parameters: Iterable[nn.Parameter], readback: Readback) -> None:
-        """Let the step's wait for the device serve ``scale_down`` too, where there is no exchange that does."""
-        gradients = [one.grad for one in parameters if one.grad is not None and one.numel()]
-        if not gradients or any(one.is_sparse for one in gradients):
+        """Queue a bound on the gradient norm, so that ``scale_down`` needs no device wait of its own.
+
+        This is for steps without a gradient exchange, which would otherwise provide the bound.
+        """
+        gradients = [
+            parameter.grad
+            for parameter in parameters
+            if parameter.grad is not None and parameter.numel()
+        ]
+        if not gradients or any(gradient.is_sparse for gradient in gradients):
             return
         (largest,) = readback.request([nn.utils.get_total_norm(gradients, math.inf)])
-        elements = sum(one.numel() for one in gradients)
+        elements = sum(gradient.numel() for gradient in gradients)
 
         def note() -> None:
             self._magnitude.bound = float(largest) * math.sqrt(elements)
@@ -96,8 +103,8 @@ class StepRules:
 
     def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
         """Undo the scale of the loss; gradients that overflowed are dropped, so that no optimizer uses them."""
-        with_gradient = [one for one in parameters if one.grad is not None]
-        gradients = [one.grad for one in with_gradient if one.grad is not None]
+        with_gradient = [parameter for parameter in parameters if parameter.grad is not None]
+        gradients = [parameter.grad for parameter in with_gradient if parameter.grad is not None]
         for gradient in gradients:
             gradient.div_(scale.scale)
         finite = self._have_finite_norm(gradients, scale.scale)
@@ -107,25 +114,30 @@ class StepRules:
         scale.note(finite=finite)
 
     def _have_finite_norm(self, gradients: list[Tensor], scale: float) -> bool:
-        """Ask the device only if the exchange has left a doubt. They have been divided by ``scale``."""
+        """Return whether ``gradients``, already divided by ``scale``, have a finite norm.
+
+        This waits for the device only if the bound from the exchange is inconclusive.
+        """
         bound, self._magnitude.bound = self._magnitude.bound, None
         if bound is not None and gradients:
             if not math.isfinite(bound):
                 return False
-            limit = min(torch.finfo(dtype).max for dtype in {one.dtype for one in gradients})
+            limit = min(
+                torch.finfo(dtype).max for dtype in {gradient.dtype for gradient in gradients}
+            )
             if max(bound, (bound / scale) * (bound / scale)) < limit / 2:
                 return True
         return bool(norm_of(gradients).isfinite())
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
-        """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""
+        """Clip the gradients of ``parameters`` without a collective, and return the norm before clipping."""
         return clip(parameters, norm)
 
     def settle(self) -> None:
-        """Make sure of the sums, and of what ``probe`` says, before anything is decided by them. May wait for other ranks."""
+        """Finalize the gradient sums and the result of ``probe`` before they are used. May wait for other ranks."""
 
     def commit(self, state: TrainState) -> None:
-        """The last act of ``dist.backward``: this rank has all that its update needs."""
+        """Called at the end of ``dist.backward``, when this rank has everything that its update needs."""
 
     def end_step(self) -> None:
-        """``train_step`` has returned for the rank's last part."""
+        """Called after ``train_step`` has returned for the rank's last part."""

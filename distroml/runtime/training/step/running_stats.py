@@ -1,11 +1,11 @@
-"""What forward passes change in a model (running statistics, counts, maxima): the same on all ranks, and as if the batch had
-not been cut.
+"""Merges the values that forward passes change, such as running statistics, counts and maxima.
 
-Each logical shard's forward pass starts from the values that the step began with. Those of all shards are then merged in shard
-order, each by its rule (``changes``). A step that is cut short puts back what it began with.
+The aim is the same result on all ranks, as if the batch had not been split. Each logical shard starts from the values
+at the start of the step. The shards' results are then merged in shard order, each value by its rule (see
+``state.changes``). An interrupted step restores the starting values.
 
-Rules look at values, so the host merges. Those of an accelerator are packed there and copied to the host all at once, where they
-are not looked at before the step's ``Readback`` has waited.
+Rules inspect the values, so merging happens on the host. Values on an accelerator are packed there and copied in one
+transfer. They must not be read until the step's ``Readback`` has waited.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ _NO_STATUS = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 class _Status(IntFlag):
-    """What a shard tells the others in the byte after its values. Another byte for each attribute says if it keeps its own."""
+    """The flags in the byte that follows a shard's packed values.
+
+    One more byte per attribute indicates whether the shard keeps a private value for that attribute.
+    """
 
     HAS_EXCHANGED = auto()
     NEEDS_SECOND_ROUND = auto()
@@ -57,24 +60,26 @@ class Peers:
     def gather(self, messages: list[bytes]) -> list[bytes]:
         """Send a message for each of this rank's shards, and return those of all shards in order."""
         messages = messages + [b""] * (self.shards.most - len(messages))
-        sizes = self.group.all_gather(torch.tensor([len(one) for one in messages])).flatten()
+        sizes = self.group.all_gather(
+            torch.tensor([len(message) for message in messages])
+        ).flatten()
         width = int(sizes.max())
-        padded = bytearray().join(one.ljust(width) for one in messages)
+        padded = bytearray().join(message.ljust(width) for message in messages)
         rows = self.group.all_gather(torch.frombuffer(padded, dtype=torch.uint8)).view(-1, width)
         return [bytes(rows[at, : sizes[at]].numpy()) for at in self.shards.padded_rows]
 
 
 class RunningStatistics:
-    """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
+    """Saves, restores and merges the buffers of a model during a step.
 
-    Non-persistent buffers are included only if they are small and keep their shape: others are
-    caches. A shard without samples weighs nothing. Extra state is not exchanged.
+    Non-persistent buffers are included only if they are small and keep their shape. Others are treated as caches. A
+    shard without samples has no weight. State from ``get_extra_state`` is saved and restored, but not exchanged.
 
     Args:
-        modules: all modules of a model by name, those inside of others too.
-        places: adds attributes, and gives the rules. None: all are merged as those of BatchNorm.
-        readback: that of the step. None: each call waits for the device.
-        peers: those of a step. None: all values are packed, however large.
+        modules: all modules of a model by name, including nested ones.
+        places: the tracked attributes and the merge rules. If None, all buffers are merged like those of BatchNorm.
+        readback: the step's readback. If None, each call waits for the device.
+        peers: the ranks that take part in a step. If None, all values are packed, however large.
     """
 
     def __init__(
@@ -97,44 +102,48 @@ class RunningStatistics:
         self._follow(modules)
         self._remembered = self._shared
         self._all_before: list[Shared] | None = None
-        """What ``_all`` was before this step's merge gave buffers a new form."""
+        """The value of ``_all`` before this step's merge changed the shape or type of a buffer."""
         self._forms_before: list[tuple[Shared, Any]] = []
-        """Values in the form that the step began with, for those that are restored if they take another."""
+        """Values from the start of the step, to restore if their shape or type changes."""
         self._before: list[Tensor] = []
         """The values of ``_remembered`` when the step began, each on the device that has it."""
         self._extra_before: list[tuple[nn.Module, Any]] = []
         self._host_before: dict[str, Tensor] = {}
-        """Those of them that merging looks at, on the host, by path."""
+        """Host copies of the starting values that merging needs, by path."""
         self._starts: dict[str, Tensor] = {}
-        """What the parts begin with, by path."""
+        """The values from which each part starts, by path."""
         self._parts: list[tuple[dict[str, Tensor], int]] = []
-        """What the present shard's parts have made of those that do not carry over, with their samples; the earlier ones as one."""
+        """The results and sample counts of the current shard's parts, for values that are reset per part.
+
+        Earlier parts are merged into a single entry.
+        """
         self._samples = 1
         self._packed_rows: Sequence[Tensor] = ()
 
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
         """Use the buffers that ``modules`` have now, if they have changed."""
         if modules is not self._modules or _counts(modules) != self._counts:
-            self._readback.wait()  # what it still has to do is for the former ones
+            self._readback.wait()  # pending callbacks refer to the old layout
             self._follow(modules)
             self._second.follow(self._tables)
 
     def _follow(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules, self._counts = modules, _counts(modules)
-        self._extra = [one for one in modules.values() if _has_extra_state(one)]
+        self._extra = [module for module in modules.values() if _has_extra_state(module)]
         self._lay_out(list(shared_of(modules, self._places)))
 
-    def _lay_out(self, found: list[Shared]) -> None:
-        self._all = found
-        self._tables = [one for one in found if self._has_second_round and is_table(one)]
-        packed = [one for one in found if not (self._has_second_round and is_table(one))]
+    def _lay_out(self, entries: list[Shared]) -> None:
+        """Classify the values, and compute the layout of their packed bytes."""
+        self._all = entries
+        self._tables = [entry for entry in entries if self._has_second_round and is_table(entry)]
+        packed = [entry for entry in entries if not (self._has_second_round and is_table(entry))]
         # widest first, so that each lies at a multiple of its own size among the packed bytes
-        self._shared = sorted(packed, key=lambda one: -one.form.dtype.itemsize)
-        self._anew = [one for one in self._shared if not one.rule.goes_on]
-        self._attributes = [one for one in found if not one.place.is_buffer]
-        self._not_caches = [one for one in found if not one.may_be_cache]
-        self._value_bytes = sum(one.nbytes for one in self._shared)
-        status_bytes = 1 + len(self._attributes) if self._has_status and found else 0
+        self._shared = sorted(packed, key=lambda entry: -entry.form.dtype.itemsize)
+        self._anew = [entry for entry in self._shared if not entry.rule.goes_on]
+        self._attributes = [entry for entry in entries if not entry.place.is_buffer]
+        self._not_caches = [entry for entry in entries if not entry.may_be_cache]
+        self._value_bytes = sum(entry.nbytes for entry in self._shared)
+        status_bytes = 1 + len(self._attributes) if self._has_status and entries else 0
         self.size_bytes = self._value_bytes + status_bytes
         """Packed size of one shard's statistics."""
 
@@ -144,14 +153,14 @@ class RunningStatistics:
 
     @property
     def restorable(self) -> set[tuple[int, str]]:
-        """The values that ``restore`` is certain to put back, by their owner's id and their name."""
-        places = (one.place for one in self._all if not one.is_apart)
-        return {(id(one.owner), one.name) for one in places if not one.is_checked}
+        """The values that ``restore`` is guaranteed to restore, as pairs of owner id and name."""
+        places = (entry.place for entry in self._all if not entry.is_apart)
+        return {(id(place.owner), place.name) for place in places if not place.is_checked}
 
     @property
     def needs_start(self) -> bool:
-        """Whether ``combine`` depends on what the shards began with."""
-        return any(one.rule.needs_start or one.place.problem for one in self._shared)
+        """Whether ``combine`` depends on the values from which the shards started."""
+        return any(entry.rule.needs_start or entry.place.problem for entry in self._shared)
 
     def remember(self) -> None:
         """Save the values at the start of a step."""
@@ -161,30 +170,36 @@ class RunningStatistics:
         self._remembered, self._parts, self._all_before = self._shared, [], None
         # A cache is not shrunk again: the attribute that has its length would not follow.
         self._forms_before = [
-            (one, _in_present_form(one))
-            for one in self._not_caches
-            if one.rule is not Rule.RUNNING and not one.is_own
+            (entry, _in_present_form(entry))
+            for entry in self._not_caches
+            if entry.rule is not Rule.RUNNING and not entry.is_own
         ]
-        self._before = clones([one.row() for one in self._shared])
-        self._extra_before = [(one, copy.deepcopy(one.get_extra_state())) for one in self._extra]
+        self._before = clones([entry.row() for entry in self._shared])
+        self._extra_before = [
+            (module, copy.deepcopy(module.get_extra_state())) for module in self._extra
+        ]
         pairs = zip(self._shared, self._before, strict=True)
         needed = {
-            one.path: row for one, row in pairs if _has_start(one) or one.rule is Rule.UNKNOWN
+            entry.path: row
+            for entry, row in pairs
+            if _has_start(entry) or entry.rule is Rule.UNKNOWN
         }
         self._host_before = dict(
             zip(needed, self._readback.request([*needed.values()]), strict=True)
         )
         self._starts = {
-            one.path: self._host_before[one.path] for one in self._shared if _has_start(one)
+            entry.path: self._host_before[entry.path] for entry in self._shared if _has_start(entry)
         }
 
     def start_from(self, packed: Tensor) -> None:
-        """Take these for the values that the shards began with."""
+        """Use ``packed`` as the values from which the shards started."""
         self._starts, at = {}, 0
-        for one in self._shared:
-            if _has_start(one):
-                self._starts[one.path] = packed[at : at + one.nbytes].clone().view(one.form.dtype)
-            at += one.nbytes
+        for entry in self._shared:
+            if _has_start(entry):
+                self._starts[entry.path] = (
+                    packed[at : at + entry.nbytes].clone().view(entry.form.dtype)
+                )
+            at += entry.nbytes
 
     def restore(self) -> None:
         """Restore the values from the start of the step."""
@@ -192,24 +207,24 @@ class RunningStatistics:
             module.set_extra_state(copy.deepcopy(extra))
         if self._all_before is not None:
             self._lay_out(self._all_before)
-        for one, value in self._forms_before:
-            if one.is_reshaped and not one.is_own:
-                one.place.table[one.place.name] = _copy_of(value)
+        for entry, value in self._forms_before:
+            if entry.is_reshaped and not entry.is_own:
+                entry.place.table[entry.place.name] = _copy_of(value)
         self._second.restore()
-        for one, row in zip(self._remembered, self._before, strict=False):
-            one.put(row)
+        for entry, row in zip(self._remembered, self._before, strict=False):
+            entry.put(row)
 
     def put(self, packed: Tensor) -> None:
-        """Undo ``pack``."""
-        parts = packed[: self._value_bytes].split([one.nbytes for one in self._shared])
+        """Write values that ``pack`` has packed into the model."""
+        parts = packed[: self._value_bytes].split([entry.nbytes for entry in self._shared])
         pairs = zip(self._shared, parts, strict=True)
-        _put([(one, part.clone().view(one.form.dtype)) for one, part in pairs])
+        _put([(entry, part.clone().view(entry.form.dtype)) for entry, part in pairs])
 
     def begin_part(self, samples: int, *, adding: bool) -> None:
-        """A part of a shard is about to be computed.
+        """Prepare for a part of a shard, resetting the values that do not carry over between parts.
 
         Args:
-            adding: it is not the shard's first one.
+            adding: whether an earlier part of this shard has been computed.
         """
         self._samples = samples
         self._second.begin_part(samples, adding=adding)
@@ -219,10 +234,12 @@ class RunningStatistics:
         if self._anew:
             self._readback.then(self._join_parts)
             before = {
-                one.path: row for one, row in zip(self._remembered, self._before, strict=True)
+                entry.path: row for entry, row in zip(self._remembered, self._before, strict=True)
             }
-            for one in self._anew:
-                one.put(before[one.path] if one.path in before else torch.zeros_like(one.row()))
+            for entry in self._anew:
+                entry.put(
+                    before[entry.path] if entry.path in before else torch.zeros_like(entry.row())
+                )
 
     def _forget_parts(self) -> None:
         self._parts = []
@@ -231,63 +248,67 @@ class RunningStatistics:
         self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
 
     def end_part(self) -> None:
-        """The part's forward pass is over. What a backward pass repeats of it does not count."""
+        """Capture the results of a part's forward pass, before the backward pass can recompute any of it."""
         if self._first_changes is not None:
             self._first_changes.report()
         if self._has_second_round and self._is_split:
-            self._second.end_part([one for one in self._reshaped() if one.place.is_buffer])
+            self._second.end_part([entry for entry in self._reshaped() if entry.place.is_buffer])
         if self._anew:
-            rows = self._readback.request(clones([one.row() for one in self._anew]))
-            part = {one.path: row for one, row in zip(self._anew, rows, strict=True)}, self._samples
+            rows = self._readback.request(clones([entry.row() for entry in self._anew]))
+            part = (
+                {entry.path: row for entry, row in zip(self._anew, rows, strict=True)},
+                self._samples,
+            )
             self._readback.then(lambda: self._parts.append(part))
 
     def end_alone(self) -> None:
-        """Give the model what the parts have made together, in a job of one shard."""
+        """Write the merged results of all parts into the model, in a job with a single shard."""
         parts, self._parts = self._of_parts() if len(self._parts) > 1 else {}, []
-        _put([(one, parts[one.path]) for one in self._anew if parts])
+        _put([(entry, parts[entry.path]) for entry in self._anew if parts])
         if not self._is_split:
             return
         self._second.end_alone()
-        for one, row in zip(self._shared, self._packed_rows, strict=False):
-            if one.rule.is_missing and not is_unchanged(row[None], self._start_of(one, row)):
-                notices.warn_of_updates_in_turn(one.place)
-        for one in self._reshaped():
-            notices.warn_of_new_form(one.place, "It is updated for each part of a batch in turn.")
+        for entry, row in zip(self._shared, self._packed_rows, strict=False):
+            if entry.rule.is_missing and not is_unchanged(row[None], self._start_of(entry, row)):
+                notices.warn_of_updates_in_turn(entry.place)
+        for entry in self._reshaped():
+            notices.warn_of_new_form(entry.place, "It is updated for each part of a batch in turn.")
 
     def request(self) -> list[Tensor]:
-        """The present values, for a ``pack`` after the readback has waited."""
-        return [*self._readback.request([one.row() for one in self._shared]), self._status()]
+        """Queue a copy of the current values to the host, for ``pack`` to use once the readback has waited."""
+        return [*self._readback.request([entry.row() for entry in self._shared]), self._status()]
 
     def pack(self, target: Tensor, rows: Sequence[Tensor] | None = None) -> None:
-        """Copy the present values, merged with those of the shard's earlier parts, to the bytes of ``target``.
+        """Pack the current values, merged with those of the shard's earlier parts, into ``target``.
 
         Args:
-            rows: what ``request`` returned, in the place of the present values.
+            rows: the result of ``request``, to use instead of the current values.
         """
         if rows is None:
-            rows = [*on_host([one.row() for one in self._shared]), self._status()]
+            rows = [*on_host([entry.row() for entry in self._shared]), self._status()]
         *rows, status = rows
         self._packed_rows = rows
         if len(status):
             target[self._value_bytes : self.size_bytes] = status
         parts, at = self._of_parts() if len(self._parts) > 1 else {}, 0
-        for one, row in zip(self._shared, rows, strict=True):
-            target[at : at + one.nbytes].copy_(parts.get(one.path, row).view(torch.uint8))
-            at += one.nbytes
+        for entry, row in zip(self._shared, rows, strict=True):
+            target[at : at + entry.nbytes].copy_(parts.get(entry.path, row).view(torch.uint8))
+            at += entry.nbytes
 
     def combine(
         self, packed: Tensor, samples: Sequence[float], *, of_several_steps: bool = False
     ) -> None:
-        """Merge the shards' values.
+        """Merge the values of all shards, and write the result into the model.
 
         Args:
             packed: uint8 of shape [shards, size_bytes], in shard order.
-            samples: of each shard.
-            of_several_steps: a shard without samples in the last one may have added to sums before.
+            samples: the sample count of each shard.
+            of_several_steps: whether the values cover several steps. A shard without samples in the last step may then
+                still have contributed to sums.
 
         Raises:
-            DistroMLError: no rule covers one of them, and the job is strict.
-            CollectiveBroken: another rank is gone.
+            DistroMLError: a value has no merge rule, and the job is strict.
+            CollectiveBroken: another rank was lost.
         """
         if not self._all:
             return
@@ -296,46 +317,50 @@ class RunningStatistics:
         status = self._read_status(packed)
         has_exchanged = _Status.HAS_EXCHANGED in status
         messages = self._second.exchange(holders) if _Status.NEEDS_SECOND_ROUND in status else []
-        sent = {path for one in messages for path in one}
+        sent = {path for message in messages for path in message}
         held, at, self._parts = packed[holders], 0, []
         merged = []
-        for one in self._shared:
+        for entry in self._shared:
             rows = held
-            if of_several_steps and one.rule.accumulates:
+            if of_several_steps and entry.rule.accumulates:
                 rows = packed
-            elif of_several_steps and one.rule is Rule.ONCE:
+            elif of_several_steps and entry.rule is Rule.ONCE:
                 rows = held[:1]  # a shard that has sat a step out has not counted it
             # Fresh memory: a slice of a single row would keep the stride of the whole one.
-            part = rows[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
-            part, at = part.view(one.form.dtype), at + one.nbytes
-            if one.path in sent:
+            part = rows[:, at : at + entry.nbytes].clone(memory_format=torch.contiguous_format)
+            part, at = part.view(entry.form.dtype), at + entry.nbytes
+            if entry.path in sent:
                 continue
-            start = self._start_of(one, part[0])
-            values = one.of_shards(start, part, shares, has_exchanged=has_exchanged)
-            merged.append((one, values))
-            if one.path in self._starts:  # a step may call dist.backward again
-                self._starts[one.path] = values
+            start = self._start_of(entry, part[0])
+            values = entry.of_shards(start, part, shares, has_exchanged=has_exchanged)
+            merged.append((entry, values))
+            if entry.path in self._starts:  # a step may call dist.backward again
+                self._starts[entry.path] = values
         _put(merged)
         self._second.merge_tables(messages, shares, has_exchanged=has_exchanged)
         if sent:
             now = [
                 merge_reshaped(
-                    one, messages, shares, self._starts.get(one.path, one.first), has_exchanged
+                    entry,
+                    messages,
+                    shares,
+                    self._starts.get(entry.path, entry.first),
+                    has_exchanged,
                 )
-                for one in self._all
+                for entry in self._all
             ]
             self._use_new_forms(now)
 
     def _use_new_forms(self, now: list[Shared]) -> None:
         reshaped = [new for new, old in zip(now, self._all, strict=True) if new is not old]
-        for one in reshaped:
-            self._starts[one.path] = one.flat().clone()
+        for entry in reshaped:
+            self._starts[entry.path] = entry.flat().clone()
         if reshaped:
             self._all_before = self._all_before or self._all
             self._lay_out(now)
 
     def _reshaped(self) -> list[Shared]:
-        return [one for one in self._not_caches if one.is_reshaped]
+        return [entry for entry in self._not_caches if entry.is_reshaped]
 
     def _status(self) -> Tensor:
         if self.size_bytes == self._value_bytes:
@@ -344,47 +369,57 @@ class RunningStatistics:
         is_hidden = self._places is not None and self._places.hides_collectives
         if is_hidden or self._collectives() > self._collectives_before:
             status |= _Status.HAS_EXCHANGED
-        own = [one.is_own or (one.is_reshaped and not one.may_be_cache) for one in self._attributes]
+        own = [
+            entry.is_own or (entry.is_reshaped and not entry.may_be_cache)
+            for entry in self._attributes
+        ]
         return torch.tensor([int(status), *own], dtype=torch.uint8)
 
     def _read_status(self, packed: Tensor) -> _Status:
-        """Return what any shard has reported, and stop merging each attribute that one of them keeps for itself."""
-        for one in self._reshaped():
-            if not (one.place.is_buffer and self._has_second_round):
-                notices.warn_of_new_form(one.place, notices.KEPT_PER_WORKER)
-            if not one.place.is_buffer:
-                one.note_difference()
+        """Return the union of the shards' flags, and stop merging attributes that any shard keeps private."""
+        for entry in self._reshaped():
+            if not (entry.place.is_buffer and self._has_second_round):
+                notices.warn_of_new_form(entry.place, notices.KEPT_PER_WORKER)
+            if not entry.place.is_buffer:
+                entry.note_difference()
         status = _Status(0)
         if not self._has_status:
             return status
         for first, *own in packed[:, self._value_bytes : self.size_bytes].tolist():
             status |= first
-            for one in compress(self._attributes, own):
-                one.note_difference()
+            for entry in compress(self._attributes, own):
+                entry.note_difference()
         return status
 
     def _of_parts(self) -> dict[str, Tensor]:
+        """Return the merged results of the current shard's parts, by path."""
         shares = shares_of([count for _, count in self._parts])
         merged = {}
-        for one in self._anew:
+        for entry in self._anew:
             rows = torch.stack(
-                [part[one.path] if one.path in part else one.flat() for part, _ in self._parts]
+                [
+                    part[entry.path] if entry.path in part else entry.flat()
+                    for part, _ in self._parts
+                ]
             )
-            merged[one.path] = one.of_parts(self._start_of(one, rows[0]), rows, shares)
+            merged[entry.path] = entry.of_parts(self._start_of(entry, rows[0]), rows, shares)
         return merged
 
-    def _start_of(self, one: Shared, now: Tensor) -> Tensor:
-        """Return what the parts began with. A sum that was made in this step counts as having been zero."""
-        start = self._starts.get(one.path, self._host_before.get(one.path))
+    def _start_of(self, entry: Shared, now: Tensor) -> Tensor:
+        """Return the starting value of ``entry``. A sum that was created in this step starts from zero."""
+        start = self._starts.get(entry.path, self._host_before.get(entry.path))
         if start is not None and form_of(start) == form_of(now):
             return start
-        return torch.zeros_like(now) if one.rule.needs_start else now
+        return torch.zeros_like(now) if entry.rule.needs_start else now
 
 
-def _in_present_form(one: Shared) -> Any:
-    """Return its value, safe from a later ``resize_``. The elements are copied only if no packed row has them."""
-    value = one.place.value
-    if one.is_reshaped:
+def _in_present_form(entry: Shared) -> Any:
+    """Return the value of ``entry``, protected from a later ``resize_``.
+
+    The elements are copied only if no packed row holds them.
+    """
+    value = entry.place.value
+    if entry.is_reshaped:
         return _copy_of(value)
     return value.detach() if isinstance(value, Tensor) else value
 
@@ -393,20 +428,20 @@ def _copy_of(value: Any) -> Any:
     return value.detach().clone() if isinstance(value, Tensor) else value
 
 
-def _has_start(one: Shared) -> bool:
-    return one.rule.needs_start or not one.rule.goes_on
+def _has_start(entry: Shared) -> bool:
+    return entry.rule.needs_start or not entry.rule.goes_on
 
 
 def _put(values: Sequence[tuple[Shared, Tensor]]) -> None:
-    """Give the model these values of the host, with one copy for all those of an accelerator."""
-    apart = [(one, row) for one, row in values if not one.first.is_cpu]
-    if apart:
-        rows = on_device([row for _, row in apart], apart[0][0].first.device)
-        for (one, _), row in zip(apart, rows, strict=True):
-            one.put(row)
-    for one, row in values:
-        if one.first.is_cpu:
-            one.put(row)
+    """Write host values into the model, with a single transfer for all that are on an accelerator."""
+    on_accelerator = [(entry, row) for entry, row in values if not entry.first.is_cpu]
+    if on_accelerator:
+        rows = on_device([row for _, row in on_accelerator], on_accelerator[0][0].first.device)
+        for (entry, _), row in zip(on_accelerator, rows, strict=True):
+            entry.put(row)
+    for entry, row in values:
+        if entry.first.is_cpu:
+            entry.put(row)
 
 
 def _has_extra_state(module: nn.Module) -> bool:
@@ -414,5 +449,5 @@ def _has_extra_state(module: nn.Module) -> bool:
 
 
 def _counts(modules: Mapping[str, nn.Module]) -> list[int]:
-    """How many buffers each module has; new ones are noticed by that."""
+    """Return the number of buffers in each module, which reveals newly registered ones."""
     return list(map(len, map(buffer_table, modules.values())))

@@ -42,7 +42,7 @@ def take_stop(returned: Any) -> tuple[Any, bool]:
 
 
 def _is_bool(value: object) -> bool:
-    """Whether it is a truth value of Python, numpy or torch, as comparisons return them."""
+    """Return whether ``value`` is a single Python, NumPy or torch boolean."""
     if isinstance(value, torch.Tensor):
         return value.dtype == torch.bool and value.numel() == 1
     return isinstance(value, (bool, np.bool_))

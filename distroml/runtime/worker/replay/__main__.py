@@ -33,7 +33,7 @@ _NEEDS_PROCESSES = (
 
 
 def _report(order: Order, directory: Path) -> None:
-    digests = {one.step: exports.digest(one) for one in order.compared}
+    digests = {export.step: exports.digest(export) for export in order.compared}
     if order.final_digest:
         digests[order.step] = order.final_digest
     replay, pid = Replay(order, directory, Debugger()), os.getpid()
@@ -53,7 +53,7 @@ def _report(order: Order, directory: Path) -> None:
 
 
 def _problem(error: BaseException, *, has_begun: bool) -> dict[str, str] | None:
-    """Why this machine cannot replay the job; None: the error is the replay's result."""
+    """Return why this machine cannot replay the job, or None if ``error`` is a result of the replay itself."""
     missing = error if isinstance(error, ModuleNotFoundError) else error.__cause__
     if isinstance(missing, ModuleNotFoundError):
         return {"slug": "missing-module", "detail": missing.name or str(missing)}
@@ -66,8 +66,8 @@ def _problem(error: BaseException, *, has_begun: bool) -> dict[str, str] | None:
 
 def _debug(order: Order, directory: Path) -> None:
     report = msgspec.json.decode((directory / "report.json").read_bytes(), type=Report)
-    found = report.not_finite
-    event = found.event if found and (found.spoils_step or not report.error) else None
+    finding = report.not_finite
+    event = finding.event if finding and (finding.spoils_step or not report.error) else None
     debugger = Debugger(event, before_step=event is None and not report.error)
     with contextlib.suppress(BdbQuit):
         try:

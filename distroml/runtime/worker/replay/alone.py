@@ -37,7 +37,7 @@ from distroml.spec import JobSpec
 
 
 class NoAgent(ControlLink):
-    """Answers by itself, and passes nothing on but the metrics, to ``on_record``."""
+    """A control link without an agent, which responds locally and passes metrics to ``on_record``."""
 
     def __init__(self, on_record: Callable[[MetricRecord], None]) -> None:
         self._on_record = on_record
@@ -57,14 +57,14 @@ class NoAgent(ControlLink):
             self._on_record(record)
 
     def retell(self, records: Sequence[MetricRecord]) -> None:
-        """There was no earlier generation."""
+        """Do nothing, because a replay has no earlier generation."""
 
     def phase(self, position: Position, marks: Marks | None = None) -> None:
-        """Nobody watches."""
+        """Do nothing, because no agent tracks a replay's phase."""
 
 
 class Digests(Checkpointer):
-    """Saves nothing, and notes the digests of what the checkpoints of these ``steps`` would hold."""
+    """A checkpointer that records the state digests at ``steps`` instead of saving."""
 
     def __init__(self, group: RankGroup, steps: Collection[int]) -> None:
         self._group, self._steps = group, steps
@@ -75,7 +75,7 @@ class Digests(Checkpointer):
         return False
 
     def make_room(self, blob: StateBlob, pieces: Sequence[StateBlob] = ()) -> None:
-        """It copies nothing."""
+        """Do nothing, because no state is copied."""
 
     def save(
         self,
@@ -90,19 +90,19 @@ class Digests(Checkpointer):
             self.by_step[step] = gathered_digest(self._group, blob, pieces)
 
     def save_last(self, *args: Any, **kwargs: Any) -> None:
-        """The outcome has that digest."""
+        """Do nothing, because the worker's outcome already has the final digest."""
 
 
 @dataclass
 class Hooks:
-    """What a replay hears of its steps, which it counts from 1."""
+    """The callbacks through which a replay observes batches and state digests. Steps are counted from 1."""
 
     on_batches: Callable[[int, Sequence[LocalBatch]], None]
     digests: Digests
 
 
 class Alone(Membership):
-    """Trains until ``step`` is complete."""
+    """A single rank that computes all logical shards until ``step`` is complete."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class Alone(Membership):
 
         self._hooks, self._is_training, self._step = hooks, False, step
         self.was_skipped = False
-        """Whether the state that it began from was to skip ``step``."""
+        """Whether the starting state had marked ``step`` to be skipped."""
         super().__init__(join, group, prepared, link, flags)
 
     def outcome(self) -> WorkerOutcome:
@@ -153,7 +153,7 @@ class Alone(Membership):
     def _new_observers(
         self, runner: StepRunner, run: Run, source: BatchSource
     ) -> list[StepObserver]:
-        """What the job's checks have decided is in ``Join.health``."""
+        """Return no health checks, because their recorded decisions are already in ``Join.health``."""
         return []
 
     def _checkpointer(self) -> Checkpointer:
@@ -161,7 +161,7 @@ class Alone(Membership):
 
 
 def _first_to_ask(spec: JobSpec, step: int) -> int:
-    """How many steps a state has when it asks to stop, if ``step`` is to be its last, or in its last round."""
+    """Return the step count at which to request a stop, so that training ends with ``step`` or its round."""
     match spec.distributed.kind:
         case "local_sgd" | "diloco":
             every = spec.distributed.sync_every_n_steps

@@ -1,4 +1,4 @@
-"""Answers for the node that a job's code asks for registered datasets; chunks come from their stores, with the user's rights."""
+"""Serves registered datasets to a replay in place of a node, reading their stores with the user's credentials."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class OwnDatasets:
     def __init__(self, order: Order) -> None:
         self._order, inputs = order, order.inputs
         self.pinned = tuple(
-            replace(one, dataset=self._here(one.dataset)) for one in inputs.datasets
+            replace(pin, dataset=self._here(pin.dataset)) for pin in inputs.datasets
         )
-        self._versions = {asked: self._here(one) for asked, one in inputs.opened.items()}
-        known = [*self._versions.values(), *(one.dataset for one in self.pinned)]
-        self._versions |= {one.reference: one for one in known}
+        self._versions = {asked: self._here(version) for asked, version in inputs.opened.items()}
+        known = [*self._versions.values(), *(pin.dataset for pin in self.pinned)]
+        self._versions |= {version.reference: version for version in known}
         self._index, self._supply = cache(self._decoded), cache(own_supply)
 
     def handle(self, envelope: wire.Envelope, uid: int, body: Body) -> Replies:

@@ -16,11 +16,11 @@ from distroml.runtime.training.step.dist import Dist
 
 
 class Debugger:
-    """By default it never opens.
+    """Decides where a replay opens pdb. By default it never does.
 
     Args:
-        event: the number of the event at which it does.
-        before_step: it does before the step's first ``train_step``.
+        event: the number of the event at which to open pdb.
+        before_step: whether to open pdb before the step's first ``train_step``.
     """
 
     def __init__(self, event: int | None = None, *, before_step: bool = False) -> None:
@@ -62,7 +62,7 @@ def after_error(error: BaseException) -> None:
 
 
 def _open(header: str) -> None:
-    """In the caller's frame."""
+    """Print ``header`` and start pdb in the caller's frame."""
     session, frame = pdb.Pdb(), inspect.currentframe()
     assert frame is not None
     session.message(header)

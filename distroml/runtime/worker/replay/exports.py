@@ -1,4 +1,4 @@
-"""Checkpoints as the API exports them: digested, or given a manifest so that a recovery reads them as any other."""
+"""Computes the digest of an exported checkpoint, or converts the export into a regular checkpoint."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ class _Header(NamedTuple):
     data: bytes
     values: dict[str, Any]
     places: dict[str, _Place]
-    """By the names that the checkpoint has."""
+    """The location of each tensor in the file, by checkpoint name."""
 
 
 def digest(export: Export) -> str:
-    """The ``state_digest`` of what it holds."""
+    """Return the ``state_digest`` of an exported checkpoint."""
     with open(export.path, "rb") as file:
         header = _header(file, export)
 
@@ -69,7 +69,7 @@ def digest(export: Export) -> str:
 
 
 def as_checkpoint(export: Export, store: Path) -> Checkpoint:
-    """Make it the only shard of a checkpoint in ``store``. May be repeated."""
+    """Create a checkpoint in ``store`` with ``export`` as its only shard. This is idempotent."""
     with open(export.path, "rb") as file:
         header = _header(file, export)
         tensors = [_record(file, header, name) for name in sorted(header.places)]

@@ -55,7 +55,7 @@ PROGRESS_S = 5.0
 
 
 class Replay:
-    """``computed`` has what was seen, also after an error."""
+    """Recomputes a job's steps in this process. ``computed`` holds the observations, even after an error."""
 
     def __init__(self, order: Order, directory: Path, debugger: Debugger) -> None:
         self._order, self._directory, self._debugger = order, directory, debugger
@@ -84,11 +84,11 @@ class Replay:
             say("The job ran on GPUs. This machine has none, so its processor computes.")
             spec, self.computed.has_moved_to_cpu = _on_cpu(spec), True
         # A batch that was left out is the one that somebody wants to see.
-        given = given_skips(spec)
-        skips = step_ranges.merged(given, inputs.skips)
+        configured = given_skips(spec)
+        skips = step_ranges.merged(configured, inputs.skips)
         self.computed.is_skipped = bool(step_ranges.range_of(skips, self._order.step))
-        spec = replace(spec, health=replace(spec.health, skip_steps=self._others(given)))
-        begun = [one for one in inputs.platforms if one.first_step <= self._order.step]
+        spec = replace(spec, health=replace(spec.health, skip_steps=self._others(configured)))
+        begun = [use for use in inputs.platforms if use.first_step <= self._order.step]
         return WorkerPlan(
             job_id=inputs.job_id,
             run_id=inputs.run_id,
@@ -106,7 +106,7 @@ class Replay:
         )
 
     def _others(self, skips: Ranges) -> Ranges:
-        """Later ones stay too, since a round of local steps is computed to its end."""
+        """Return ``skips`` without the replayed step. Later ones remain, since a round of local steps runs to its end."""
         return step_ranges.without(skips, step_ranges.merged([self._order.step]))
 
     def _join(self) -> Join:
@@ -128,7 +128,7 @@ class Replay:
         computed.platform = this_platform(prepared.adapter.device)
         computed.changed_modules = sorted(differing([order.inputs.sources, loaded().sources]))
         group = RankGroup(join.generation, 0, 1, HOST, lambda key, value: None)
-        digests = Digests(group, {one.step for one in order.compared})
+        digests = Digests(group, {export.step for export in order.compared})
         computed.digests = digests.by_step
         watch = Watch(
             order.step, self._debugger, partial(_in_dataset, prepared), partial(_weights, prepared)
@@ -155,7 +155,7 @@ class Replay:
 
     @contextmanager
     def _telling(self, link: NoAgent) -> Iterator[None]:
-        """Say now and then how far it is, unless a debugger may have the terminal."""
+        """Print the progress periodically, until a debugger takes over the terminal."""
         order, is_over = self._order, threading.Event()
 
         def tell() -> None:
@@ -189,7 +189,7 @@ def _on_cpu(spec: JobSpec) -> JobSpec:
 
 
 def _in_dataset(prepared: Prepared, sample: int) -> tuple[str, int]:
-    """Ids count through the members of a mix."""
+    """Return the dataset name and index of a sample id. Ids run consecutively through the members of a mix."""
     if not isinstance(prepared.dataset, Registered):
         return "", sample
     mix = prepared.dataset.dataset
@@ -200,8 +200,8 @@ def _in_dataset(prepared: Prepared, sample: int) -> tuple[str, int]:
 def _weights(prepared: Prepared, state: TrainState) -> list[Tensor]:
     strategy = prepared.strategy
     if isinstance(strategy, ShardedStrategy) and not strategy.keeps_whole_model:
-        return [one for piece in strategy.pieces.held.values() for one in piece.values()]
-    return [one for one in state.model.parameters() if one.requires_grad]
+        return [tensor for piece in strategy.pieces.held.values() for tensor in piece.values()]
+    return [parameter for parameter in state.model.parameters() if parameter.requires_grad]
 
 
 def _after_update(prepared: Prepared) -> Finding | None:

@@ -1,4 +1,4 @@
-"""What a replay has found, and what that means. Pure."""
+"""Builds the report of a replay by comparing its results with the recorded run. No I/O."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ MAX_NAMED_MODULES = 5
 
 class Sample(Struct, frozen=True, kw_only=True):
     position: int
-    """In its logical shard's batch, from 0."""
+    """The sample's position in its logical shard's batch, from 0."""
     index: int | None = None
     dataset: str | None = None
-    """The registered one in which it has that index."""
+    """The registered dataset that ``index`` refers to."""
 
 
 class Finding(Struct, frozen=True, kw_only=True):
@@ -32,21 +32,21 @@ class Finding(Struct, frozen=True, kw_only=True):
     what: What
     value: str
     layer: str | None = None
-    """As ``named_modules`` calls it; None: it is no part of the model."""
+    """The layer's name in ``named_modules``, or None if it is not part of the model."""
     layer_type: str | None = None
     weight: str | None = None
     operation: str | None = None
-    """Of the backward pass, as ``torch.autograd.detect_anomaly`` calls it."""
+    """The backward operation, named as by ``torch.autograd.detect_anomaly``."""
     shard: int | None = None
     sample: Sample | None = None
     spoils_step: bool = True
-    """False: the loss and the gradients of the weights are finite all the same."""
+    """Whether the loss or a weight's gradient is not finite as well."""
     event: int | None = None
-    """Its number among those that were looked at, which is the same in each replay."""
+    """The sequence number of this observation, which is the same in every replay."""
 
 
 class Computed(Struct, kw_only=True):
-    """What the process has seen."""
+    """The losses, digests and findings that a replay has collected."""
 
     losses: dict[int, float] = {}
     digests: dict[int, str] = {}
@@ -55,7 +55,7 @@ class Computed(Struct, kw_only=True):
     has_moved_to_cpu: bool = False
     returns_own_loss: bool = False
     is_skipped: bool = False
-    """The job has left out the batch of the step that was asked for."""
+    """Whether the original job skipped the requested step."""
     finding: Finding | None = None
     spoiled_after: int | None = None
     """The first earlier step after which a weight was not finite; 0 stands for the initial weights."""
@@ -70,21 +70,21 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """What ``--json`` prints."""
+    """The result of a replay, as ``--json`` prints it."""
 
     job_id: str
     step: int
     from_step: int
     verdict: Verdict
     loss: str | None
-    """Of the step; a text, since JSON has no NaN."""
+    """The loss of the requested step, as a string because JSON has no NaN."""
     compared_losses: int
     compared_states: list[int]
     first_difference: Difference | None
     causes: list[str]
     not_finite: Finding | None
     first_not_finite_step: int | None
-    """Of the steps on the way, by their losses and the weights that they leave."""
+    """The first replayed step with a non-finite loss, or that left non-finite weights."""
     skipped: bool
     error: str | None
     platform: Platform | None
@@ -114,7 +114,7 @@ def report_of(order: Order, computed: Computed, recorded_digests: Mapping[int, s
         for step, (recorded, replayed) in states.items()
         if recorded != replayed
     ]
-    first = min(differences, key=lambda one: one.step, default=None)
+    first = min(differences, key=lambda difference: difference.step, default=None)
     on_the_way = {step: loss for step, loss in computed.losses.items() if step <= order.step}
     bad_losses = [step for step, loss in on_the_way.items() if not math.isfinite(loss)]
     report = Report(
@@ -144,14 +144,17 @@ def report_of(order: Order, computed: Computed, recorded_digests: Mapping[int, s
 
 
 def _lacks_own_loss(order: Order, computed: Computed) -> bool:
-    """On one rank ``train_step`` runs to its end only for the last shard, unless each has a step of its own."""
+    """Return whether the replay cannot reproduce the recorded mean of the losses that ``train_step`` returned.
+
+    On one rank, ``train_step`` returns only for the last shard, unless the shards step independently.
+    """
     spec = order.spec
     are_apart = spec.distributed.kind in DECOUPLED
     return computed.returns_own_loss and spec.resources.workers > 1 and not are_apart
 
 
 def _causes(order: Order, computed: Computed, step: int) -> Iterator[str]:
-    """The likeliest first."""
+    """Yield possible causes of a difference at ``step``, the most likely first."""
     if computed.changed_modules:
         yield f"The code has changed, in {first_of(computed.changed_modules, MAX_NAMED_MODULES)}."
     if computed.has_moved_to_cpu:
@@ -163,7 +166,9 @@ def _causes(order: Order, computed: Computed, step: int) -> Iterator[str]:
         if use.first_step <= step and (use.last_step is None or use.last_step > order.from_step)
     ]
     here = computed.platform
-    if others := [one for one in used if here is not None and one.rounding != here.rounding]:
+    if others := [
+        platform for platform in used if here is not None and platform.rounding != here.rounding
+    ]:
         yield f"The job ran on {others[0]}, which rounds differently than {here}."
     elif not used:
         yield f"The job has not recorded its processors and torch. They may round differently than {here}."
@@ -205,20 +210,20 @@ def _of_proof(report: Report, lacks_own_loss: bool, is_covered: bool) -> Iterato
 
 
 def _of_step(report: Report, order: Order, computed: Computed) -> Iterator[str]:
-    step, found = report.step, report.not_finite
+    step, finding = report.step, report.not_finite
     if report.skipped:
         yield f"The job has left out the batch of step {step}. Here it was computed, to show what it does."
     if report.loss is not None:
         yield f"Step {step} has the loss {report.loss}."
-    if found is not None:
-        yield f"First not finite: {_place(found)} has {found.value}."
-        if found.sample is not None:
-            yield f"First sample: {_sample(found.sample, found.shard)}."
-        elif found.what not in ("weight", "update"):
-            yield f"It is in shard {found.shard}, and no single sample stands out."
-        if not found.spoils_step:
+    if finding is not None:
+        yield f"First not finite: {_place(finding)} has {finding.value}."
+        if finding.sample is not None:
+            yield f"First sample: {_sample(finding.sample, finding.shard)}."
+        elif finding.what not in ("weight", "update"):
+            yield f"It is in shard {finding.shard}, and no single sample stands out."
+        if not finding.spoils_step:
             yield "The loss and the gradients of the weights are finite all the same."
-        elif found.what == "gradient" and order.spec.precision == "fp16":
+        elif finding.what == "gradient" and order.spec.precision == "fp16":
             yield "With fp16 that may be an overflow of the loss scale, which is then lowered."
     elif report.error is None:
         yield "Nothing in it is NaN or infinite."
@@ -228,7 +233,7 @@ def _of_step(report: Report, order: Order, computed: Computed) -> Iterator[str]:
 
 
 def _of_earlier_steps(order: Order, computed: Computed) -> Iterator[str]:
-    """Lead from a symptom to the step that has caused it."""
+    """Yield hints that point to an earlier step in which the loss or the weights were already not finite."""
     bad_losses = [step for step, loss in computed.losses.items() if not math.isfinite(loss)]
     spoiled, first = computed.spoiled_after, min(bad_losses, default=order.step)
     if first < order.step and (spoiled is None or first <= spoiled):

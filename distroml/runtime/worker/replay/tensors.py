@@ -1,4 +1,4 @@
-"""Where in nested values something is not finite."""
+"""Finds NaN and infinity in nested tensors."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ class Flaw(NamedTuple):
     """The values of one tensor that are not finite."""
 
     value: str
-    """The gravest among them: ``nan``, ``inf`` or ``-inf``."""
+    """The most severe value: ``nan``, ``inf`` or ``-inf``, in that order."""
     where: Tensor
-    """True for each."""
+    """A boolean mask of the elements with that value."""
 
     @property
     def may_be_mask(self) -> bool:
-        """Attention and logits are masked with ``-inf`` on purpose."""
+        """Whether the value is ``-inf``, which attention and logit masks use deliberately."""
         return self.value == "-inf"
 
     def rows(self, samples: int, *, by_guess: bool = False) -> list[int]:
-        """The samples that have one. None where all have, which says nothing of any.
+        """Return the indices of the affected samples, or an empty list if no sample stands out.
 
         Args:
-            by_guess: also where samples are in the second dimension, or have several rows each.
+            by_guess: whether to also try samples in the second dimension, or with several rows each.
         """
         shape = self.where.shape
         if shape[:1] == (samples,):
@@ -46,15 +46,15 @@ class Flaw(NamedTuple):
 
 
 def tensors_in(value: Any, depth: int = MAX_DEPTH) -> Iterator[Tensor]:
-    """Through tuples, lists, mappings and dataclasses. Arrays of floats count as tensors."""
+    """Yield the tensors in nested tuples, lists, mappings and dataclasses. Float arrays count as tensors."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, np.ndarray):
         if value.dtype.kind == "f":
             yield torch.from_numpy(value.astype(np.float64))
     elif depth:
-        for one in _inside(value):
-            yield from tensors_in(one, depth - 1)
+        for item in _inside(value):
+            yield from tensors_in(item, depth - 1)
 
 
 def _inside(value: Any) -> list[Any]:
@@ -63,18 +63,18 @@ def _inside(value: Any) -> list[Any]:
     if isinstance(value, list | tuple):
         return list(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return [getattr(value, one.name, None) for one in dataclasses.fields(value)]
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
     return []
 
 
 def flaw_in(value: Any) -> Flaw | None:
-    """That of its first tensor which has one; one that may be a mask only if there is no other."""
-    flaws = (flaw for one in tensors_in(value) if (flaw := _flaw_of(one)))
+    """Return the flaw of the first non-finite tensor in ``value``, preferring one that cannot be a mask."""
+    flaws = (flaw for tensor in tensors_in(value) if (flaw := _flaw_of(tensor)))
     return min(flaws, key=lambda flaw: flaw.may_be_mask, default=None)
 
 
 def is_plain(tensor: Tensor) -> bool:
-    """Strategies guard what is on other ranks with classes of their own, and no operation may touch such a tensor."""
+    """Return whether ``tensor`` is safe to read, unlike the subclasses that stand in for data on other ranks."""
     return type(tensor) in (Tensor, nn.Parameter)
 
 

@@ -40,7 +40,7 @@ class _Event:
 
 
 class _Target(NamedTuple):
-    """What an operation of the backward pass makes a gradient for."""
+    """The type of tensor for which a backward operation computes a gradient."""
 
     is_leaf: bool
     is_weight: bool
@@ -55,17 +55,22 @@ class _Part:
     samples: int
     batch: Any
     batch_flaw: Flaw | None
-    """As it was read: a layer may change it in place."""
+    """The flaw in the batch as it was read, before any layer could change it in place."""
     events: list[_Event] = field(default_factory=list)
     spoils: bool = False
     """Whether its loss, or the gradient of a weight, is not finite."""
 
     def first(self) -> _Event | None:
-        """``-inf`` alone counts only if it does harm, and no later layer spoils finite inputs before one has taken it in."""
-        grave = next((one for one in self.events if _is_grave(one)), None)
+        """Return the event that most likely caused this part's non-finite values, or None.
+
+        A mere ``-inf`` counts only if the step is affected, and if a layer consumes it before any layer turns finite
+        inputs into non-finite outputs.
+        """
+        grave = next((event for event in self.events if _is_grave(event)), None)
         is_own = grave is not None and grave.what in ("weight", "output")
         is_own &= all(
-            one.what != "input" for one in takewhile(lambda one: one is not grave, self.events)
+            event.what != "input"
+            for event in takewhile(lambda event: event is not grave, self.events)
         )
         return self.events[0] if self.spoils and not is_own else grave
 
@@ -75,12 +80,12 @@ def _is_grave(event: _Event) -> bool:
 
 
 class Watch:
-    """Is the ``Observer`` of all steps, and looks closely at one.
+    """An ``Interceptor`` of ``train_step`` that finds the first non-finite value in one step.
 
     Args:
-        step: counted from 1.
-        name_dataset: gives the dataset of a sample's id, and its index there.
-        weights_of: gives the trained weights, which a sharded model does not hold itself.
+        step: the step to inspect, counted from 1.
+        name_dataset: returns the dataset name and index for a sample id.
+        weights_of: returns the trained weights, which a sharded model does not hold itself.
     """
 
     def __init__(
@@ -115,21 +120,21 @@ class Watch:
         losses: list[Tensor] = []
         if dist.step + 1 != self._step:
             with _telling_of_loss(dist, losses.append):
-                given = train_step(state, batch, dist)
+                returned = train_step(state, batch, dist)
         else:
             key = (dist.shard, number)
             if key not in self._parts:
                 self._parts[key] = _Part(*key, dist.samples, batch, flaw_in(batch))
             self._names = {module: name for name, module in state.model.named_modules()}
             with self._watching(self._parts[key], dist, losses):
-                given = self._debugger.call(train_step, state, batch, dist)
-        self._compare_returned(given, losses)
-        return given
+                returned = self._debugger.call(train_step, state, batch, dist)
+        self._compare_returned(returned, losses)
+        return returned
 
     def finding(self) -> Finding | None:
-        """Of the first part that spoils the step, else of the first that has something. A stand-in counts for nothing."""
+        """Return the first finding, preferring parts that affect the step's result. Placeholder batches are ignored."""
         parts = [part for _, part in sorted(self._parts.items()) if part.samples]
-        for part in sorted(parts, key=lambda one: not one.spoils):
+        for part in sorted(parts, key=lambda part: not part.spoils):
             if (event := part.first()) is not None:
                 return Finding(
                     what=event.what,
@@ -197,28 +202,32 @@ class Watch:
     def _check_layer(
         self, part: _Part, layer: nn.Module, inputs: Any, keywords: Any, output: Any
     ) -> bool:
-        """Returns as ``_note``."""
-        given, made = flaw_in((inputs, keywords)), flaw_in(output)
-        if given is not None and not given.may_be_mask:
-            return self._note(part, "input", given, layer)
-        if made is None:
+        """Record any non-finite input, weight or output of ``layer``, and return whether to open the debugger."""
+        input_flaw, output_flaw = flaw_in((inputs, keywords)), flaw_in(output)
+        if input_flaw is not None and not input_flaw.may_be_mask:
+            return self._note(part, "input", input_flaw, layer)
+        if output_flaw is None:
             return False
         for name, weight in layer.named_parameters(recurse=False):
             if flaw := flaw_in(weight):
                 return self._note(part, "weight", flaw, layer, name)
         first = flaw_in(inputs[:1])  # which is no mask, if the output is not finite either
-        return self._note(part, "input" if first else "output", first or made, layer)
+        return self._note(part, "input" if first else "output", first or output_flaw, layer)
 
     def _claim(self, part: _Part, value: Any, layer: nn.Module | None) -> None:
-        """Watch the operations that have led to ``value``, as ``layer``'s unless an earlier one has them."""
-        pending: list[Node | None] = [one.grad_fn for one in tensors_in(value) if is_plain(one)]
+        """Hook the backward operations that lead to ``value``, and attribute the new ones to ``layer``."""
+        pending: list[Node | None] = [
+            tensor.grad_fn for tensor in tensors_in(value) if is_plain(tensor)
+        ]
         while pending:
             node = pending.pop()
             if node is None or _is_leaf(node) or _SEEN in node.metadata:
                 continue
             node.metadata[_SEEN] = True
-            following = [one for one, _ in node.next_functions]
-            targets = [_Target(_is_leaf(one), _is_weight(one)) for one in following]
+            following = [successor for successor, _ in node.next_functions]
+            targets = [
+                _Target(_is_leaf(successor), _is_weight(successor)) for successor in following
+            ]
             node.register_hook(partial(self._check_gradients, part, layer, node.name(), targets))
             pending += following
 
@@ -228,24 +237,27 @@ class Watch:
         layer: nn.Module | None,
         operation: str,
         targets: Sequence[_Target],
-        made: Sequence[Tensor | None],
-        given: Sequence[Tensor | None],
+        grad_inputs: Sequence[Tensor | None],
+        grad_outputs: Sequence[Tensor | None],
     ) -> None:
-        if (flaw := flaw_in(made)) is None:
+        if (flaw := flaw_in(grad_inputs)) is None:
             return
-        pairs = list(zip(made, targets, strict=False))
-        part.spoils |= flaw_in([one for one, to in pairs if to.is_leaf]) is not None
-        of_samples = flaw_in([one for one, to in pairs if not to.is_weight])
+        pairs = list(zip(grad_inputs, targets, strict=False))
+        part.spoils |= flaw_in([gradient for gradient, to in pairs if to.is_leaf]) is not None
+        of_samples = flaw_in([gradient for gradient, to in pairs if not to.is_weight])
         flaw = of_samples or flaw._replace(where=flaw.where.any())
         if self._note(part, "gradient", flaw, layer, operation):
-            debugging.in_backward(layer, given, made, part.batch)
+            debugging.in_backward(layer, grad_outputs, grad_inputs, part.batch)
 
     def _note(
         self, part: _Part, what: What, flaw: Flaw, layer: nn.Module | None, detail: str = ""
     ) -> bool:
         """Keep the first event of each kind, since all that follows is spoilt too. Returns whether the debugger is to open."""
         event = _Event(self._count, what, flaw, layer, detail)
-        if any((one.what, _is_grave(one)) == (what, _is_grave(event)) for one in part.events):
+        if any(
+            (earlier.what, _is_grave(earlier)) == (what, _is_grave(event))
+            for earlier in part.events
+        ):
             return False
         self._count += 1
         part.events.append(event)
@@ -266,8 +278,10 @@ class Watch:
         flaws = [event.flaw]
         if part.batch_flaw is not None and not part.batch_flaw.may_be_mask:
             flaws.append(part.batch_flaw)
-        found = (one.rows(part.samples, by_guess=guess) for guess in (False, True) for one in flaws)
-        rows = next(filter(None, found), None)
+        candidates = (
+            flaw.rows(part.samples, by_guess=guess) for guess in (False, True) for flaw in flaws
+        )
+        rows = next(filter(None, candidates), None)
         if rows is None:
             is_in_all = len(flaws) > 1 and flaws[1].where.shape[:1] == (part.samples,)
             if not is_in_all and part.samples > 1:
@@ -291,7 +305,7 @@ def _is_leaf(node: Node | None) -> bool:
 
 
 def _is_weight(node: Node | None) -> bool:
-    """Also its transpose, or its copy in another type: its rows are not samples."""
+    """Return whether ``node`` is a weight, possibly transposed or cast, so that its rows are not samples."""
     while node is not None and len(node.next_functions) == 1:
         node = node.next_functions[0][0]
     return isinstance(getattr(node, "variable", None), nn.Parameter)
@@ -299,7 +313,10 @@ def _is_weight(node: Node | None) -> bool:
 
 @contextmanager
 def _telling_of_loss(dist: Dist, tell: Callable[[Tensor], None]) -> Iterator[None]:
-    """The stages of a pipeline have a ``dist`` of their own kind, so this goes by the attribute."""
+    """Pass each loss of ``dist.backward`` to ``tell`` while the context is active.
+
+    The instance is patched, because pipeline stages have their own class of ``dist``.
+    """
     attributes, backward = vars(dist), dist.backward
     own = attributes.get("backward")
 

@@ -1,4 +1,4 @@
-"""What a new process does between its fork and the job's code: it leaves the forkserver behind, and confines itself."""
+"""Sets up a newly forked worker before the job's code runs: detaches it from the forkserver, and confines it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LOST_PARENT_EXIT = 71
 
 
 def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> NoReturn:
-    """In the child: cut every tie to the forkserver but ``heir``, then live the worker's life as the user's program."""
+    """Run the worker in a forked child and exit. Of the inherited descriptors, only ``log`` and ``heir`` stay open."""
     code = CRASHED_EXIT
     try:
         leave_forkserver(parent)
@@ -54,7 +54,7 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
 
 
 def leave_forkserver(parent: int) -> None:
-    """A process group and signals of its own; it still ends with the forkserver."""
+    """Start a new process group and reset signal handlers. The process still dies with the forkserver."""
     os.setpgid(0, 0)
     _die_with(parent)
     signal.set_wakeup_fd(-1)
@@ -67,7 +67,7 @@ def leave_forkserver(parent: int) -> None:
 
 
 def close_inherited(but_for: Collection[int]) -> None:
-    """Close all other descriptors above the standard streams."""
+    """Close all descriptors except the standard streams and ``but_for``."""
     for name in os.listdir("/proc/self/fd"):
         if int(name) > 2 and int(name) not in but_for:
             with contextlib.suppress(OSError):
@@ -75,7 +75,7 @@ def close_inherited(but_for: Collection[int]) -> None:
 
 
 def set_name(name: str) -> None:
-    """What ``ps`` shows: at most 15 bytes."""
+    """Set the process name that ``ps`` shows, truncated to 15 bytes."""
     ctypes.CDLL(None).prctl(PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
@@ -121,8 +121,7 @@ def _die_with(parent: int) -> None:
 
 
 def _redirect(log: int, heir: int) -> None:
-    """stdin from /dev/null, stdout and stderr to the log; all else that was inherited is closed,
-    except these two."""
+    """Redirect stdin to /dev/null and output to the log, and close other descriptors except ``log`` and ``heir``."""
     nothing = os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)
     os.dup2(log, 1)

@@ -20,7 +20,7 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 
 SHARED_FROM_BYTES = 64 * 1024 * 1024
-"""A smaller model is drawn in a fraction of a second."""
+"""The model size from which ranks share the initialization. A smaller one takes a fraction of a second."""
 
 
 def initial_pieces(strategy: Strategy, state: TrainState) -> dict[int, StateBlob]:
@@ -51,7 +51,10 @@ def plan_draws(sizes: Mapping[str, int], world_size: int) -> list[list[list[str]
 
 
 def _agree_to_share(strategy: ShardedStrategy) -> bool:
-    """An adapter's own ``init_module`` may count on seeing every module, so with one each rank draws all that it has rows of."""
+    """Return whether all ranks agree to divide the initialization among them.
+
+    They do not if the adapter has its own ``init_module``, which may rely on seeing every module.
+    """
     if not arithmetic_flags.starts_together():
         return False
     adapter, pieces = strategy.adapter, strategy.pieces

@@ -1,4 +1,4 @@
-"""Has torch compute the same bits each time, and explains where it cannot."""
+"""Configures torch for deterministic results, and explains the errors that this can cause."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ _REFUSAL = re.compile(
     r"(?P<operation>[^\n]{1,100}?) does not have a deterministic implementation"
     r"|is not deterministic because it uses CuBLAS"
 )
-"""From ``aten/src/ATen/Context.cpp``."""
+"""Torch's error messages for nondeterministic kernels, from ``aten/src/ATen/Context.cpp``."""
 
 
 def configure_torch(threads: int, *, is_strict: bool) -> None:
     """Configure torch for bitwise reproducible results on ``threads`` cores.
 
     Args:
-        is_strict: else it only warns, and keeps the nondeterministic backward pass of attention on GPUs.
+        is_strict: whether nondeterministic kernels raise. If not, torch only warns, and keeps the nondeterministic
+            backward pass of attention on GPUs.
     """
     torch.set_num_threads(threads)
     torch.use_deterministic_algorithms(True, warn_only=not is_strict)
@@ -42,21 +43,20 @@ def choose_math_kernels() -> None:
 
 @contextmanager
 def explaining_refusals(*, is_strict: bool) -> Iterator[None]:
-    """Torch's own advice is to change a call that the user has not made.
+    """Convert torch's errors about nondeterministic kernels to ``InvalidSpec``, with advice for the job.
 
-    Raises:
-        InvalidSpec: in place of torch's refusal of a kernel.
+    Torch's own advice is to change a call that the user has not made.
     """
     try:
         yield
     except RuntimeError as error:
-        found = _REFUSAL.search(str(error)) if is_strict else None
-        if found is None:
+        match = _REFUSAL.search(str(error)) if is_strict else None
+        if match is None:
             raise
         what = "cuBLAS is not deterministic with this CUBLAS_WORKSPACE_CONFIG. Leave that out"
-        if found["operation"]:
+        if match["operation"]:
             what = (
-                f"Torch has no deterministic kernel for {found['operation']}. Use another operation"
+                f"Torch has no deterministic kernel for {match['operation']}. Use another operation"
             )
         raise InvalidSpec(
             f"{what}, or {OTHER_KERNELS} and accept that a failure may change the result's bits.",

@@ -19,12 +19,12 @@ from distroml.runtime.training.state.initialization.initial_weights import first
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 _MADV_FREE = 8
-"""Builds of Python for old kernels lack its name."""
+"""The value of ``MADV_FREE``, which Python builds for old kernels do not define."""
 _STATE_METHODS = ("new_state", "serialize_state", "deserialize_state", "restore_state")
 
 
 class LandingMemory:
-    """The model's own tensors as long as they have no weights, and what a spare has reserved for the optimizer's state."""
+    """Receive buffers for a state transfer: the model's uninitialized tensors, and a spare's reserved memory."""
 
     def __init__(self) -> None:
         self._reserved: dict[tuple[tuple[int, ...], torch.dtype], list[Tensor]] = defaultdict(list)
@@ -45,7 +45,7 @@ class LandingMemory:
                 self._reserved[parameter.shape, parameter.dtype].append(_mapped_like(parameter))
 
     def offer(self, adapter: FrameworkAdapter, forms: Mapping[str, Form]) -> dict[str, Tensor]:
-        """Hand out memory for those of the arriving tensors that there is some for."""
+        """Return a receive buffer, by name, for each tensor in ``forms`` that has a matching one."""
         is_plain = not overrides(type(adapter), *_STATE_METHODS)
         placeholders = first_weights_of(adapter).placeholders() if is_plain else {}
         offered = {

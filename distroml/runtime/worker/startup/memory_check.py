@@ -1,4 +1,4 @@
-"""Holds a worker's model against its memory before the weights are loaded, and explains it if memory runs out later."""
+"""Checks that a model fits into memory before its weights are loaded, and explains out-of-memory errors."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ from distroml.runtime.training.frameworks.arrays.bridge import Bridge
 from distroml.runtime.worker.startup.model_size import certain_size, likely_size
 
 LOGGED_SHARE = 0.05
-"""A state that fills less of a memory is not worth a line in the log."""
+"""The share of a memory that the state must fill for the estimate to be logged."""
 QUOTED_ERROR_BYTES = 350
-"""Of the allocator's own message, so that a job's reason has room for the estimate."""
+"""The limit on the quoted allocator message, which leaves room for the estimate in a job's failure reason."""
 _GPU_IS_FULL = re.compile(r"^OutOfMemoryError|(CUDA|HIP)( error:)? out of memory|ALLOC_FAILED")
 _HOST_IS_FULL = re.compile(r"^MemoryError|can't allocate memory|Cannot allocate memory")
 
 
 class MemoryCheck:
-    """The estimates of one worker process."""
+    """Estimates the host and GPU memory that one worker needs."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._plan = plan
         self._fullest: dict[bool, Estimate] = {}
-        """By whether it is that of the GPU."""
+        """The tightest estimate for the GPU (key True) and for the host (key False)."""
 
     def check(self, adapter: FrameworkAdapter, model: nn.Module) -> None:
-        """Log what the first model that is built will need.
+        """Estimate and log the memory needs of the first model that this worker builds.
 
         Raises:
-            InvalidSpec: it certainly does not fit.
+            InvalidSpec: the model certainly does not fit.
         """
         if self._fullest or isinstance(adapter, Bridge):  # JAX and TensorFlow keep their own state
             return

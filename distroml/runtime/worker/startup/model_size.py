@@ -19,7 +19,7 @@ ADAM_SLOTS = 2
 
 
 def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
-    """Assume that all weights which ask for gradients get some, and that an adapter's own optimizer is like Adam."""
+    """Estimate the model's size, assuming that all trainable weights get gradients and a custom optimizer is like Adam."""
     weights = list(model.parameters())
     layers = [_bytes_of(unit.parameters()) for unit in default_units(model)]
     return ModelSize(
@@ -31,7 +31,7 @@ def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
 
 
 def certain_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
-    """Count only what is bound to take memory on the adapter's device.
+    """Return a lower bound on the model's size on the adapter's device.
 
     Weights that are there already may share memory, or map a file. Subclasses may be quantized on their way. An adapter's
     own code may leave any weight without a gradient, and may convert a sharded model before it gets memory.

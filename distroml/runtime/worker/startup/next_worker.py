@@ -22,16 +22,16 @@ from distroml.runtime.control.worker_side.final_message import FinalMessage
 from distroml.runtime.worker.startup import forked
 
 NAME: Final = "next-worker"
-"""What ``ps`` shows while it waits."""
+"""The process name that ``ps`` shows while the process waits."""
 MAX_SPAWN_BYTES: Final = 128 * 1024
-"""Fits a socket's buffer. For a larger plan, a process is forked as usual."""
+"""The largest ``Spawn`` message that fits a socket's buffer. A larger one gets a regular fork."""
 
 
 class NextWorker:
-    """The forkserver's side; making it forks.
+    """The forkserver's handle on a pre-forked process. The constructor forks.
 
     Args:
-        example: the pid of a worker, whose page faults it takes while it waits.
+        example: the pid of a running worker, whose pages the process touches in advance while it waits.
 
     Raises:
         OSError: the fork failed.
@@ -40,16 +40,19 @@ class NextWorker:
     def __init__(self, example: int | None) -> None:
         parent = os.getpid()
         self.last_words = FinalMessage()
-        self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
         self._modules = len(sys.modules)
-        with self.last_words.channel as heir, theirs:
+        with self.last_words.channel as heir, child_end:
             self.pid = os.fork()
             if self.pid == 0:
-                _wait_for_spawn(theirs, heir, parent, example)
+                _wait_for_spawn(child_end, heir, parent, example)
 
     def takes(self, spawn: Spawn, log: int) -> bool:
-        """Make it this worker. False if it has died, or lacks what the forkserver has imported since: then ``end`` it."""
+        """Make the process the worker for ``spawn``, and return whether that succeeded. If not, call ``end``.
+
+        It fails if the process has died, the message is too large, or the forkserver has imported more modules since.
+        """
         message = msgspec.msgpack.encode(spawn)
         with self._channel:
             if len(message) > MAX_SPAWN_BYTES or len(sys.modules) != self._modules:
@@ -61,7 +64,7 @@ class NextWorker:
         return True
 
     def end(self) -> None:
-        """Kill and reap it."""
+        """Kill and reap the process."""
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
         self._channel.close()
@@ -86,7 +89,7 @@ def _wait_for_spawn(
 
 
 def _take_faults(example: int, channel: socket.socket) -> None:
-    """Until a spawn comes."""
+    """Touch the pages that the worker ``example`` uses, until a spawn request arrives."""
     asked = select.poll()
     asked.register(channel, select.POLLIN)
     with contextlib.suppress(OSError), contextlib.closing(prefault.used_by(example)) as spans:

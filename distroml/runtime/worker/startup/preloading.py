@@ -9,7 +9,7 @@ from distroml.common.missing_packages import advice
 from distroml.runtime.control.worker_side.error_text import clip, summary_of
 
 MAX_REASON_BYTES = 300
-"""Kept short, because it is in every report of the node."""
+"""The size limit of a failure reason, which is included in every report of the node."""
 
 
 def preload_for_scripts() -> None:
@@ -52,7 +52,7 @@ def disown_finalizers() -> None:
 
 
 def why_unfit(error: BaseException) -> str:
-    """A one-line explanation of an error from ``preload``."""
+    """Return a one-line explanation of an error from ``preload``."""
     reason = advice(error) or clip(" ".join(summary_of(error).split()), MAX_REASON_BYTES)
     # Not imported here: its import may be the one that failed.
     torch_compat = sys.modules.get("distroml.runtime.training.torch_compat")

@@ -18,7 +18,7 @@ from distroml.runtime.training.recovery.state_transfer import Contents, Tensors
 
 @cache
 def warm_up() -> None:
-    """To be called when everything is imported."""
+    """Build message decoders, trigger lazy imports and switch to huge pages. Call this after all imports."""
     for kind in (ToWorker, Contents, Tensors, RunControl):
         msgspec.msgpack.Decoder(kind)  # the classes keep their evaluated annotations
     with record_function("warm_up"):  # optimizers use it, and its first use imports a module

@@ -1,1 +1,1 @@
-"""Steps that are computed more than once: a sample of all, and those that are not finite."""
+"""Audits, which detect miscalculations by recomputing sampled steps and steps with NaN or infinity."""

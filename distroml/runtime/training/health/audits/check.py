@@ -1,9 +1,11 @@
-"""``Audits``: no update is made of an audited step before another pass has confirmed it.
+"""The audit check, which delays the update of an audited step until a second pass has confirmed it.
 
-The first backward pass of a step is compared with a trial on other nodes. Later ones depend on sums, which a trial has in another
-order, so they are repeated at home. After a difference the step is withdrawn, and both are made again until ``verdicts`` decides.
+A step's first backward pass is compared with a trial on other nodes. Later backward passes depend on gradient sums,
+which a trial adds in a different order, so they are repeated locally. After a mismatch the step is withdrawn, and both
+passes are repeated until ``verdicts.judge`` reaches a decision.
 
-Unless the job has asked for audits, the user's code first runs at home. If that pass has side effects, it is the one that counts.
+Unless the job has requested audits, the user's code first runs locally. If that pass has side effects, its result is
+used.
 """
 
 from __future__ import annotations
@@ -52,49 +54,51 @@ from distroml.spec import JobSpec
 from distroml.spec.health import audit_interval
 
 MAX_CALLS = 8
-"""Calls of ``dist.backward`` in a step that are audited. Each costs a pass up to it."""
+"""The most calls of ``dist.backward`` per step that are audited. Each costs an extra pass up to that call."""
 FINITE = "finite"
 
 
 class Standing(NamedTuple):
-    """What a rank knows that bears on an audit. It counts if any rank says so."""
+    """The conditions that rule out trials on other ranks. Each applies if any rank reports it."""
 
     have_ended: bool = False
     exchanges: bool = False
-    """``train_step`` uses collectives, so a shard's result depends on where the others are."""
+    """Whether ``train_step`` uses collectives, so that a shard's result depends on where the others run."""
     is_bound: bool = False
-    """Another rank could not compute its shards alike."""
+    """Whether another rank could get a different result for this rank's shards."""
 
 
 class Pass(NamedTuple):
+    """The results of all shards in one computation of a step."""
+
     results: Sequence[ShardResult]
     is_trial: bool = False
     is_recorded: bool = True
-    """False: only ``loss`` and ``is_finite`` are known."""
+    """Whether a ``Recorder`` observed the pass. If not, only ``loss`` and ``is_finite`` are known."""
 
 
 @dataclass
 class Audit:
-    """Of one step."""
+    """The progress of one step's audit."""
 
     is_sampled: bool = False
     is_whole: bool = True
-    """False: of those calls of ``dist.backward`` only that were not finite."""
+    """Whether all calls of ``dist.backward`` are audited, rather than only those that were not finite."""
     passes: dict[int, list[Pass]] = field(default_factory=lambda: defaultdict(list))
-    """By that call."""
+    """The passes so far for each call of ``dist.backward``, numbered from 1."""
     repeats: Counter[int] = field(default_factory=Counter)
-    """How often the step was withdrawn in each."""
+    """The number of times that the step was withdrawn in each call."""
     is_due: bool = True
     """Whether the first call needs another trial."""
     doubted: tuple[Error, Hashable] | None = None
-    """An error that the code may have made, with the sound value."""
+    """An error that the user's code may have caused, with the correct value."""
     has_doubted: bool = False
     has_compared_holders: bool = False
     has_reported: bool = False
 
 
 def may_audit(spec: JobSpec) -> bool:
-    """Whether a step may be computed again to compare its bits, also one that is not sampled."""
+    """Return whether the job allows recomputing any step, sampled or not, for a bitwise comparison."""
     return spec.health.audit_every_n_steps != 0 and _has_exact_kernels(spec)
 
 
@@ -105,21 +109,23 @@ def _has_exact_kernels(spec: JobSpec) -> bool:
 
 @guarded("audits")
 class Audits(RecordingCheck):
+    """Recomputes sampled and non-finite steps before their update, to find hosts that miscalculate."""
+
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
         self._adapter, self._spec = context.strategy.adapter, context.strategy.spec
         self._every = audit_interval(self._spec, has_own_step=has_own_step(self._adapter))
         self._is_scheduled = self._every > 0
-        """Whether it audits also without a faulty host."""
+        """Whether steps are audited at intervals even when no host is known to be faulty."""
         self._effects = permission.effects_of(context)
         self._is_asked_for = bool(self._spec.health.audit_every_n_steps)
         self._may_audit = may_audit(self._spec)
         if context.health.audits_all and self._may_audit:
             self._every = 1
         self._step = self._next_audited = 0
-        """Counted from 1."""
+        """The current step and the next one to audit, counted from 1."""
         self._not_finite_step: int | None = None
-        """The newest that is not finite by itself."""
+        """The latest step whose non-finite result was accepted as the model's own."""
         self._audit: Audit | None = None
         self._is_given_up = False
         """Whether the present step cannot be withdrawn."""
@@ -157,7 +163,7 @@ class Audits(RecordingCheck):
                 self._next_audited = next_audited(step + 1, self._every, self._spec.seed)
                 if not self._agree().have_ended:
                     may_try_first = self._effects is None or self._is_asked_for
-                    # A trial needs the weights that a run's first pass at home sets. The audit makes that pass, to compare it too.
+                    # A trial needs the loss weights that a run's first local pass sets, so that pass comes first.
                     may_try_first &= bool(self.context.step_context.count_units)
                     self._audit = Audit(is_sampled=self._every > 1, is_due=may_try_first)
             if self._audit is None and self._spec.entrypoint and self._may_repeat:
@@ -185,7 +191,7 @@ class Audits(RecordingCheck):
             self._decide(audit, call)
 
     def before_skip(self, save: Callable[[], None]) -> None:
-        """The state is sound, so a NaN in the next step has a cause of its own."""
+        """Forget the skipped step. It has not changed the state, so a NaN in the next step has its own cause."""
         self._forget_step()
         self._not_finite_step = None
 
@@ -193,7 +199,7 @@ class Audits(RecordingCheck):
         self._forget_step()
 
     def go_back_to(self, step: int) -> None:
-        """Later steps were given up. What was seen of them does not count for their next passes."""
+        """Forget all observations of the steps after ``step``, which have been rolled back."""
         self._forget_step()
         self._step = step
         if self._not_finite_step is not None and self._not_finite_step > step:
@@ -204,7 +210,7 @@ class Audits(RecordingCheck):
     def close(self) -> None:
         self._forget_step()
         self.context.strategy.probe.is_on = False
-        self.context.requests.audit = lambda: None  # no cycle keeps the model's buckets
+        self.context.requests.audit = lambda: None  # break the cycle, to free the gradient buckets
 
     def _on_request(self) -> None:
         assert self._totals is not None
@@ -226,6 +232,7 @@ class Audits(RecordingCheck):
     # --- passes ------------------------------------------------------------------------------------------------
 
     def _begin_late(self, audit: Audit, totals: StepTotals) -> None:
+        """Start an audit of a step whose first pass has already run without a recorder."""
         call = self.context.attempt.part.call_index + 1
         results = unrecorded_results(self.context, totals)
         audit.passes[call].append(Pass(results, is_recorded=False))
@@ -236,7 +243,7 @@ class Audits(RecordingCheck):
             self._not_finite_step = self._step
 
     def _withdraw(self, audit: Audit, call: int) -> None:
-        """Returns if the step cannot be undone."""
+        """Raise ``StepRepeated``, or abandon the audit if the step cannot safely be repeated."""
         if permission.all_can_roll_back(self.context) and (
             audit.repeats[call] or self._is_harmless(audit, call)
         ):
@@ -248,9 +255,11 @@ class Audits(RecordingCheck):
     def _is_harmless(self, audit: Audit, call: int) -> bool:
         """Return whether the present pass may be computed again."""
         results = audit.passes[call][-1].results
-        may_be_overflow = not audit.is_whole and all(math.isfinite(one.loss) for one in results)
+        may_be_overflow = not audit.is_whole and all(
+            math.isfinite(shard_result.loss) for shard_result in results
+        )
         # If each shard is finite, their sum has overflowed.
-        spoiled = sum(not one.is_finite for one in results) or len(results)
+        spoiled = sum(not shard_result.is_finite for shard_result in results) or len(results)
         if not permission.why_not_repeatable(
             self.context, overflowed_shards=spoiled * may_be_overflow
         ):
@@ -260,7 +269,7 @@ class Audits(RecordingCheck):
         return False
 
     def _prepare(self, audit: Audit, shards: Sequence[LocalBatch]) -> None:
-        """Make the trials that come before the next pass at home, and watch that one."""
+        """Run the trials that precede the next local pass, and start recording that pass."""
         context = self.context
         self._stop_recording()
         if audit.repeats:
@@ -278,7 +287,7 @@ class Audits(RecordingCheck):
             if self._comes_of_the_code(audit, shards, *doubted):
                 self._end(findings.DEPENDS_ON_RANK)
         if audit.is_due and self._may_swap and (turns := self._places_elsewhere):
-            trials = sum(one.is_trial for one in audit.passes[1])
+            trials = sum(step_pass.is_trial for step_pass in audit.passes[1])
             if results := trial(context, shards, turns[trials % len(turns)]):
                 audit.passes[1].append(Pass(results, is_trial=True))
         audit.is_due = False
@@ -286,16 +295,19 @@ class Audits(RecordingCheck):
 
     @cached_property
     def _places_elsewhere(self) -> list[list[int]]:
-        """On the next node and on the one after it, as far as that is not at home."""
+        """The placements that rotate the shards by one node and by two, unless they move nothing."""
         turns = [places_in(self.context, turn) for turn in (1, 2)]
-        return [one for one in turns if one != sorted(one)]
+        return [places for places in turns if places != sorted(places)]
 
     def _comes_of_the_code(
         self, audit: Audit, shards: Sequence[LocalBatch], error: Error, sound: Hashable
     ) -> bool:
-        """Whether an error that a rank has made each time follows its number, or goes away with a copy of the batch."""
+        """Return whether a rank's repeated error is caused by the user's code.
+
+        That is so if the error follows the rank number to another worker, or disappears with a copy of the batch.
+        """
         context, owner_of = self.context, self.context.dist.shards.owner_of
-        at_home = list(range(context.dist.shards.count))
+        unmoved = list(range(context.dist.shards.count))
         nodes, shard = context.strategy.rank_context.layout.nodes, error.shard
 
         def distance(places: list[int]) -> tuple[bool, bool]:
@@ -306,13 +318,13 @@ class Audits(RecordingCheck):
             results = trial(context, shards, places)
             return self._value_of(results[shard]) == sound if results else None
 
-        places = max([at_home, *self._places_elsewhere], key=distance)
+        places = max([unmoved, *self._places_elsewhere], key=distance)
         if owner_of(places[shard]) != error.rank and not context.strategy.teams:
             with context.dist.posing_as(error.rank, nodes[: error.rank].count(nodes[error.rank])):
                 if not is_sound(places):
                     return True
-        is_at_home = owner_of(shard) == error.rank
-        return is_at_home and is_sound(at_home) is not False
+        is_own_shard = owner_of(shard) == error.rank
+        return is_own_shard and is_sound(unmoved) is not False
 
     # --- decisions ---------------------------------------------------------------------------------------------
 
@@ -337,25 +349,45 @@ class Audits(RecordingCheck):
         elif verdict.errors and not audit.has_reported:
             audit.has_reported = True
             self._report(audit, self._counted(audit, call), verdict)
-        if not all(one.is_finite for one in audit.passes[call][-1].results):
+        if not all(shard_result.is_finite for shard_result in audit.passes[call][-1].results):
             self._not_finite_step = self._step
 
     def _judge(self, audit: Audit, call: int) -> Verdict:
         passes = self._counted(audit, call)
-        losses = {(r.shard, r.loss) for one in passes if one.is_recorded for r in one.results}
+        losses = {
+            (r.shard, r.loss)
+            for step_pass in passes
+            if step_pass.is_recorded
+            for r in step_pass.results
+        }
 
-        def result(one: ShardResult, *, is_recorded: bool) -> Result:
-            is_unknown = not is_recorded and one.is_finite and (one.shard, one.loss) in losses
-            value = None if is_unknown and self._compares_bits else self._value_of(one)
-            return Result(one.rank, self._units_of(one), value)
+        def result(shard_result: ShardResult, *, is_recorded: bool) -> Result:
+            is_unknown = (
+                not is_recorded
+                and shard_result.is_finite
+                and (shard_result.shard, shard_result.loss) in losses
+            )
+            value = None if is_unknown and self._compares_bits else self._value_of(shard_result)
+            return Result(shard_result.rank, self._units_of(shard_result), value)
 
-        told = [[result(r, is_recorded=one.is_recorded) for r in one.results] for one in passes]
+        results_by_pass = [
+            [result(r, is_recorded=step_pass.is_recorded) for r in step_pass.results]
+            for step_pass in passes
+        ]
         has_user_code = bool(self._spec.entrypoint) and arithmetic_flags.tells_code_from_host()
-        return judge(told, audit.repeats[call], has_user_code=has_user_code and self._compares_bits)
+        return judge(
+            results_by_pass,
+            audit.repeats[call],
+            has_user_code=has_user_code and self._compares_bits,
+        )
 
     def _counted(self, audit: Audit, call: int) -> list[Pass]:
-        """A trial may have shown why there must be none."""
-        return [one for one in audit.passes[call] if self._may_swap or not one.is_trial]
+        """Return the passes that count for ``call``, leaving out trials if they have since been ruled out."""
+        return [
+            step_pass
+            for step_pass in audit.passes[call]
+            if self._may_swap or not step_pass.is_trial
+        ]
 
     def _value_of(self, result: ShardResult) -> Hashable:
         if not result.is_finite:
@@ -363,7 +395,7 @@ class Audits(RecordingCheck):
         return (result.loss, result.gradients) if self._compares_bits else FINITE
 
     def _has_trouble(self, audit: Audit) -> bool:
-        """Whether the step was withdrawn for more than a second pass at home."""
+        """Return whether the step was withdrawn for a suspected fault, rather than for a routine second pass."""
         for call in audit.repeats:
             passes = audit.passes[call]
             if len(passes) > 1 or not passes[0].is_recorded:
@@ -374,18 +406,18 @@ class Audits(RecordingCheck):
         is_blaming = verdict.outcome in (Outcome.CONFIRMED, Outcome.PERSISTENT)
         if audit.has_doubted or not (is_blaming and self._spec.entrypoint and self._may_swap):
             return None
-        return next((one for one in verdict.errors if not one.is_transient), None)
+        return next((error for error in verdict.errors if not error.is_transient), None)
 
     def _report(self, audit: Audit, passes: Sequence[Pass], verdict: Verdict) -> None:
         context, is_persistent = self.context, verdict.outcome is Outcome.PERSISTENT
-        is_finite = any(one.is_finite for one in verdict.errors)
+        is_finite = any(error.is_finite for error in verdict.errors)
         is_scaled = scales_loss(self._adapter, context.run.state)
         if not self._compares_bits and (is_finite or is_scaled):
             return  # where bits differ, so may an overflow
         if is_persistent and is_finite and not self._every:
             self._end(findings.DEPENDS_ON_RANK)  # nobody has asked for equal bits
             return
-        ranks = {self._culprit(passes, verdict, one) for one in verdict.errors} - {None}
+        ranks = {self._culprit(passes, verdict, error) for error in verdict.errors} - {None}
         units = {self._unit_of(rank) for rank in range(context.group.world_size)}
         standing = self._standing or Standing()
         is_blamed = may_blame({self._unit_of(rank) for rank in ranks if rank is not None}, units)
@@ -395,7 +427,7 @@ class Audits(RecordingCheck):
             step=self._step,
             suspects=() if standing.have_ended else tuple(map(context.suspect, named)),
             is_finite=is_finite,
-            passes=len({one.number for one in verdict.errors}),
+            passes=len({error.number for error in verdict.errors}),
             is_persistent=is_persistent,
             is_sampled=audit.is_sampled,
         )
@@ -411,16 +443,18 @@ class Audits(RecordingCheck):
             context.report(finding.anomaly)
 
     def _culprit(self, passes: Sequence[Pass], verdict: Verdict, error: Error) -> int | None:
-        """None: a team has computed it, and its members were not watched."""
+        """Return the rank that caused ``error``, or None if it came from a team that was not recorded."""
         wrong = passes[error.number]
         if not wrong.is_recorded and not wrong.results[error.shard].stages:
             return None if self.context.strategy.teams else error.rank
-        recorded = (one.results[error.shard] for one in passes if one.is_recorded)
-        sound = next(one for one in recorded if self._value_of(one) == verdict.sound[error.shard])
+        recorded = (step_pass.results[error.shard] for step_pass in passes if step_pass.is_recorded)
+        sound = next(
+            result for result in recorded if self._value_of(result) == verdict.sound[error.shard]
+        )
         return wrong.results[error.shard].culprit(sound)
 
     def _end(self, why: str) -> None:
-        """From now on only a step that is not finite is computed again, at home."""
+        """End audits for this run. Afterwards only non-finite steps are repeated, and only locally."""
         standing = self._standing or Standing()
         if self._every and not standing.have_ended:
             self._say(f"audits end for this run in step {self._step}: {why}. No host is blamed")
@@ -442,10 +476,10 @@ class Audits(RecordingCheck):
     # --- what the ranks know -----------------------------------------------------------------------------------
 
     def _agree(self) -> Standing:
-        """A failure may have cut some ranks off from what others have seen."""
+        """Combine the ``Standing`` of all ranks, since a failure may have left them with different knowledge."""
         if self._standing is None or (self._spec.entrypoint and not self._standing.have_ended):
-            told = gather_short(self.context.group, self._own_standing(), Standing)
-            self._standing = Standing(*map(any, zip(*told, strict=True)))
+            standings = gather_short(self.context.group, self._own_standing(), Standing)
+            self._standing = Standing(*map(any, zip(*standings, strict=True)))
             if self._may_swap and self._shards_stay():
                 self._standing = self._standing._replace(is_bound=True)
         return self._standing
@@ -460,7 +494,7 @@ class Audits(RecordingCheck):
         context = self.context
         control, is_own = context.run.control, has_own_step(self._adapter)
         has_drifted = control.may_have_drifted or not context.step_context.rounds_alike
-        # Ranks that round alike then have other weights or values all the same.
+        # After drift, even ranks that round identically may hold different weights or values.
         may_differ = (
             bool(context.strategy.rank_context.layout.holders)
             or is_own
@@ -485,6 +519,6 @@ class Audits(RecordingCheck):
         return frozenset(self._unit_of(rank) for rank, _ in result.work)
 
     def _unit_of(self, rank: int) -> Hashable:
-        """A GPU fails by itself, and so may a process if there is nothing else to compare."""
+        """Return the unit that is blamed for a rank's errors: its node, or the rank itself on GPUs or a single node."""
         nodes = self.context.strategy.rank_context.layout.nodes
         return rank if self._spec.backend == "nccl" or len(set(nodes)) == 1 else nodes[rank]

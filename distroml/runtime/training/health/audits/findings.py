@@ -1,4 +1,4 @@
-"""What follows from errors in an audited step: a mark, a faulty host, a rollback, or the end of audits."""
+"""Chooses the response to a failed audit: a report, a faulty host, a rollback, or the end of audits."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ PERSISTENT: Final = b"persistent"
 """The evidence of an error that came in every pass."""
 MAX_BLAMED_NODES: Final = 2
 NEAR_STEPS: Final = 5000
-"""If audits have blamed so many other nodes within so many steps, the code errs now and then, and not the hosts."""
+"""The window in which ``MAX_BLAMED_NODES`` other blamed nodes point to nondeterministic code instead."""
 MAX_UNEXPLAINED: Final = 3
-"""Steps of a generation in which most hosts may err before the code counts as not reproducible."""
+"""The number of steps per generation with errors on most hosts at which the code counts as not reproducible."""
 MAX_NAMED: Final = 4
 
 IRREPRODUCIBLE: Final = "the same rank gets other bits each time, so the code is not reproducible"
@@ -30,37 +30,38 @@ STAYS: Final = "the same host errs in every pass again, and the job has no other
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
-    """The errors of one step."""
+    """A summary of the wrong results that the audit of one step has found."""
 
     generation: int
     step: int
     suspects: tuple[Suspect, ...]
-    """Empty if they point at no host."""
+    """The ranks to blame, or none if the errors point to no particular host."""
     is_finite: bool
-    """Whether one of the wrong results was."""
+    """Whether any of the wrong results was finite."""
     passes: int
-    """In which there was one."""
+    """The number of passes with a wrong result."""
     is_persistent: bool = False
-    """Whether no pass at home was sound."""
+    """Whether no local pass was correct."""
     is_sampled: bool = False
-    """Whether it was found by chance, so that earlier ones were probably missed."""
+    """Whether sampling found the fault, so that earlier ones were probably missed."""
 
 
 @dataclass(frozen=True)
 class Finding:
     anomaly: Anomaly | None = None
     ends_audits: str = ""
-    """Why bits are not compared any more in this run."""
+    """The reason to stop bitwise comparisons in this run, or an empty string."""
 
 
 def finding_of(
     fault: Fault, health: RunHealth, marked: Collection[Suspect] = (), *, is_asked_for: bool = False
 ) -> Finding:
-    """Decide on ``fault``.
+    """Return the anomaly to report for ``fault``, and whether audits should end.
 
     Args:
-        marked: those that have erred before in this generation.
-        is_asked_for: the job names audits, so it would rather fail than make an update that is known to be wrong.
+        marked: the suspects that have already miscalculated in this generation.
+        is_asked_for: whether the job has requested audits, and so prefers failing to an update that is known to be
+            wrong.
     """
     if fault.is_persistent:
         return _of_persistent(fault, health, is_asked_for=is_asked_for)
@@ -73,7 +74,7 @@ def finding_of(
             return Finding(ends_audits=NOW_AND_THEN)
         then = "It has probably erred in steps that were not audited, so the run returns to its last verified state"
         return Finding(_anomaly(fault, then, Remedy.ROLL_BACK, is_faulty=True))
-    if fault.passes == 1 and not any(one in marked for one in fault.suspects):
+    if fault.passes == 1 and not any(suspect in marked for suspect in fault.suspects):
         return Finding(_anomaly(fault, "Training goes on with the confirmed result"))
     remedy = Remedy.NONE if health.audits_all else Remedy.MOVE
     then = "It has erred repeatedly. Training goes on with the confirmed result"
@@ -85,7 +86,9 @@ def acquittal(
 ) -> Anomaly | None:
     """Return the anomaly that clears the hosts which audits have blamed, if they end because the code is the cause."""
     kinds = FailureKind.MISCALCULATION, FailureKind.NOT_FINITE
-    has_blamed = marked or health.audits_all or any(one.kind in kinds for one in health.rollbacks)
+    has_blamed = (
+        marked or health.audits_all or any(rollback.kind in kinds for rollback in health.rollbacks)
+    )
     if not has_blamed or why in (STAYS, DISPUTED):
         return None
     return Anomaly(
@@ -98,14 +101,21 @@ def acquittal(
 
 
 def _of_persistent(fault: Fault, health: RunHealth, *, is_asked_for: bool) -> Finding:
-    """The code may have kept its rank since ``set_up``. That shows once the rank errs on another host as well."""
-    ranks = {one.rank for one in fault.suspects}
+    """Return the finding for an error that occurred in every pass.
+
+    The code may depend on a rank number that it stored in ``set_up``. That shows once the same rank fails on another
+    host.
+    """
+    ranks = {suspect.rank for suspect in fault.suspects}
     before = {
-        one for told in health.rollbacks if told.evidence == PERSISTENT for one in told.suspects
+        suspect
+        for rollback in health.rollbacks
+        if rollback.evidence == PERSISTENT
+        for suspect in rollback.suspects
     }
-    again = {one for one in before if one.rank in ranks}
-    if not fault.suspects or not {one.node for one in again} <= {
-        one.node for one in fault.suspects
+    again = {suspect for suspect in before if suspect.rank in ranks}
+    if not fault.suspects or not {suspect.node for suspect in again} <= {
+        suspect.node for suspect in fault.suspects
     }:
         return Finding(ends_audits=DEPENDS_ON_RANK)
     if not again:
@@ -119,17 +129,19 @@ def _of_persistent(fault: Fault, health: RunHealth, *, is_asked_for: bool) -> Fi
 
 
 def _blamed_nearby(fault: Fault, health: RunHealth) -> set[str]:
-    earlier = (one for one in health.rollbacks if one.kind is FailureKind.MISCALCULATION)
-    near = (one for one in earlier if abs(one.step - fault.step) <= NEAR_STEPS)
-    return {one.node for told in near for one in told.suspects} - {
-        one.node for one in fault.suspects
+    earlier = (
+        rollback for rollback in health.rollbacks if rollback.kind is FailureKind.MISCALCULATION
+    )
+    near = (rollback for rollback in earlier if abs(rollback.step - fault.step) <= NEAR_STEPS)
+    return {suspect.node for rollback in near for suspect in rollback.suspects} - {
+        suspect.node for suspect in fault.suspects
     }
 
 
 def _anomaly(
     fault: Fault, then: str, remedy: Remedy = Remedy.NONE, *, is_faulty: bool = False
 ) -> Anomaly:
-    named = [str(one) for one in fault.suspects[:MAX_NAMED]]
+    named = [str(suspect) for suspect in fault.suspects[:MAX_NAMED]]
     who = " and ".join(named + ["others"] * (len(fault.suspects) > MAX_NAMED)) or "a pass"
     what = "other bits than" if fault.is_finite else "NaN or infinity, unlike"
     return Anomaly(

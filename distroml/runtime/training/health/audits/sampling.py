@@ -1,4 +1,4 @@
-"""Which steps are audited."""
+"""Chooses the steps to audit, deterministically from the job's seed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import hashlib
 
 
 def next_audited(step: int, every_n_steps: int, seed: int) -> int:
-    """The first one from ``step`` on. Each window of so many steps has one, drawn so that no periodic fault escapes."""
+    """Return the first audited step from ``step`` on.
+
+    Each window of ``every_n_steps`` has one at a pseudorandom position, so that a periodic fault cannot evade audits.
+    """
     window = (step - 1) // every_n_steps
     drawn = _drawn(window, every_n_steps, seed)
     return drawn if drawn >= step else _drawn(window + 1, every_n_steps, seed)

@@ -1,4 +1,4 @@
-"""What several passes over a step show: the sound result of each shard, who erred, and whether the newest pass may be used."""
+"""Compares several passes over a step, to find each shard's correct result and the ranks that miscalculated."""
 
 from __future__ import annotations
 
@@ -9,67 +9,71 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 NOT_FINITE: Final = "not finite"
-"""The value of all such results, whatever their bits."""
+"""The ``Result.value`` of every non-finite result, whatever its bits."""
 MIN_REPEATS: Final = 2
-"""After other bits. Code that is not reproducible then differs on most hosts, and a faulty host has had a second try."""
+"""The fewest repeats after a mismatch.
+
+By then nondeterministic code has differed on most hosts, and a faulty host has had a second try.
+"""
 MAX_REPEATS: Final = 6
 
 
 class Result(NamedTuple):
-    """One shard in one pass."""
+    """The result of one shard in one pass."""
 
     rank: int
     unit: Hashable
-    """What fails as a whole: the rank's node or GPU."""
+    """The unit that fails as a whole: the rank's node or GPU."""
     value: Hashable | None
-    """Equal for equal results; None: too little is known of it."""
+    """A value that is equal for identical results, or None if too little was recorded."""
 
 
 Pass = Sequence[Result]
-"""By shard."""
+"""The results of one pass, in shard order."""
 
 
 class Error(NamedTuple):
-    """A result that is not the sound one."""
+    """A result that differs from the shard's correct one."""
 
     number: int
-    """Of its pass."""
+    """The index of the pass."""
     shard: int
     rank: int
     is_finite: bool
     is_transient: bool
-    """Whether the same rank has also given the sound one."""
+    """Whether the same rank has also produced the correct result."""
 
 
 class Outcome(Enum):
     CONFIRMED = auto()
-    """The newest pass is sound in all shards."""
+    """The latest pass is correct for all shards."""
     OPEN = auto()
-    """It takes more passes."""
+    """More passes are needed."""
     PERSISTENT = auto()
-    """The sound results are known, and some rank does not get its own."""
+    """The correct results are known, but some rank keeps miscalculating its own shard."""
     DISPUTED = auto()
     """Ranks repeat results that differ, and no majority decides."""
     IRREPRODUCIBLE = auto()
-    """Some shard never gave the same twice."""
+    """Some shard never produced the same result twice."""
     SELECTIVE = auto()
-    """Ranks repeat other bits for some shards and the sound ones for others, as a cache in the user's code makes them."""
+    """Ranks are consistently wrong for some shards only, as a cache in the user's code would cause."""
 
 
 @dataclass(frozen=True)
 class Verdict:
     outcome: Outcome
     sound: tuple[Hashable | None, ...]
-    """By shard; None: not decided."""
+    """The correct value of each shard, or None where it is undecided."""
     errors: tuple[Error, ...]
 
 
 def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) -> Verdict:
-    """The verdict on the last of ``passes``, which has each shard at home.
+    """Return the verdict on the last of ``passes``, in which each rank computed its own shards.
 
     Args:
-        repeats: how often the step has been withdrawn for them.
-        has_user_code: a process may have kept something, so other bits are repeated until that is ruled out.
+        repeats: the number of times that the step has been withdrawn for these passes.
+        has_user_code: whether a process may hold hidden state. Mismatches are then repeated until that cause is ruled
+            out.
     """
     by_shard = list(zip(*passes, strict=True))
     sound = tuple(map(sound_value, by_shard))
@@ -78,12 +82,14 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
         for shard, results in enumerate(by_shard)
         for error in _errors(shard, results, sound[shard])
     )
-    undecided = [results for results, one in zip(by_shard, sound, strict=True) if one is None]
-    is_sound = not undecided and all(one.number < len(passes) - 1 for one in errors)
-    may_be_kept = has_user_code and all(one.is_finite and not one.is_transient for one in errors)
+    undecided = [results for results, value in zip(by_shard, sound, strict=True) if value is None]
+    is_sound = not undecided and all(error.number < len(passes) - 1 for error in errors)
+    may_be_kept = has_user_code and all(
+        error.is_finite and not error.is_transient for error in errors
+    )
     if errors and may_be_kept and _are_selective(errors, passes):
         outcome = Outcome.OPEN if repeats < MAX_REPEATS else Outcome.SELECTIVE
-    elif is_sound and (repeats >= MIN_REPEATS or not any(one.is_finite for one in errors)):
+    elif is_sound and (repeats >= MIN_REPEATS or not any(error.is_finite for error in errors)):
         outcome = Outcome.CONFIRMED
     elif repeats < MAX_REPEATS:
         outcome = Outcome.OPEN
@@ -97,12 +103,15 @@ def judge(passes: Sequence[Pass], repeats: int, *, has_user_code: bool = False) 
 
 
 def sound_value(results: Sequence[Result]) -> Hashable | None:
-    """The value of one shard that was repeated, and that more units gave than any other; None: there is none yet."""
-    known = [one for one in results if one.value is not None]
-    if len({one.value for one in known}) == 1:
+    """Return a shard's correct value, or None if it is undecided.
+
+    The correct value has occurred at least twice, and comes from more units than any other.
+    """
+    known = [result for result in results if result.value is not None]
+    if len({result.value for result in known}) == 1:
         return known[0].value if len(known) > 1 else None
-    by_unit = len({one.unit for one in known}) > 1
-    votes = [(one.unit if by_unit else one.rank, one.value) for one in known]
+    by_unit = len({result.unit for result in known}) > 1
+    votes = [(result.unit if by_unit else result.rank, result.value) for result in known]
     voters: dict[Hashable, set[Hashable]] = defaultdict(set)
     for voter, value in votes:
         voters[value].add(voter)
@@ -120,7 +129,7 @@ def sound_value(results: Sequence[Result]) -> Hashable | None:
 
 
 def may_blame(erring: set[Hashable], units: set[Hashable]) -> bool:
-    """Whether errors of these units in one step are theirs. If most hosts err at once, it is the code."""
+    """Return whether the ``erring`` units can be blamed. If most hosts fail at once, the code is the cause."""
     return len(erring) == 1 or 0 < 2 * len(erring) <= len(units)
 
 
@@ -129,28 +138,30 @@ def _are_selective(errors: Sequence[Error], passes: Sequence[Pass]) -> bool:
 
     A faulty host usually errs either at random or whatever it computes.
     """
-    values = {(one.rank, one.shard, passes[one.number][one.shard].value) for one in errors}
-    if len(values) > len({(one.rank, one.shard) for one in errors}):
-        return False
-    spoiled = {(one.rank, one.number) for one in errors}
-    sound_once = {
-        one.rank
-        for number, results in enumerate(passes)
-        for one in results
-        if one.value is not None and (one.rank, number) not in spoiled
+    values = {
+        (error.rank, error.shard, passes[error.number][error.shard].value) for error in errors
     }
-    return sound_once.issuperset(one.rank for one in errors)
+    if len(values) > len({(error.rank, error.shard) for error in errors}):
+        return False
+    spoiled = {(error.rank, error.number) for error in errors}
+    sound_once = {
+        result.rank
+        for number, results in enumerate(passes)
+        for result in results
+        if result.value is not None and (result.rank, number) not in spoiled
+    }
+    return sound_once.issuperset(error.rank for error in errors)
 
 
 def _repeated(results: Sequence[Result]) -> dict[Hashable, int]:
-    counts = Counter(one.value for one in results if one.value is not None)
+    counts = Counter(result.value for result in results if result.value is not None)
     return {value: count for value, count in counts.items() if count > 1}
 
 
 def _errors(shard: int, results: Sequence[Result], sound: Hashable | None) -> list[Error]:
-    right = {one.rank for one in results if one.value == sound}
+    right = {result.rank for result in results if result.value == sound}
     return [
-        Error(number, shard, one.rank, one.value != NOT_FINITE, one.rank in right)
-        for number, one in enumerate(results)
-        if sound is not None and one.value not in (None, sound)
+        Error(number, shard, result.rank, result.value != NOT_FINITE, result.rank in right)
+        for number, result in enumerate(results)
+        if sound is not None and result.value not in (None, sound)
     ]

@@ -1,1 +1,1 @@
-"""Spikes of the loss, and the batches that a run leaves out."""
+"""Detects loss spikes, and skips the batches that cause them."""

@@ -22,16 +22,18 @@ from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.observer import StepSkipped
 
 MAX_WATCHED_CALLS = 8
-"""Of ``dist.backward`` in a step. The losses of later ones only have to be finite."""
+"""The most calls of ``dist.backward`` per step that are watched for spikes. Later losses need only be finite."""
 
 
 @guarded("divergence")
 class Divergence(Check):
+    """Detects a loss spike before the step's update, and responds as ``health.on_divergence`` specifies."""
+
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
         self._responder = Responder(context)
         self._losses: list[tuple[float, float] | None] = []
-        """Of this pass, with their samples: one for each call of ``dist.backward``; None where it counted nothing."""
+        """The loss and sample count of each ``dist.backward`` in this pass, or None if it counted nothing."""
         self._spike: Spike | None = None
 
     def begin(self) -> None:

@@ -1,4 +1,4 @@
-"""Whether a loss is far above the recent ones. Pure, and of plain floats, so all ranks and all recoveries decide alike.
+"""Detects a loss far above the recent ones, with pure functions so that all ranks and recoveries agree.
 
 Losses are measured against a trailing median, which follows a falling loss and ignores outliers. The newest losses take no part in
 it, or a loss that grows step by step would raise its own limit.
@@ -18,18 +18,21 @@ from distroml.spec.health import MIN_SPIKE_WINDOW, Health
 MEDIAN_OF: Final = 9
 NEWEST_IGNORED: Final = 5
 MIN_RISE_SHARE: Final = 0.1
-"""Of the usual loss, and of how far that has come down. Near zero, one hard sample multiplies a loss and does no harm."""
+"""The default minimum rise of a spike, as a share of the usual loss or of its total decrease.
+
+Near zero, a single hard sample can multiply the loss without doing harm.
+"""
 
 
 class History(Struct, frozen=True, omit_defaults=True):
     """The losses that a run has trained on."""
 
     losses: tuple[float, ...] = ()
-    """The newest."""
+    """The most recent losses, up to ``health.spike_window``."""
     first: float | None = None
-    """The median of the first ones; None until there are enough."""
+    """The median of the run's first losses, or None until there are enough."""
     samples: float = 0.0
-    """Of the largest batch."""
+    """The size of the largest batch so far."""
 
     def after(self, loss: float, samples: float, rule: Health) -> History:
         losses, first = (*self.losses, loss)[-rule.spike_window :], self.first
@@ -39,7 +42,7 @@ class History(Struct, frozen=True, omit_defaults=True):
 
 
 def spike_in(history: History, loss: float, samples: float, rule: Health) -> str:
-    """What is wrong with the loss of a batch of so many ``samples``; empty: nothing."""
+    """Describe why ``loss``, from a batch of ``samples``, is a spike, or return an empty string."""
     if not math.isfinite(loss):
         return f"the loss is {loss}"
     if rule.spike_factor is None or history.first is None:
@@ -67,16 +70,23 @@ def finding_in(
     has_counted: bool,
     has_sound_gradients: bool,
 ) -> str:
-    """What is wrong with a step's loss or gradients; empty: nothing. A loss that counted nothing is not judged."""
-    if has_counted and (found := spike_in(history, loss, samples, rule)):
-        return found
+    """Describe a step's loss spike or non-finite gradients, or return an empty string.
+
+    A loss that counted nothing is ignored.
+    """
+    if has_counted and (spike := spike_in(history, loss, samples, rule)):
+        return spike
     if has_sound_gradients:
         return ""
     return f"the loss is {loss:.6g}, and its gradients are not finite"
 
 
 def _largest_deviation(losses: Sequence[float]) -> float:
-    """From the median of its neighbours, so that a trend is no noise. The largest, since tails are heavy and may be periodic."""
+    """Return the largest distance of any loss from the median of its neighbors.
+
+    A local median keeps a trend from counting as noise. The maximum is used because outliers are common and may be
+    periodic.
+    """
     last = len(losses) - MEDIAN_OF
     begins = (min(last, max(0, at - MEDIAN_OF // 2)) for at in range(len(losses)))
     return max(

@@ -1,4 +1,4 @@
-"""What a job with ``health.on_divergence`` keeps in its state, and so in its checkpoints."""
+"""The checkpointed state of spike detection, for jobs with ``health.on_divergence``."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from distroml.runtime.training.health.divergence.detector import History
 
 
 class SpikeRecord(Struct, frozen=True, omit_defaults=True):
-    """The same on all ranks that have completed the same step."""
+    """A run's loss history and pending spikes, identical on all ranks that have completed the same step."""
 
     data: str = ""
-    """What the losses are of. Those of other data say nothing."""
+    """An identifier of the dataset and batch size. Losses on other data are not comparable."""
     histories: tuple[History, ...] = ()
-    """One for each call of ``dist.backward`` in a step."""
+    """The loss history of each call of ``dist.backward`` in a step."""
     began_step: int | None = None
-    """Where this job took over the state, which it cannot go back behind; None: it is about to."""
+    """The step at which this job took over the state, which limits rollbacks. None until it has started."""
     unlogged: tuple[tuple[int, int], ...] = ()
-    """Generation and step of the skipped spikes that the log was not yet known to have."""
+    """The generation and step of each skipped spike that is not yet known to be in the replicated log."""
     overdue: str = ""
-    """What was wrong with the newest step, whose update could not be held back."""
+    """The description of a spike in the latest step, whose update could not be prevented."""
 
     def history_of(self, call: int) -> History:
         return self.histories[call] if call < len(self.histories) else History()

@@ -1,4 +1,4 @@
-"""``Responder``: keeps a run's ``SpikeRecord``, and does about a spike what ``health.on_divergence`` says."""
+"""Carries out the ``health.on_divergence`` policy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from distroml.spec.health import given_skips
 
 
 class Responder:
-    """The record changes only as a step becomes part of the run, so an interrupted step leaves no trace in it."""
+    """Responds to loss spikes, and maintains the run's ``SpikeRecord``.
+
+    The record changes only when a step becomes part of the run, so an interrupted step leaves no trace in it.
+    """
 
     def __init__(self, context: CheckContext) -> None:
         self._context = context
@@ -34,11 +37,11 @@ class Responder:
 
     @property
     def watches_gradients(self) -> bool:
-        """A loss scale makes them overflow on purpose, and deals with that."""
+        """Whether non-finite gradients count as a spike. Under a loss scale they are expected and handled."""
         return not scales_loss(self._context.strategy.adapter, self._context.run.state)
 
     def begin(self) -> None:
-        """Take up the record of an earlier generation or job."""
+        """Adopt the record of an earlier generation or job, and report its unlogged spikes again."""
         context, record = self._context, self.record
         data = f"{context.source.digest}/{context.strategy.spec.hyperparameters.batch_size}"
         logged = context.health.skips
@@ -48,10 +51,10 @@ class Responder:
             histories=record.histories if record.data == data else (),
             began_step=context.run.state.step if record.began_step is None else record.began_step,
             unlogged=tuple(
-                one for one in record.unlogged if not step_ranges.range_of(logged, one[1])
+                spike for spike in record.unlogged if not step_ranges.range_of(logged, spike[1])
             ),
         )
-        # Those who reported them may have died with their nodes. The log takes each once.
+        # The first reports may have been lost with their nodes. The log ignores duplicates.
         for generation, step in record.unlogged:
             reason = f"step {step}: a spike of the loss; its batch was left out"
             anomaly = self._anomaly(step, Response(Remedy.NONE, reason, ((step, step),)))
@@ -60,11 +63,11 @@ class Responder:
     def respond(
         self, spike: Spike, save: Callable[[], None] = lambda: None, pending: Ranges = ()
     ) -> None:
-        """Make an incident of it, and return if its step is to be skipped. All ranks call it between steps.
+        """Report ``spike`` as an incident. All ranks call this between steps, and skip the step if it returns.
 
         Args:
-            save: makes a checkpoint of the state, and waits for it.
-            pending: spikes that are to be skipped, and that the run has not come to yet.
+            save: writes a checkpoint and waits for it.
+            pending: the steps of spikes that will be skipped, but that the run has not reached yet.
 
         Raises:
             CollectiveBroken: the run stops or rolls back.
@@ -77,18 +80,23 @@ class Responder:
         context.report(self._anomaly(spike.step, response))
 
     def note_skipped(self, step: int) -> None:
-        """The run has passed a spike."""
-        found = (self._context.group.generation, step)
-        self.record = replace(self.record, unlogged=(*self.record.unlogged, found))
+        """Record that the spike at ``step`` has been skipped."""
+        spike = (self._context.group.generation, step)
+        self.record = replace(self.record, unlogged=(*self.record.unlogged, spike))
 
     def _past(self, pending: Ranges) -> Past:
         context, record = self._context, self.record
-        given, unlogged = given_skips(context.strategy.spec), (one for _, one in record.unlogged)
+        configured, unlogged = (
+            given_skips(context.strategy.spec),
+            (step for _, step in record.unlogged),
+        )
         return Past(
-            skips=step_ranges.merged(context.run.control.skips, given, pending),
+            skips=step_ranges.merged(context.run.control.skips, configured, pending),
             own_skips=step_ranges.merged(context.health.skips, unlogged, pending),
             rollbacks=[
-                one.step for one in context.health.rollbacks if one.kind is FailureKind.SPIKE
+                rollback.step
+                for rollback in context.health.rollbacks
+                if rollback.kind is FailureKind.SPIKE
             ],
             began_step=record.began_step or 0,
         )

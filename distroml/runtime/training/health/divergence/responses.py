@@ -1,4 +1,4 @@
-"""What a run does about a spike: it stops, skips the step, rolls back, or gives up. Pure."""
+"""Decides whether a run stops, skips the step, rolls back or gives up after a loss spike. No I/O."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ class Spike(NamedTuple):
     step: int
     finding: str
     is_applied: bool = False
-    """Whether it was seen only after an update that cannot be undone."""
+    """Whether the spike was detected only after an update that cannot be undone."""
 
 
 class Past(NamedTuple):
-    """What a run has done before a spike."""
+    """The skips and rollbacks of a run before a spike."""
 
     skips: Ranges = ()
-    """All that it has skipped or is to skip."""
+    """All steps that the run has skipped or will skip."""
     own_skips: Ranges = ()
-    """Those that this job has chosen because of spikes."""
+    """The steps that this job has chosen to skip because of spikes."""
     rollbacks: Sequence[int] = ()
-    """The steps of the spikes that it has rolled back from."""
+    """The steps of the spikes that have caused rollbacks."""
     began_step: int = 0
 
 
@@ -38,16 +38,19 @@ class Response(NamedTuple):
 
 
 def respond(spike: Spike, past: Past, rule: Health) -> Response:
-    """It depends on no checkpoint and no time, so a run with failures leaves out the same batches."""
-    found = f"step {spike.step}: {spike.finding}"
+    """Return the response to ``spike`` under ``health.on_divergence``.
+
+    The result depends on neither checkpoints nor time, so a run with failures skips the same batches.
+    """
+    description = f"step {spike.step}: {spike.finding}"
     if rule.on_divergence == "stop":
         when = "after its update" if spike.is_applied else "before its update"
-        return Response(Remedy.STOP, f"{found}; health.on_divergence stops the job {when}")
+        return Response(Remedy.STOP, f"{description}; health.on_divergence stops the job {when}")
     decide = _skip if rule.on_divergence == "skip" else _roll_back
     response = decide(spike, past, rule)
     if len(step_ranges.merged(past.skips, response.skips)) > MAX_SKIP_RANGES:
         response = _giving_up(f"it has skipped steps in {MAX_SKIP_RANGES} places. Mend the data")
-    return response._replace(reason=f"{found}; {response.reason}")
+    return response._replace(reason=f"{description}; {response.reason}")
 
 
 def _skip(spike: Spike, past: Past, rule: Health) -> Response:
@@ -68,10 +71,13 @@ def _skip(spike: Spike, past: Past, rule: Health) -> Response:
 
 
 def _roll_back(spike: Spike, past: Past, rule: Health) -> Response:
-    """Only trained steps count, so each rollback undoes more than the one before."""
+    """Plan a rollback and the steps to skip, or give up after too many recent rollbacks.
+
+    Only trained steps count toward the distance, so each rollback reaches further than the last.
+    """
     before = rule.rollback_before_steps
     since = step_ranges.back_from(past.skips, spike.step, rule.spike_window + before)
-    recent = step_ranges.merged(one for one in past.rollbacks if since <= one < spike.step)
+    recent = step_ranges.merged(step for step in past.rollbacks if since <= step < spike.step)
     if step_ranges.count(recent) >= rule.max_rollbacks:
         return _giving_up(
             f"it has just rolled back from {steps_text(recent)} (health.max_rollbacks). Lower the learning rate or raise "

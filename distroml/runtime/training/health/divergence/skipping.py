@@ -14,18 +14,18 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
 
 SKIPPED_METRIC = "skipped_steps"
-"""The only metric of a skipped step: how many there have been."""
+"""The only metric of a skipped step: the number of steps skipped so far."""
 
 
 class Passed(NamedTuple):
-    """Where in the data a batch was."""
+    """The position of a skipped batch in the data."""
 
     epoch: int
     ends_epoch: bool
 
 
 class Requests(NamedTuple):
-    """What the notes of a trained step tell all ranks, as in ``StepTotals``."""
+    """The combined stop and checkpoint requests of all ranks, as in ``StepTotals``."""
 
     flags: int
     save_request: int
@@ -33,7 +33,7 @@ class Requests(NamedTuple):
 
 
 class Skips:
-    """The steps that a run leaves out, from the beginning of one generation on. Its past stays as it was.
+    """The set of steps that a run skips. New entries apply only from the start of this generation.
 
     Args:
         given: ``health.skip_steps``.
@@ -61,7 +61,7 @@ class Skips:
         return step_ranges.count(step_ranges.until(self._all, step))
 
     def complete(self, step: int) -> dict[str, float]:
-        """Make one of them part of the run, and return its metrics."""
+        """Record in the run that ``step`` was skipped, and return its metrics."""
         self._course.skips = step_ranges.merged(self._course.skips, [step])
         whole = step_ranges.range_of(self._all, step)
         if whole and step in (whole[0], self._began_step + 1):
@@ -81,6 +81,6 @@ def pass_over(source: BatchSource, step: int, ranks: Ranks) -> Passed:
 def exchange_requests(group: RankGroup, flags: int, ready: int | None) -> Requests:
     """Combine the requests of all ranks, which a trained step would send with its gradients."""
     rows = group.all_gather(torch.tensor([flags, ready or 0, ready is None], device="cpu")).tolist()
-    for theirs, _, _ in rows:
-        flags |= theirs
+    for rank_flags, _, _ in rows:
+        flags |= rank_flags
     return Requests(flags, min(row[1] for row in rows), any(row[2] for row in rows))

@@ -1,7 +1,8 @@
-"""``HoldersCompare``: when holders compare, and what becomes of a difference.
+"""The health check that compares the copies of the state across the ranks that hold them.
 
-A corrupt weight has spoiled everybody's gradients, so a difference rolls the run back. Where differences keep coming, the
-ranks are **watchful**: they compare before each update too, so that the other holders stay sound and can repair a copy in place.
+A corrupt weight has already affected every rank's gradients, so a difference rolls the run back. If differences recur,
+the ranks become **watchful** and also compare before each update. The other holders then stay valid, and can repair the
+corrupt copy in place.
 """
 
 from __future__ import annotations
@@ -48,28 +49,33 @@ from distroml.runtime.training.step.notes import ShardNote, StepTotals
 from distroml.runtime.training.step.observer import StepRepeated
 
 WATCHFUL_STEPS = 200
-"""After each difference but a run's first."""
+"""The number of steps for which ranks stay watchful after each difference but a run's first."""
 MAX_REPAIRS = 8
-"""Of one step."""
+"""The most repairs within one step."""
 FIRST_COMPARED_STEP = 2
-"""Of a generation in which ranks have copied a survivor's state: soon, but not within the time of its recovery."""
+"""The first comparison after ranks have copied a survivor's state: early, but not so as to delay the recovery."""
 LEAST_OWN_STEPS = 4
-"""If so many steps all computed with different weights and left equal states, the code means that, as with noise on weights."""
+"""The number of steps with different weights but equal final states that shows intent, as with weight noise."""
 
 
 def can_compare(context: CheckContext) -> bool:
-    """Not in a job of the first arithmetic, which leaves copies that have drifted apart as they are."""
+    """Return whether the job has several ranks and allows comparing their states.
+
+    Jobs of the first arithmetic version do not, because they leave drifted copies unaligned.
+    """
     is_off = context.strategy.spec.health.compare_every_n_steps == 0
     return context.group.world_size > 1 and not is_off and arithmetic_flags.aligns_replicas()
 
 
 @guarded("comparisons")
 class HoldersCompare(Check):
+    """Detects corrupt state by comparing fingerprints between ranks, and repairs it or rolls back."""
+
     repeats_steps = False
 
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
-        roundings = [one.rounding for one in context.platforms]
+        roundings = [platform.rounding for platform in context.platforms]
         self._is_mixed = len(set(roundings)) > 1
         self._holders = Holders(context.group, context.strategy.rank_context.layout, roundings)
         self._inquiry, self._verdicts, self._tracer = Inquiry(context), Verdicts(context), Tracer()
@@ -79,7 +85,7 @@ class HoldersCompare(Check):
         self._timed: tuple[int, int] | None = None
         """The step and time from which steps are timed."""
         self._guarded_step: int | None = None
-        """The newest step whose update was made from gradients that are known to be sound."""
+        """The latest step whose update used gradients that are known to be valid."""
         self._agreed: Named = {}
         self._watched: list[Held] = []
         """While watchful, the weights and optimizer state that holders agreed on before this step."""
@@ -88,7 +94,7 @@ class HoldersCompare(Check):
         self._jumps: list[Jump] = []
         self._has_begun = self._has_aligned = self._is_guarding = False
         self._idle_until = 0
-        """Before this step nothing is due. Asking that in each one would take half of the budget of a short step."""
+        """The first step at which anything can be due. Checking in each step would use half a short step's budget."""
         self._is_unbalanced = False
         """Whether the notes of a step have shown that traces differ."""
         self._balance = 0
@@ -162,11 +168,14 @@ class HoldersCompare(Check):
         self._compare(Moment.HANDING_ON)
 
     def compare_now(self) -> None:
-        """See ``Requests.compare_holders``."""
+        """Compare the state immediately, as for ``Requests.compare_holders``."""
         self._compare(Moment.LATER)
 
     def fingerprints(self) -> Mapping[str, int]:
-        """An adapter may derive its other tensors anew each time."""
+        """Return the fingerprints of the model, optimizer and strategy tensors that were verified at this step.
+
+        Other tensors are excluded, because an adapter may derive them again for each serialization.
+        """
         agreed = self._agreed if self._agreed_step == self._step else {}
         return {
             name: value
@@ -177,7 +186,9 @@ class HoldersCompare(Check):
 
     def close(self) -> None:
         self._forget_steps_after(self._step)
-        self.context.requests.compare_holders = lambda: None  # no cycle keeps the model's buckets
+        self.context.requests.compare_holders = lambda: (
+            None
+        )  # break the cycle, to free the gradient buckets
 
     # --- between steps -----------------------------------------------------------------------------------------
 
@@ -207,9 +218,9 @@ class HoldersCompare(Check):
         strategy.before_saving(state)
         began_ns = time.perf_counter_ns()
         held = list(held_in({COMMON: strategy.serialize_state(state), **strategy.give(state)}))
-        shared = [one for one in held if one.piece in self._holders.pieces]
+        shared = [entry for entry in held if entry.piece in self._holders.pieces]
         late = late_buffers.names_in(state)
-        shared = [one for one in shared if one.name not in late]
+        shared = [entry for entry in shared if entry.name not in late]
         if self._is_mixed:  # all else may be derived from what ranks that round differently hold
             shared = self._weights_and_slots(shared)
         named, trace = self._fingerprints(shared, self.context.run.trace)
@@ -223,12 +234,14 @@ class HoldersCompare(Check):
         return self._holders.compare(named, trace, timing), held, named
 
     def _fingerprints(self, held: Sequence[Held], traced: Traced) -> tuple[Named, Named]:
-        entries = [one for some in traced.values() for one in some.values()]
-        found = iter(self._on_host([*entries, *queued([one.tensor for one in held])]))
-        trace = {piece: {name: next(found) for name in some} for piece, some in traced.items()}
+        entries = [value for by_name in traced.values() for value in by_name.values()]
+        values = iter(self._on_host([*entries, *queued([entry.tensor for entry in held])]))
+        trace = {
+            piece: {name: next(values) for name in by_name} for piece, by_name in traced.items()
+        }
         named: dict[int, dict[str, int]] = {}
-        for one in held:
-            named.setdefault(one.piece, {})[one.name] = next(found)
+        for entry in held:
+            named.setdefault(entry.piece, {})[entry.name] = next(values)
         return named, trace
 
     def _on_host(self, values: Sequence[int | Tensor]) -> list[int]:
@@ -237,13 +250,14 @@ class HoldersCompare(Check):
     def _weights_and_slots(self, held: Sequence[Held]) -> list[Held]:
         weights = trained_names(self.context.run.state, frozen_too=True)
         return [
-            one
-            for one in held
-            if one.whole_name in weights or one.name.startswith(OPTIMIZER_PREFIX)
+            entry
+            for entry in held
+            if entry.whole_name in weights or entry.name.startswith(OPTIMIZER_PREFIX)
         ]
 
     def _is_meant(self, compared: Compared) -> bool:
-        steps = {step_of(one.name) for one in compared.trace}
+        """Return whether every step of this generation used different weights, which the code must intend."""
+        steps = {step_of(difference.name) for difference in compared.trace}
         in_all = steps.issuperset(range(self._began_step + 1, self._step + 1))
         return in_all and len(steps) >= LEAST_OWN_STEPS
 
@@ -261,7 +275,7 @@ class HoldersCompare(Check):
             self._guarded_step = self._step
 
     def _conclude_replay(self, moment: Moment) -> None:
-        """Once it is past the moment at which the difference was found."""
+        """Finish the replay if it has passed the point at which the difference was found."""
         if (replay := self._verdicts.replay) is not None:
             is_there = (self._step, moment) == (replay.step, replay.moment)
             if self._step > replay.step or (is_there and moment is not Moment.LATER):
@@ -275,7 +289,7 @@ class HoldersCompare(Check):
             self._timed = self._step, time.perf_counter_ns()
 
     def _evidence(self, compared: Compared, held: Sequence[Held], moment: Moment) -> Evidence:
-        tensors = {(one.piece, one.name): one.tensor for one in held}
+        tensors = {(entry.piece, entry.name): entry.tensor for entry in held}
         return self._inquiry.evidence(compared, tensors, moment, self._pace.trace_every)
 
     def _judge(self, evidence: Evidence) -> None:
@@ -296,14 +310,14 @@ class HoldersCompare(Check):
         if self._is_guarding and self._guard(step):
             return
         if replay or not step % self._pace.trace_every:
-            found, name = self._tracer.take(), entry_name(self.context.group.generation, step)
+            by_piece, name = self._tracer.take(), entry_name(self.context.group.generation, step)
             onset = replay and replay.onset
             if onset and onset.step == step:
-                self._at_onset = found.get(onset.piece)
-            for piece, value in found.items():
+                self._at_onset = by_piece.get(onset.piece)
+            for piece, value in by_piece.items():
                 run.trace.setdefault(piece, {})[name] = value
             if dist.device == CPU:  # elsewhere it would cost a wait
-                self._balance = self._holders.balance(found)
+                self._balance = self._holders.balance(by_piece)
 
     def _follow_weights(self) -> None:
         strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()
@@ -313,11 +327,13 @@ class HoldersCompare(Check):
             self._is_mixed and strategy.rank_context.layout.holders
         ):  # each rank gathers from other holders
             weights.pop(COMMON, None)
-        self._tracer.follow({at: one for at, one in weights.items() if at in self._holders.pieces})
+        self._tracer.follow(
+            {at: tensors for at, tensors in weights.items() if at in self._holders.pieces}
+        )
 
     def _forget_steps_after(self, step: int) -> None:
         for entries in self.context.run.trace.values():
-            for name in [one for one in entries if step_of(one) > step]:
+            for name in [entry for entry in entries if step_of(entry) > step]:
                 del entries[name]
 
     def _guard(self, step: int) -> bool:
@@ -330,16 +346,18 @@ class HoldersCompare(Check):
         if self.context.attempt.has_changed_weights:
             return False
         name, replay = entry_name(self.context.group.generation, step), self._verdicts.replay
-        found = self._tracer.take()
-        held = [one for one in self._watched if one.piece in self._holders.pieces]
-        named, trace = self._fingerprints(held, {at: {name: one} for at, one in found.items()})
+        by_piece = self._tracer.take()
+        held = [entry for entry in self._watched if entry.piece in self._holders.pieces]
+        named, trace = self._fingerprints(
+            held, {at: {name: value} for at, value in by_piece.items()}
+        )
         compared = self._holders.compare(named, trace, Timing(0, 0, 0, 0))
         if compared.state or compared.trace:
             changed = {
                 (at, n)
-                for at, some in named.items()
-                for n in some
-                if some[n] != self._agreed[at][n]
+                for at, by_name in named.items()
+                for n in by_name
+                if by_name[n] != self._agreed[at][n]
             }
             if self._repair(compared, held, changed):
                 self._guarded_step = step - 1
@@ -348,12 +366,12 @@ class HoldersCompare(Check):
             self._is_guarding = False
             return False
         if replay and replay.onset and replay.onset.step == step:
-            self._at_onset = found.get(replay.onset.piece)
+            self._at_onset = by_piece.get(replay.onset.piece)
         self._guarded_step = step
         return True
 
     def _is_unspoiled(self, compared: Compared) -> bool:
-        """Whether each update since the last agreement was made from sound gradients."""
+        """Return whether all updates since the last agreement used valid gradients."""
         return self._is_watchful and self._guarded_step == self._step and not compared.trace
 
     def _repair(
@@ -362,7 +380,7 @@ class HoldersCompare(Check):
         self._repairs += 1
         if self._repairs > MAX_REPAIRS:
             return False
-        tensors = {(one.piece, one.name): one.tensor for one in held}
+        tensors = {(entry.piece, entry.name): entry.tensor for entry in held}
         faulty = self._verdicts.record.faulty_nodes
         culprits = self._inquiry.repair(compared.state, tensors, changed, faulty)
         if culprits is None:

@@ -1,4 +1,4 @@
-"""What is known of a difference between holders, and what follows from it and from its replay. Pure."""
+"""The evidence of a difference between holders, and the rules that assign blame by majority or replay. No I/O."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from distroml.runtime.training.health.holders.record import HolderRecord, Scope
 MAX_CLUES = 2
 MAX_SIDES = 2
 MAX_NAMED = 2
-"""Ranks of each side. These limits keep the evidence within ``MAX_EVIDENCE_BYTES``."""
+"""The most ranks named per side. These three limits keep the evidence within ``MAX_EVIDENCE_BYTES``."""
 MAX_ELEMENTS = 8
-"""More that differ in one tensor are hardly flipped bits."""
+"""The most differing elements in one tensor that are plausibly flipped bits."""
 CONTROLS = 16
 MARGIN = 3.0
-"""So many times farther from the replay than the other side, and than the controls, are the wrong values."""
+"""The factor by which wrong values must be farther from the replay than the other side and the controls."""
 
 
 class Moment(IntEnum):
-    """Where between two steps holders compare."""
+    """The point between two steps at which holders compare their state."""
 
     AFTER_STEP = 0
     BEFORE_ALIGNMENT = 1
     IN_ALIGNMENT = 2
     HANDING_ON = 3
     LATER = 4
-    """For another check, or within the next step."""
+    """A comparison that another check requests, or one within the next step."""
 
 
 class Difference(Struct, frozen=True):
@@ -40,7 +40,7 @@ class Difference(Struct, frozen=True):
     piece: int
     name: str
     sides: dict[int | None, list[int]]
-    """The ranks by fingerprint; None: they lack it."""
+    """The ranks grouped by fingerprint, with None for ranks that do not have the entry."""
 
 
 class Side(Struct, frozen=True, array_like=True):
@@ -49,7 +49,7 @@ class Side(Struct, frozen=True, array_like=True):
     holders: tuple[Suspect, ...]
     fingerprint: int | None
     values: tuple[float, ...] = ()
-    """At ``Clue.indices``."""
+    """This side's elements at ``Clue.indices``."""
 
 
 class Clue(Struct, frozen=True, array_like=True):
@@ -58,7 +58,10 @@ class Clue(Struct, frozen=True, array_like=True):
     piece: int
     name_crc: int
     indices: tuple[int, ...]
-    """Of elements that differed, then of **controls**, which did not: they show how far spoiled gradients have led all astray."""
+    """The indices of differing elements, followed by **controls** that did not differ.
+
+    The controls show how far corrupt gradients have moved all copies away from the replay.
+    """
     differing: int
     epsilon: float
     sides: tuple[Side, ...]
@@ -70,21 +73,21 @@ class Onset(Struct, frozen=True, array_like=True):
     piece: int
     step: int
     agreed_step: int
-    """That of the entry before it."""
+    """The step of the preceding trace entry."""
     sides: tuple[Side, ...]
 
 
 class Evidence(Struct, frozen=True, array_like=True, kw_only=True):
-    """``Anomaly.evidence``."""
+    """A description of a difference between holders, stored in ``Anomaly.evidence`` for the replay."""
 
     step: int
-    """Steps completed."""
+    """The number of steps completed when the difference was found."""
     moment: Moment
     scope: Scope
     what: str
-    """For people."""
+    """A human-readable description of what differed."""
     signature: int = 0
-    """Of all that differed in the state."""
+    """A hash of all differences in the state."""
     is_broad: bool = False
     clues: tuple[Clue, ...] = ()
     onset: Onset | None = None
@@ -93,38 +96,40 @@ class Evidence(Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Sample(Struct, frozen=True, array_like=True):
-    """What one holder has of a clue in the replay."""
+    """One holder's fingerprint and elements of a clue's tensor during the replay."""
 
     fingerprint: int
     values: tuple[float, ...]
 
 
 def witnesses(ranks: Sequence[int], piece: int, copied: Set[tuple[int, int]]) -> list[int]:
-    """Those of a side that have not just got the piece from another rank, if there are any."""
+    """Return the ``ranks`` that did not just receive ``piece`` from another rank, or all if every one did."""
     return [rank for rank in ranks if (piece, rank) not in copied] or list(ranks)
 
 
 def majority(
     difference: Difference, copied: Set[tuple[int, int]] = frozenset()
 ) -> list[int] | None:
-    """The side that has more than half of the witnesses."""
+    """Return the ranks of the side with more than half of the witnesses, or None."""
     sides = list(difference.sides.values())
-    votes = [len(witnesses(one, difference.piece, copied)) for one in sides]
-    return next((one for one, n in zip(sides, votes, strict=True) if 2 * n > sum(votes)), None)
+    votes = [len(witnesses(side, difference.piece, copied)) for side in sides]
+    return next((side for side, n in zip(sides, votes, strict=True) if 2 * n > sum(votes)), None)
 
 
 def outvoted(differences: Iterable[Difference], copied: Set[tuple[int, int]]) -> list[int]:
-    """The ranks that a majority contradicts."""
-    found: set[int] = set()
-    for one in differences:
-        if (right := majority(one, copied)) is not None:
-            wrong = (side for side in one.sides.values() if side is not right)
-            found.update(rank for side in wrong for rank in witnesses(side, one.piece, copied))
-    return sorted(found)
+    """Return the ranks that a majority contradicts."""
+    ranks: set[int] = set()
+    for difference in differences:
+        if (right := majority(difference, copied)) is not None:
+            wrong = (side for side in difference.sides.values() if side is not right)
+            ranks.update(
+                rank for side in wrong for rank in witnesses(side, difference.piece, copied)
+            )
+    return sorted(ranks)
 
 
 def sound_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> list[int] | None:
-    """Whose copy is right, if no update has been made from a corrupt one; None if that is not known.
+    """Return the ranks whose copy is correct, or None if unknown. No update may have used a corrupt copy.
 
     Args:
         changed: ranks whose copy has changed since all agreed, although no update was made.
@@ -132,13 +137,13 @@ def sound_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> l
     """
     sides = list(difference.sides.values())
     if changed:
-        return next((one for one in sides if changed.isdisjoint(one)), None)
-    healthy = [one for one in sides if not faulty >= set(one)]
+        return next((side for side in sides if changed.isdisjoint(side)), None)
+    healthy = [side for side in sides if not faulty >= set(side)]
     return healthy[0] if len(healthy) == 1 else majority(difference)
 
 
 def comes_again(first: Evidence, again: Evidence, *, is_deterministic: bool) -> bool:
-    """Whether the replay has made the same difference. Faults of hosts strike at other steps, or other bits."""
+    """Return whether the replay reproduced the difference. A hardware fault would hit other steps or bits."""
     if first.scope is not again.scope:
         return False
     if first.signature and (first.step, first.signature) == (again.step, again.signature):
@@ -155,37 +160,39 @@ def comes_again(first: Evidence, again: Evidence, *, is_deterministic: bool) -> 
 
 
 def follows_the_rank(record: HolderRecord, suspects: Sequence[Suspect]) -> bool:
-    """Whether a rank that was wrong again and again on one host is now wrong on another."""
+    """Return whether a rank that was repeatedly wrong on one host is now wrong on another."""
     faulty = record.faulty_nodes
-    ranks = {one.rank for one in record.culprits if one.node in faulty}
-    return any(one.rank in ranks and one.node not in faulty for one in suspects)
+    ranks = {suspect.rank for suspect in record.culprits if suspect.node in faulty}
+    return any(suspect.rank in ranks and suspect.node not in faulty for suspect in suspects)
 
 
 def wrong_by_replay(
     evidence: Evidence, samples: Mapping[int, Sequence[Sample]], traced: Sequence[int]
 ) -> tuple[Suspect, ...]:
-    """The holders that the replay contradicts; none if it does not decide.
+    """Return the holders that the replay contradicts, or none if it is inconclusive.
 
     Args:
-        samples: those of all holders, by the number of the clue.
-        traced: their entries of the trace at the onset.
+        samples: the samples of all holders, by clue index.
+        traced: the holders' trace entries at the onset.
     """
-    verdicts = [_by_clue(one, samples.get(at, ())) for at, one in enumerate(evidence.clues)]
-    wrong = {one for verdict in verdicts for one in verdict}
+    verdicts = [_by_clue(clue, samples.get(at, ())) for at, clue in enumerate(evidence.clues)]
+    wrong = {suspect for verdict in verdicts for suspect in verdict}
     if evidence.onset is not None and len(set(traced)) == 1:
         exactly = _but_for(evidence.onset.sides, traced[0])
-        holders = {one for clue in evidence.clues for side in clue.sides for one in side.holders}
+        holders = {
+            suspect for clue in evidence.clues for side in clue.sides for suspect in side.holders
+        }
         # Ranks that only gathered the weights from the culprit hold no part of the state that differs.
         wrong = (exactly & holders if holders else exactly) or wrong
-    is_clear = all(any(wrong.isdisjoint(one.holders) for one in c.sides) for c in evidence.clues)
-    return tuple(sorted(wrong, key=lambda one: one.rank)) if is_clear else ()
+    is_clear = all(any(wrong.isdisjoint(side.holders) for side in c.sides) for c in evidence.clues)
+    return tuple(sorted(wrong, key=lambda suspect: suspect.rank)) if is_clear else ()
 
 
 def _by_clue(clue: Clue, samples: Sequence[Sample]) -> set[Suspect]:
-    is_whole = len({one.fingerprint for one in samples}) == 1
+    is_whole = len({sample.fingerprint for sample in samples}) == 1
     if is_whole and (wrong := _but_for(clue.sides, samples[0].fingerprint)):
         return wrong
-    right = _agreed([one.values for one in samples])
+    right = _agreed([sample.values for sample in samples])
     if right is None or not all(len(side.values) == len(right) for side in clue.sides):
         return set()
     count = clue.differing
@@ -198,22 +205,31 @@ def _by_clue(clue: Clue, samples: Sequence[Sample]) -> set[Suspect]:
 
 
 def _but_for(sides: Sequence[Side], right: int) -> set[Suspect]:
-    """The holders of all sides but the one with the ``right`` fingerprint; none if no side has it."""
+    """Return the holders whose fingerprint is not ``right``, or none if no side has that fingerprint."""
     wrong = [side for side in sides if side.fingerprint != right]
-    return {one for side in wrong for one in side.holders} if len(wrong) < len(sides) else set()
+    return (
+        {suspect for side in wrong for suspect in side.holders}
+        if len(wrong) < len(sides)
+        else set()
+    )
 
 
 def _agreed(by_holder: Sequence[Sequence[float]]) -> list[float] | None:
-    """The values of the replay, which may be corrupt in its turn, or rounded in several ways."""
+    """Return the median of the holders' replayed values, or None if there are only two and they disagree.
+
+    The replay may itself be corrupt, or be rounded differently on each holder.
+    """
     columns = list(zip(*by_holder, strict=False))
-    if len(by_holder) == 2 and not all(math.isclose(*one, rel_tol=1e-3) for one in columns):
+    if len(by_holder) == 2 and not all(math.isclose(*column, rel_tol=1e-3) for column in columns):
         return None
-    return [statistics.median_low(one) for one in columns] or None
+    return [statistics.median_low(column) for column in columns] or None
 
 
 def _distance(some: Sequence[float], others: Sequence[float]) -> float:
-    apart = (0.0 if a == b else abs(a - b) for a, b in zip(some, others, strict=True))
-    return max((math.inf if math.isnan(one) else one for one in apart), default=0.0)
+    distances = (0.0 if a == b else abs(a - b) for a, b in zip(some, others, strict=True))
+    return max(
+        (math.inf if math.isnan(distance) else distance for distance in distances), default=0.0
+    )
 
 
 def _fingerprints(onset: Onset) -> tuple[int, set[int | None]]:

@@ -1,4 +1,4 @@
-"""What holders send each other. While they agree that is one row of a few numbers from each rank."""
+"""Exchanges fingerprints between holders. While they agree, each rank sends only one short row of numbers."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ class Compared(NamedTuple):
 
     state: list[Difference]
     trace: list[Difference]
-    """In the order of their steps."""
+    """The differences in the trace, in step order."""
     timings: list[Timing]
 
 
 class Holders:
-    """Who compares what with whom: the holders of a piece that round alike."""
+    """Compares fingerprints among the ranks that hold the same piece and round identically."""
 
     def __init__(self, group: RankGroup, layout: Layout, roundings: Sequence[str]) -> None:
         self._group = group
         self.exchange_ns = 0
-        """What the last exchange of rows took."""
+        """The duration of the last exchange of rows."""
         self._circles: list[tuple[int, list[int]]] = []
         self._columns: list[dict[int, int]] = [{} for _ in roundings]
-        """For each rank, where its row has each piece."""
+        """The column of each piece in each rank's row."""
         for piece, ranks in ((COMMON, range(len(roundings))), *enumerate(layout.holders)):
-            alike: dict[str, list[int]] = defaultdict(list)
+            by_rounding: dict[str, list[int]] = defaultdict(list)
             for rank in sorted(ranks):
-                alike[roundings[rank]].append(rank)
-            self._circles += [(piece, some) for some in alike.values() if len(some) > 1]
+                by_rounding[roundings[rank]].append(rank)
+            self._circles += [(piece, peers) for peers in by_rounding.values() if len(peers) > 1]
         for piece, ranks in self._circles:
             for columns in (self._columns[rank] for rank in ranks):
                 columns[piece] = len(Timing._fields) + len(_KINDS) * len(columns)
@@ -63,17 +63,25 @@ class Holders:
             if group.rank in ranks
         }
         self.pieces = self._columns[group.rank].keys()
-        """Those that this rank compares."""
+        """The pieces that this rank compares."""
 
     def __bool__(self) -> bool:
         return bool(self._circles)
 
     def balance(self, own: Mapping[int, int | Tensor]) -> int:
-        """One number for this rank's fingerprints by piece. Those of all ranks add up to a multiple of the modulus if holders agree."""
-        return sum(self._factors[piece] * int(one) for piece, one in own.items()) % BALANCE_MODULUS
+        """Return a checksum of this rank's fingerprints that cancels out across holders that agree.
+
+        In that case the checksums of all ranks sum to a multiple of ``BALANCE_MODULUS``.
+        """
+        return (
+            sum(self._factors[piece] * int(value) for piece, value in own.items()) % BALANCE_MODULUS
+        )
 
     def compare(self, state: Named, trace: Named, timing: Timing) -> Compared:
-        """All ranks call it. A piece that a rank leaves out is not compared with that rank."""
+        """Compare state and trace fingerprints across holders. All ranks must call this together.
+
+        A rank that omits a piece is left out of that piece's comparison.
+        """
         own = [state, trace]
         row = [*timing, *[0] * (self._width - len(timing))]
         for piece, column in self._columns[self._group.rank].items():
@@ -83,11 +91,11 @@ class Holders:
         rows = self._group.all_gather(torch.from_numpy(np.array(row, np.int64))).tolist()
         self.exchange_ns = time.perf_counter_ns() - began_ns
         of_state, of_trace = (self._differences(rows, kind, own[kind]) for kind in _KINDS)
-        of_trace.sort(key=lambda one: step_of(one.name))
-        return Compared(of_state, of_trace, [Timing(*one[: len(timing)]) for one in rows])
+        of_trace.sort(key=lambda difference: step_of(difference.name))
+        return Compared(of_state, of_trace, [Timing(*rank_row[: len(timing)]) for rank_row in rows])
 
     def _differences(self, rows: list[list[int]], kind: int, own: Named) -> list[Difference]:
-        """Where summaries differ, one rank of each side tells what is behind its own."""
+        """Return the entries that differ. If summaries differ, one rank per side sends its full fingerprints."""
         split: list[tuple[int, list[list[int]]]] = []
         for piece, ranks in self._circles:
             sides: dict[int, list[int]] = defaultdict(list)
@@ -99,28 +107,30 @@ class Holders:
         if not split:
             return []
         me = self._group.rank
-        mine = {
-            piece: dict(own[piece]) for piece, sides in split if any(one[0] == me for one in sides)
+        details = {
+            piece: dict(own[piece])
+            for piece, sides in split
+            if any(side[0] == me for side in sides)
         }
-        told = gather_values(self._group, mine, dict[int, dict[str, int]])
-        found = []
-        for piece, some in split:
-            for name in sorted({name for side in some for name in told[side[0]][piece]}):
+        gathered = gather_values(self._group, details, dict[int, dict[str, int]])
+        differences = []
+        for piece, piece_sides in split:
+            for name in sorted({name for side in piece_sides for name in gathered[side[0]][piece]}):
                 by_value: dict[int | None, list[int]] = defaultdict(list)
-                for side in some:
-                    by_value[told[side[0]][piece].get(name)] += side
+                for side in piece_sides:
+                    by_value[gathered[side[0]][piece].get(name)] += side
                 if kind == _TRACE:  # a rank that joined later has fewer entries
                     by_value.pop(None, None)
                 if len(by_value) > 1:
                     ordered = {value: sorted(side) for value, side in by_value.items()}
-                    found.append(Difference(piece, name, ordered))
-        return found
+                    differences.append(Difference(piece, name, ordered))
+        return differences
 
 
 def sent_to(
     group: RankGroup, own: Tensor | None, source: int, targets: Sequence[int]
 ) -> Tensor | None:
-    """On ``targets``, the tensor that ``source`` has, in host memory. All ranks call it."""
-    given = {0: StateBlob({"": own}, {})} if own is not None and group.rank == source else {}
-    came = send_pieces(group, [Move(0, source, one) for one in targets], given)
-    return came[0].tensors[""] if came else None
+    """Send a tensor from ``source`` to ``targets``, and return it there in host memory. All ranks call this."""
+    outgoing = {0: StateBlob({"": own}, {})} if own is not None and group.rank == source else {}
+    received = send_pieces(group, [Move(0, source, target) for target in targets], outgoing)
+    return received[0].tensors[""] if received else None

@@ -1,4 +1,4 @@
-"""What ranks do together once holders differ: collect evidence, hold it against a replay, or repair a copy."""
+"""Investigates a difference between holders: collects evidence, checks it against a replay, and repairs copies."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.state.train_state import optimizers_of
 
 Tensors = Mapping[tuple[int, str], Tensor]
-"""By piece and name."""
+"""Tensors by piece and name."""
 MAX_NAME_CHARACTERS = 80
 
 
@@ -55,10 +55,12 @@ class Jump(Struct, frozen=True, array_like=True):
 
 
 class Inquiry:
-    """All ranks make the same calls, and get the same results.
+    """The collective operations that investigate and repair a difference between holders.
+
+    All ranks make the same calls, and get the same results.
 
     Attributes:
-        copied: see ``Handover``; until holders first agree.
+        copied: the value of ``Handover.copied``, until the holders first agree.
     """
 
     def __init__(self, context: CheckContext) -> None:
@@ -78,17 +80,24 @@ class Inquiry:
                 first.piece, step_of(first.name), step_of(first.name) - trace_every, sides
             )
         # A difference begins in the optimizer's state if that has one, but fades there.
-        state = sorted(compared.state, key=lambda one: one.name.startswith(OPTIMIZER_PREFIX))
-        found = [self._clue(one, tensors.get((one.piece, one.name))) for one in state[:MAX_CLUES]]
-        named = {f"{one.name}/{value}": 0 for one in state for value in one.sides}
+        state = sorted(
+            compared.state, key=lambda difference: difference.name.startswith(OPTIMIZER_PREFIX)
+        )
+        clues = [
+            self._clue(difference, tensors.get((difference.piece, difference.name)))
+            for difference in state[:MAX_CLUES]
+        ]
+        named = {
+            f"{difference.name}/{value}": 0 for difference in state for value in difference.sides
+        }
         return Evidence(
             step=step,
             moment=moment,
             scope=Scope.STATE if state else Scope.TRACE,
             what=what_differs(compared),
             signature=summary(named) if state else 0,
-            is_broad=any(is_broad for _, is_broad in found),
-            clues=tuple(clue for clue, _ in found),
+            is_broad=any(is_broad for _, is_broad in clues),
+            clues=tuple(clue for clue, _ in clues),
             onset=onset,
             outvoted=self.suspects(outvoted(state or compared.trace[:1], self.copied)),
         )
@@ -103,30 +112,30 @@ class Inquiry:
         return Side(self.suspects(ranks), value, values)
 
     def _clue(self, difference: Difference, own: Tensor | None) -> tuple[Clue, bool]:
-        """Also whether many elements differ."""
-        one, other = _largest(difference)
+        """Return a clue from the two largest sides of ``difference``, and whether many elements differ."""
+        largest, other = _largest(difference)
         clue, is_broad = None, True
-        source, target = difference.sides[one][0], difference.sides[other][0]
-        theirs = None if None in (one, other) else sent_to(self._group, own, source, [target])
+        source, target = difference.sides[largest][0], difference.sides[other][0]
+        theirs = None if None in (largest, other) else sent_to(self._group, own, source, [target])
         if own is not None and theirs is not None:
             places = elements.differing(own, theirs)
             is_broad, places = not 0 < len(places) <= MAX_ELEMENTS, places[:MAX_ELEMENTS]
             indices = elements.with_controls(places, own) if places else ()
             sides = tuple(
                 self._side(difference, value, elements.values_at(tensor, indices))
-                for value, tensor in ((one, theirs), (other, own))
+                for value, tensor in ((largest, theirs), (other, own))
             )
             crc, epsilon = _crc(difference.name), elements.epsilon_of(own)
             clue = Clue(difference.piece, crc, indices, len(places), epsilon, sides)
-        told = gather_values(self._group, (clue, is_broad), tuple[Clue | None, bool])
-        clue, is_broad = told[target]
-        lacking = tuple(self._side(difference, value) for value in (one, other))
+        gathered = gather_values(self._group, (clue, is_broad), tuple[Clue | None, bool])
+        clue, is_broad = gathered[target]
+        lacking = tuple(self._side(difference, value) for value in (largest, other))
         return clue or Clue(difference.piece, _crc(difference.name), (), 0, 0.0, lacking), is_broad
 
     # --- alignments --------------------------------------------------------------------------------------------
 
     def jump_in(self, shipment: Shipment, own: Held, theirs: Tensor) -> Jump | None:
-        """Needs no other rank."""
+        """Return the elements of ``own`` that differ from ``theirs`` beyond rounding, or None. Uses no collective."""
         places = elements.jumped(own.tensor, theirs, self._allowance())
         if not places:
             return None
@@ -140,24 +149,27 @@ class Inquiry:
         return Jump(own.name, shipment.source, rank, shipment.holders, clue)
 
     def _allowance(self) -> float:
-        """An optimizer that is not torch's may step by a sign, which rounding can turn."""
+        """Return the extra difference to tolerate for third-party optimizers.
+
+        They may step by the sign of a value, which rounding can flip.
+        """
         rates = (
             group.get(name)
-            for one in optimizers_of(self._context.run.state).values()
-            if not type(one).__module__.startswith("torch.")
-            for group in one.param_groups
+            for optimizer in optimizers_of(self._context.run.state).values()
+            if not type(optimizer).__module__.startswith("torch.")
+            for group in optimizer.param_groups
             for name in ("lr", "initial_lr")
         )
         return 4 * max(
-            (float(one) for one in rates if isinstance(one, float | Tensor)), default=0.0
+            (float(rate) for rate in rates if isinstance(rate, float | Tensor)), default=0.0
         )
 
     def evidence_of(self, own: Sequence[Jump]) -> Evidence | None:
-        """Of the jumps that any rank has seen."""
+        """Gather the jumps that all ranks have seen and return them as evidence, or None if there are none."""
         by_name: dict[str, list[Jump]] = defaultdict(list)
         for some in gather_values(self._group, list(own[:MAX_CLUES]), list[Jump]):
-            for one in some:
-                by_name[one.name].append(one)
+            for jump in some:
+                by_name[jump.name].append(jump)
         if not by_name:
             return None
         name, jumps = min(by_name.items())
@@ -166,7 +178,7 @@ class Inquiry:
             is_source_alone = len(jumps) == first.holders - 1
             wrong = [first.source] if is_source_alone else [first.target] * (len(jumps) == 1)
         count = first.clue.differing
-        roughly = {f"{one:.2g}": 0 for side in first.clue.sides for one in side.values[:count]}
+        roughly = {f"{value:.2g}": 0 for side in first.clue.sides for value in side.values[:count]}
         return Evidence(
             step=self._context.run.state.step,
             moment=Moment.IN_ALIGNMENT,
@@ -182,13 +194,13 @@ class Inquiry:
     def wrong_in(
         self, evidence: Evidence, held: Iterable[Held], traced: int | None
     ) -> tuple[Suspect, ...]:
-        """At the step of ``evidence``, the holders that this replay contradicts.
+        """Return the holders that this replay contradicts. Call this at the step of ``evidence``.
 
         Args:
             traced: this rank's entry of the trace at the onset.
         """
-        tensors = {(one.piece, _crc(one.name)): one.tensor for one in held}
-        mine = {
+        tensors = {(entry.piece, _crc(entry.name)): entry.tensor for entry in held}
+        own_samples = {
             at: Sample(
                 fingerprints([tensor], self._group.wait_for)[0],
                 elements.values_at(tensor, clue.indices),
@@ -196,11 +208,16 @@ class Inquiry:
             for at, clue in enumerate(evidence.clues)
             if (tensor := tensors.get((clue.piece, clue.name_crc))) is not None
         }
-        told = gather_values(self._group, (mine, traced), tuple[dict[int, Sample], int | None])
+        gathered = gather_values(
+            self._group, (own_samples, traced), tuple[dict[int, Sample], int | None]
+        )
         samples = {
-            at: [some[at] for some, _ in told if at in some] for at in range(len(evidence.clues))
+            at: [some[at] for some, _ in gathered if at in some]
+            for at in range(len(evidence.clues))
         }
-        return wrong_by_replay(evidence, samples, [one for _, one in told if one is not None])
+        return wrong_by_replay(
+            evidence, samples, [value for _, value in gathered if value is not None]
+        )
 
     # --- repairs -----------------------------------------------------------------------------------------------
 
@@ -211,46 +228,54 @@ class Inquiry:
         changed: Set[tuple[int, str]],
         faulty_nodes: Set[str],
     ) -> list[int] | None:
-        """Replace corrupt copies by sound ones, and return their ranks; None, with nothing changed, if some are in doubt.
+        """Replace corrupt copies with valid ones, and return the ranks that were repaired.
+
+        If the valid copy of any tensor is unknown, change nothing and return None.
 
         Args:
-            changed: this rank's tensors that are not as when all agreed, if no update was made since.
+            changed: this rank's tensors that have changed since the last agreement without an update.
         """
-        mine = [at for at, one in enumerate(differences) if (one.piece, one.name) in changed]
-        told = gather_values(self._group, mine, set[int])
+        changed_indices = [
+            at
+            for at, difference in enumerate(differences)
+            if (difference.piece, difference.name) in changed
+        ]
+        gathered = gather_values(self._group, changed_indices, set[int])
         nodes = self._context.strategy.rank_context.layout.nodes
         faulty = {rank for rank, node in enumerate(nodes) if node in faulty_nodes}
         sound = [
-            sound_side(one, {rank for rank, some in enumerate(told) if at in some}, faulty)
-            for at, one in enumerate(differences)
+            sound_side(
+                difference, {rank for rank, some in enumerate(gathered) if at in some}, faulty
+            )
+            for at, difference in enumerate(differences)
         ]
-        if None in sound or any(None in one.sides for one in differences):
+        if None in sound or any(None in difference.sides for difference in differences):
             return None
         culprits: set[int] = set()
-        for one, right in zip(differences, sound, strict=True):
+        for difference, right in zip(differences, sound, strict=True):
             assert right is not None
             wrong = sorted(
-                rank for side in one.sides.values() for rank in side if side is not right
+                rank for side in difference.sides.values() for rank in side if side is not right
             )
-            own = tensors.get((one.piece, one.name))
-            came = sent_to(self._group, own, right[0], wrong)
-            if own is not None and came is not None:
-                own.data.copy_(came)  # unseen by the step, which would take it for an update
+            own = tensors.get((difference.piece, difference.name))
+            received = sent_to(self._group, own, right[0], wrong)
+            if own is not None and received is not None:
+                own.data.copy_(received)  # through .data, or the step would take it for an update
             culprits.update(wrong)
         return sorted(culprits)
 
 
 def what_differs(compared: Compared) -> str:
-    """For people."""
+    """Return a human-readable description of what differs."""
     if not compared.state:
         return f"the weights with which step {step_of(compared.trace[0].name)} was computed"
-    more = len({one.name for one in compared.state}) - 1
+    more = len({difference.name for difference in compared.state}) - 1
     return _quoted(compared.state[0].name) + (f" and {more} more" if more else "")
 
 
 def _largest(difference: Difference) -> list[int | None]:
-    """The fingerprints of the sides with the most ranks."""
-    return sorted(difference.sides, key=lambda one: -len(difference.sides[one]))[:MAX_SIDES]
+    """Return the fingerprints of the sides with the most ranks."""
+    return sorted(difference.sides, key=lambda value: -len(difference.sides[value]))[:MAX_SIDES]
 
 
 def _crc(name: str) -> int:

@@ -1,4 +1,4 @@
-"""How often holders compare and trace, so that both together stay within their share of the steps' time."""
+"""Chooses how often holders compare and trace, to keep the overhead within a fixed share of step time."""
 
 from __future__ import annotations
 
@@ -7,35 +7,38 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 SHARE = 0.0055
-"""Of the time of the steps. The rest of one percent is for waits, and for the calls that find nothing due."""
+"""The share of step time for comparing and tracing. The rest of one percent covers waits and idle calls."""
 TRACE_SHARE = 0.0025
-"""The most of it that the trace gets. It comes first: it finds what no later comparison could."""
+"""The trace's largest share of step time. It has priority, because it finds what no later comparison can."""
 TIMED_STEPS = 32
-"""So many steps of a generation are timed, and all traced, before a pace is chosen."""
+"""The number of steps that are timed, and all traced, before a generation chooses its intervals."""
 MAX_TRACED_STEPS = 1000
-"""Between two comparisons."""
+"""The most steps traced between two comparisons."""
 
 
 class Timing(NamedTuple):
-    """What one rank has measured, in nanoseconds."""
+    """One rank's measured cost of a step, a trace and a comparison, in nanoseconds."""
 
     step_ns: int
     trace_ns: int
     reading_ns: int
-    """For the fingerprints of a comparison."""
+    """The time to compute the fingerprints for a comparison."""
     exchange_ns: int
-    """For the exchange of the comparison before, with the wait for the other ranks."""
+    """The time of the previous comparison's exchange, including the wait for other ranks."""
 
 
 class Pace(NamedTuple):
+    """The intervals between comparisons and between trace entries, in steps."""
+
     compare_every: int = TIMED_STEPS
     trace_every: int = 1
 
 
 def next_compared(step: int, every: int, saves_every: int | None) -> int:
-    """When holders compare again after ``step``.
+    """Return the step of the next comparison after ``step``.
 
-    A checkpoint has a comparison of its own. If one comes soon after, this is the step after it, in case that it is left out.
+    Each checkpoint includes a comparison. If one follows soon, return the step after it, which matters only if the
+    checkpoint is skipped.
     """
     due = step + every
     if saves_every is None:
@@ -45,17 +48,19 @@ def next_compared(step: int, every: int, saves_every: int | None) -> int:
 
 
 def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0) -> Pace:
-    """The pace of ranks with these timings.
+    """Choose the comparison and trace intervals from the ranks' timings.
 
     Args:
-        asked: the interval of comparisons, if the job sets one.
-        lost_steps: what a comparison costs beside its own time, where ranks that run ahead must meet for it.
+        asked: the comparison interval, if the job sets one.
+        lost_steps: the extra cost of a comparison in steps, if ranks that run ahead must meet for it.
     """
-    step_ns = max(1, min(one.step_ns for one in timings))
-    trace_ns = max(one.trace_ns for one in timings)
+    step_ns = max(1, min(timing.step_ns for timing in timings))
+    trace_ns = max(timing.trace_ns for timing in timings)
     trace_every = max(1, math.ceil(trace_ns / (TRACE_SHARE * step_ns)))
     # The rank that comes last waits for nobody.
-    cost_ns = max(one.reading_ns for one in timings) + min(one.exchange_ns for one in timings)
+    cost_ns = max(timing.reading_ns for timing in timings) + min(
+        timing.exchange_ns for timing in timings
+    )
     left_ns = SHARE * step_ns - trace_ns / trace_every
     every = asked or max(1, math.ceil((cost_ns + lost_steps * step_ns) / left_ns))
     return Pace(every, max(min(trace_every, every), math.ceil(every / MAX_TRACED_STEPS)))

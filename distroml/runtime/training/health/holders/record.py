@@ -14,10 +14,10 @@ MAX_CULPRITS = 4
 
 
 class Scope(StrEnum):
-    """What holders compare."""
+    """The kinds of comparison between holders."""
 
     STATE = "state"
-    """Bits, between steps."""
+    """The bits of the state, between steps."""
     TRACE = "trace"
     """The bits of the weights that steps computed with."""
     ALIGNMENT = "alignment"
@@ -25,26 +25,29 @@ class Scope(StrEnum):
 
 
 class HolderRecord(Struct, frozen=True, omit_defaults=True):
-    """Part of the run's state. A rollback takes it along in its evidence."""
+    """A run's history of differences between holders.
+
+    It is part of the run's state, and survives a rollback inside the evidence.
+    """
 
     settled: int = 0
     """The generation of the newest rollback whose replay is over."""
     differences: int = 0
     last_step: int = 0
-    """Where the newest was found."""
+    """The step at which the latest difference was found."""
     culprits: tuple[Suspect, ...] = ()
-    """The newest, once for each time that they were wrong."""
+    """The most recent culprits, with one entry for each time that they were wrong."""
     own: tuple[Scope, ...] = ()
-    """Where the job's own code makes holders differ, so that they no longer compare."""
+    """The scopes that are no longer compared, because the job's own code makes holders differ."""
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """Orders the records of survivors, of which some may have missed the last change."""
+        """A key that orders the records of survivors, some of which may have missed the last change."""
         return self.settled, self.differences, len(self.own)
 
     @property
     def faulty_nodes(self) -> set[str]:
-        nodes = [one.node for one in self.culprits]
+        nodes = [suspect.node for suspect in self.culprits]
         return {node for node in nodes if nodes.count(node) > 1}
 
     def compares(self, scope: Scope) -> bool:
@@ -54,5 +57,5 @@ class HolderRecord(Struct, frozen=True, omit_defaults=True):
         return replace(self, differences=self.differences + 1, last_step=step)
 
     def blaming(self, suspects: Sequence[Suspect]) -> HolderRecord:
-        by_node = {one.node: one for one in suspects}
+        by_node = {suspect.node: suspect for suspect in suspects}
         return replace(self, culprits=(*self.culprits, *by_node.values())[-MAX_CULPRITS:])

@@ -21,13 +21,16 @@ from distroml.runtime.training.health.holders.pace import TIMED_STEPS
 from distroml.runtime.training.state.values.tensor_bytes import is_storable
 
 Traced = dict[int, dict[str, int | Tensor]]
-"""By piece and ``entry_name``. A tensor is a fingerprint that is still on its device."""
+"""Fingerprints by piece and ``entry_name``. A tensor is a fingerprint that is still on its device."""
 DEVICE_BYTES_PER_NS = 500
-"""How fast a slow GPU reads its memory. Timing that would cost a wait."""
+"""The assumed memory bandwidth of a slow GPU. Measuring it would cost a device wait."""
 
 
 def entry_name(generation: int, step: int) -> str:
-    """Only those of one generation compare: another may have computed the step from other bits."""
+    """Return the key of a trace entry.
+
+    It includes the generation, because another generation may have computed the same step from different bits.
+    """
     return f"{generation}/{step}"
 
 
@@ -36,7 +39,7 @@ def step_of(name: str) -> int:
 
 
 class Tracer:
-    """Takes the fingerprints, without a wait or another rank."""
+    """Fingerprints the weights of each piece, without a device wait or a collective."""
 
     def __init__(self) -> None:
         self._pieces: dict[int, _Weights] = {}
@@ -48,30 +51,32 @@ class Tracer:
         return int(statistics.median(self._took_ns or [0])) + self._device_ns
 
     def follow(self, weights: Mapping[int, Sequence[Tensor]]) -> None:
-        """Trace these from now on, by piece."""
+        """Set the weights to trace from now on, by piece."""
         known = self._pieces
         self._pieces = {
-            piece: known[piece] if piece in known and known[piece].has(some) else _Weights(some)
-            for piece, some in weights.items()
+            piece: known[piece]
+            if piece in known and known[piece].has(tensors)
+            else _Weights(tensors)
+            for piece, tensors in weights.items()
         }
         self._device_ns = (
-            sum(one.device_bytes for one in self._pieces.values()) // DEVICE_BYTES_PER_NS
+            sum(traced.device_bytes for traced in self._pieces.values()) // DEVICE_BYTES_PER_NS
         )
 
     def take(self) -> dict[int, int | Tensor]:
         began_ns = time.perf_counter_ns()
-        found = {piece: one.fingerprint() for piece, one in self._pieces.items()}
+        by_piece = {piece: traced.fingerprint() for piece, traced in self._pieces.items()}
         self._took_ns.append(time.perf_counter_ns() - began_ns)
-        return found
+        return by_piece
 
 
 class _Weights:
-    """Those of one piece. Views of the small ones are kept, since making them takes longer than reading them."""
+    """The traced weights of one piece. Views of small tensors are cached, since creating them is the main cost."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._given = list(tensors)
-        self._tensors = [one for one in tensors if is_storable(one) and one.numel()]
-        self.device_bytes = sum(one.nbytes for one in self._tensors if not one.is_cpu)
+        self._tensors = [tensor for tensor in tensors if is_storable(tensor) and tensor.numel()]
+        self.device_bytes = sum(tensor.nbytes for tensor in self._tensors if not tensor.is_cpu)
         self._addresses: list[int] = []
         self._words: list[NDArray[np.int64]] = []
         self._others: list[Tensor] = []
@@ -81,14 +86,14 @@ class _Weights:
 
     def fingerprint(self) -> int | Tensor:
         if (addresses := list(map(Tensor.data_ptr, self._tensors))) != self._addresses:
-            views = [(one, words_of(one)) for one in self._tensors]
+            views = [(tensor, words_of(tensor)) for tensor in self._tensors]
             self._addresses = addresses
             self._words = [words for _, words in views if words is not None]
-            self._others = [one for one, words in views if words is None]
+            self._others = [tensor for tensor, words in views if words is None]
         total = sum(map(int, map(np.add.reduce, self._words)))
         if not self._others:
             return wrapped(total)
-        found = [fingerprint(one) for one in self._others]
-        total = wrapped(total + sum(int(one) for one in found if one.is_cpu))
-        apart = [one for one in found if not one.is_cpu]
-        return torch.stack(apart).sum() + total if apart else total
+        values = [fingerprint(tensor) for tensor in self._others]
+        total = wrapped(total + sum(int(value) for value in values if value.is_cpu))
+        on_device = [value for value in values if not value.is_cpu]
+        return torch.stack(on_device).sum() + total if on_device else total

@@ -1,4 +1,4 @@
-"""``Verdicts``: what the ranks report about differences, and what the run remembers of them."""
+"""Reports differences between holders, and records them in the run."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ _CONSEQUENCES = {
 
 
 class Verdicts:
-    """Of one generation. All ranks make the same calls.
+    """Decides on rollbacks and blame for differences during one generation. All ranks make the same calls.
 
     Attributes:
-        replay: the evidence of the rollback whose steps are being computed again.
-        wrong: the holders that the replay has contradicted; None until it has reached the step of the evidence.
+        replay: the evidence of the rollback whose steps are being recomputed.
+        wrong: the holders that the replay has contradicted, or None until it reaches the step of the evidence.
     """
 
     def __init__(self, context: CheckContext) -> None:
@@ -51,18 +51,20 @@ class Verdicts:
         self._context.run.control.holders = record
 
     def begin(self) -> None:
-        """Take up what earlier generations have found. It costs an exchange only if they have found something."""
+        """Load the findings of earlier generations. This needs an exchange only if there are any."""
         context, health = self._context, self._context.health
-        rollbacks = [one for one in health.rollbacks if one.kind is FailureKind.CORRUPT_STATE]
+        rollbacks = [
+            rollback for rollback in health.rollbacks if rollback.kind is FailureKind.CORRUPT_STATE
+        ]
         if rollbacks or health.audits_all:
             records = gather_values(context.group, self.record, HolderRecord)
-            self.record = max(records, key=lambda one: one.age)
+            self.record = max(records, key=lambda record: record.age)
         if not rollbacks or rollbacks[-1].generation <= self.record.settled:
             return
         self._rollback_generation = rollbacks[-1].generation
         try:
             evidence = msgspec.msgpack.decode(rollbacks[-1].evidence, type=Evidence)
-        except msgspec.DecodeError:  # another version's
+        except msgspec.DecodeError:  # written by another version
             self._settle()
             return
         self.record, self.replay = evidence.record, evidence
@@ -70,23 +72,25 @@ class Verdicts:
             self._settle()
 
     def conclude(self) -> None:
-        """The replay is over, and the difference has not come again."""
+        """Finish a replay that did not reproduce the difference, and blame the holders that it contradicts."""
         evidence, wrong = self.replay, self.wrong
         self._settle()
         if evidence is None or wrong is None or evidence.outvoted:
             return
-        found = f"the difference in {evidence.what} at step {evidence.step}"
+        description = f"the difference in {evidence.what} at step {evidence.step}"
         if not wrong:
             undecided = "whose copy was corrupt is undecided"
-            self._report(evidence.step, f"{found} has not come again in the replay; {undecided}")
+            self._report(
+                evidence.step, f"{description} has not come again in the replay; {undecided}"
+            )
             return
-        self._blame(evidence.step, wrong, f"the replay shows that {found} was the fault of")
+        self._blame(evidence.step, wrong, f"the replay shows that {description} was the fault of")
 
     def on_difference(self, evidence: Evidence, trusted_step: int) -> None:
-        """Returns only if it is the code's own.
+        """Roll the run back because of a difference, unless the job's own code has caused it.
 
         Raises:
-            CollectiveBroken: the run goes back.
+            CollectiveBroken: the run rolls back.
         """
         is_deterministic = self._context.strategy.spec.resources.deterministic_kernels
         if self.replay and comes_again(self.replay, evidence, is_deterministic=is_deterministic):
@@ -108,7 +112,7 @@ class Verdicts:
             self._report(step, f"before any update {repaired} theirs")
 
     def stop_tracing(self) -> None:
-        """The code means steps to compute with different weights, which needs no replay to show."""
+        """Stop tracing without a replay, because the code deliberately computes with different weights."""
         self.record = replace(self.record, own=(*self.record.own, Scope.TRACE))
         if self._context.dist.rank == 0:
             say(
@@ -157,19 +161,26 @@ class Verdicts:
         raise AssertionError("a rollback ends the generation")
 
     def _blame(self, step: int, culprits: Sequence[Suspect], reason: str) -> None:
-        """The ranks train on. ``culprits`` may be of an earlier generation, and only present ranks can be named to the log."""
+        """Record and report ``culprits`` without a rollback.
+
+        They may belong to an earlier generation, so the report names current ranks on the same nodes.
+        """
         nodes = self._context.strategy.rank_context.layout.nodes
         self.record = self.record.blaming(culprits)
         ranks = [
-            one.rank if nodes[one.rank : one.rank + 1] == (one.node,) else nodes.index(one.node)
-            for one in culprits
-            if one.node in nodes
+            suspect.rank
+            if nodes[suspect.rank : suspect.rank + 1] == (suspect.node,)
+            else nodes.index(suspect.node)
+            for suspect in culprits
+            if suspect.node in nodes
         ]
         suspects = tuple(map(self._context.suspect, ranks))
         self._report(step, f"{reason} {_named(culprits)}", suspects)
 
     def _are_faulty(self, suspects: Sequence[Suspect]) -> bool:
-        return bool(suspects) and self.record.faulty_nodes.issuperset(one.node for one in suspects)
+        return bool(suspects) and self.record.faulty_nodes.issuperset(
+            suspect.node for suspect in suspects
+        )
 
     def _report(
         self, step: int, reason: str, suspects: tuple[Suspect, ...] = (), *, acquits: bool = False

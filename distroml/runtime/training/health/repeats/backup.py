@@ -94,7 +94,7 @@ class StepBackup:
         self.is_batch_used_up = False
         """Whether a batch holds an iterator, which cannot be restored."""
         self.restore_variables: Restore | None = None
-        """Undoes the changes that only a comparison of all variables finds."""
+        """A callback that undoes the changes that only a comparison of all variables finds."""
         self._restore_weights: Restore | None = None
         self._device = context.dist.device
         self._kept = Kept(self._device)
@@ -162,10 +162,14 @@ class StepBackup:
 
 def _size_bytes(state: TrainState) -> int:
     """Return the size of the weights, the buffers and the optimizers' state."""
-    kept = (each for one in optimizers_of(state).values() for each in one.state.values())
-    slots = (one for each in kept if isinstance(each, dict) for one in each.values())
+    per_parameter = (
+        slot for optimizer in optimizers_of(state).values() for slot in optimizer.state.values()
+    )
+    slots = (value for slot in per_parameter if isinstance(slot, dict) for value in slot.values())
     tensors = *state.model.parameters(), *state.model.buffers(), *slots
-    return sum(one.numel() * one.element_size() for one in tensors if isinstance(one, Tensor))
+    return sum(
+        tensor.numel() * tensor.element_size() for tensor in tensors if isinstance(tensor, Tensor)
+    )
 
 
 def _is_cheap_to_keep(value: Any, device: torch.device) -> bool:
@@ -174,16 +178,19 @@ def _is_cheap_to_keep(value: Any, device: torch.device) -> bool:
         return not value.is_leaf or (value.device == device and not native.is_large_array(value))
     if isinstance(value, list | tuple | dict) and len(value) <= MAX_CHEAP_ITEMS:
         items = value.values() if isinstance(value, dict) else value
-        is_flat = not any(isinstance(one, contents.COLLECTIONS) for one in items)
-        return is_flat and all(_is_cheap_to_keep(one, device) for one in items)
+        is_flat = not any(isinstance(item, contents.COLLECTIONS) for item in items)
+        return is_flat and all(_is_cheap_to_keep(item, device) for item in items)
     return isinstance(value, contents.SCALARS)
 
 
 def has_own_step(adapter: FrameworkAdapter) -> bool:
-    """Whether its ``train_step`` is the user's."""
+    """Return whether the adapter's ``train_step`` is user code."""
     return not getattr(adapter.train_step, "__module__", "").startswith("distroml.runtime.")
 
 
 def restores_in_place(adapter: FrameworkAdapter) -> bool:
-    """If not, going back to a copy makes a new model, which only a new generation trains."""
+    """Return whether restoring a copy of the state reuses the existing model.
+
+    A custom ``deserialize_state`` creates a new model, which only a new generation can train.
+    """
     return not overrides(type(adapter), "deserialize_state")

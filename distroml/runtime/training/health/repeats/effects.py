@@ -30,23 +30,26 @@ from distroml.runtime.training.state.values.variables import native
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
 
 FIRST_STEPS = 2
-"""A process always watches so many. The first one may set up what later ones use."""
+"""The number of initial steps that a process always watches. The first may set up what later ones use."""
 WATCH_EVERY_N_STEPS = 128
 FREE_S, TIME_SHARE = 0.25, 0.005
-"""Outside of audits, observing may take so long, plus this share of the process's time."""
+"""The time budget for observing outside audits: a fixed allowance, plus a share of the elapsed time."""
 SAMPLED_WEIGHTS = 8
-"""Of each parameter."""
+"""The number of elements sampled from each parameter."""
 MOVES_WEIGHTS = "steps change weights before dist.backward"
 
 
 class SideEffects:
-    """What one process has seen of the user's code. Each reason that it gives is a clause, such as "steps change self.cache"."""
+    """Tracks the side effects of the user's steps in one process.
+
+    Each reason that it returns is a clause for a message, such as "steps change self.cache".
+    """
 
     def __init__(self) -> None:
         self.seen = ""
         """The first change in any pass after the first step, even if it could be undone."""
         self.failure = ""
-        """The error of a trial, after which shards stay at home."""
+        """The error that a trial has raised, after which shards are no longer swapped."""
         self.carries_over = False
         """Whether a pass has changed weights or attributes that a rank's next shard would begin with."""
         self._lasting = ""
@@ -66,9 +69,9 @@ class SideEffects:
         self._files: ReadFiles | None = None
         self._weights: Tensor | None = None
         self._moved_weights: Tensor | int = 0
-        """How many sampled elements the last watched pass has changed. It stays on its device until it is needed."""
+        """The number of sampled weights that the last watched pass changed, left on the device until needed."""
         self._compared: str | None = None
-        """What the present pass has changed up to its present ``dist.backward``, once that is known."""
+        """A description of the current pass's changes up to this ``dist.backward``, or None until compared."""
 
     def begin_step(self, context: RankView, *, is_audited: bool) -> None:
         """Renew the baseline if that is due, and begin to watch the step if it is its turn."""
@@ -89,7 +92,7 @@ class SideEffects:
                 self._weights, self._files = _sampled_weights(context), ReadFiles()
 
     def end_pass(self, context: RankView) -> None:
-        """Take note that a pass has reached the end of a ``dist.backward``."""
+        """Check a watched pass for changed files, weights and variables at the end of ``dist.backward``."""
         files, weights, self._compared = self._files, self._weights, None
         if files is None:
             return
@@ -126,7 +129,10 @@ class SideEffects:
         return self._lasting
 
     def of_reading(self, context: RankView) -> str:
-        """Return what reading has changed in the dataset since the first call, and a new process would lack."""
+        """Describe the changes that reading has made to the dataset since the first call, or return an empty string.
+
+        A new process would not have these changes.
+        """
         reason = ""
         with self._observing():
             marks = marks_of(dataset_variables(context.source), context.group.wait_for)
@@ -141,7 +147,7 @@ class SideEffects:
         """Return a number that is equal on ranks which hold the same arrays, tables, long containers and changing attributes."""
         marks = self._baseline or Marks()
         paths = {*marks.data, *self._attributes}
-        return sum(zlib.crc32(repr((one, marks.by_path.get(one))).encode()) for one in paths)
+        return sum(zlib.crc32(repr((path, marks.by_path.get(path))).encode()) for path in paths)
 
     def renew(self, context: RankView) -> Found:
         """Make the present values the baseline, and return the variables."""
@@ -161,7 +167,7 @@ class SideEffects:
 
     @contextmanager
     def undone(self, context: RankView) -> Iterator[None]:
-        """Wrap a trial. If it changes variables after all, put them back as far as possible, and set ``seen``."""
+        """Run the enclosed trial, then restore any variables that it changed as far as possible, and set ``seen``."""
         before, kept = self.renew(context), Kept(context.dist.device)
         with self._observing():
             kept.add_found(before)
@@ -175,7 +181,7 @@ class SideEffects:
                     kept.put_back_variables(changed)
 
     def keep_attributes(self, context: RankView) -> Callable[[], None]:
-        """Return a function that puts back the data within the adapter and the model, for an audit that was asked for."""
+        """Return a function that restores the data attributes of the adapter and model, for a requested audit."""
         kept = Kept(context.dist.device)
         with self._observing():
             kept.add_found(self.renew(context), also=self._attributes)
@@ -185,9 +191,9 @@ class SideEffects:
                 found, _, changed = self._search(context)
                 changed = [*filter(_is_attribute, changed)]
                 innermost = set(_innermost(changed, changed))
-                values = (one.value for one in found if one.path in innermost)
+                values = (variable.value for variable in found if variable.path in innermost)
                 # A flag or a new object may stand for what cannot be undone, such as a hook, and the data may belong to that.
-                if all(contents.is_data(one) and type(one) is not bool for one in values):
+                if all(contents.is_data(value) and type(value) is not bool for value in values):
                     kept.put_back_variables(changed)
 
         return put_back
@@ -199,13 +205,13 @@ class SideEffects:
             found, marks, changed = self._search(context)
             self._attributes = set(filter(_is_attribute, _innermost(changed, changed)))
             self.carries_over |= bool(self._attributes)
-            left = [one for one in changed if not _is_within(one, restored, found)]
+            left = [path for path in changed if not _is_within(path, restored, found)]
             # An owner's mark changes with its keys, and its members tell whether that matters.
             left = _innermost(left, changed)
             self._compared = _changes(left[0]) if left else ""
             if changed and self._steps > 1:
                 self.seen = self.seen or _changes(_innermost(changed, changed)[0])
-                if sampled := [one for one in left if one in marks.sampled]:
+                if sampled := [path for path in left if path in marks.sampled]:
                     self._lasting = _changes(sampled[0])
 
     def _search(self, context: RankView) -> tuple[Found, Marks, list[Path]]:
@@ -220,7 +226,7 @@ class SideEffects:
 
     @contextmanager
     def _observing(self) -> Iterator[None]:
-        """Count the time, and take an error to mean that nothing is known."""
+        """Charge the enclosed code to the time budget, and treat any error in it as an unknown side effect."""
         began_s = time.thread_time()
         try:
             yield
@@ -241,14 +247,14 @@ def _is_attribute(path: Path) -> bool:
 
 
 def _changes(path: Path) -> str:
-    """Name the variable without the index of an item."""
+    """Return the reason "steps change <variable>", omitting any item index from the path."""
     end = next((at for at, key in enumerate(path) if isinstance(key, int) and at > 1), len(path))
     return f"steps change {spelled(path[:end])}"
 
 
 def _innermost(paths: list[Path], changed: list[Path]) -> list[Path]:
-    owners = {one[:-1] for one in changed}
-    return [one for one in paths if one not in owners]
+    owners = {path[:-1] for path in changed}
+    return [path for path in paths if path not in owners]
 
 
 def _is_within(path: Path, attributes: Container[tuple[int, object]], found: Found) -> bool:
@@ -261,9 +267,11 @@ def _sampled_weights(context: RankView) -> Tensor | None:
     if not context.strategy.keeps_whole_model:
         return None
     samples = [
-        sample_of(one, SAMPLED_WEIGHTS)
-        for one in context.run.state.model.parameters()
-        if type(one) is nn.Parameter and native.is_dense(one) and one.is_floating_point()
-        if one.device == context.dist.device
+        sample_of(parameter, SAMPLED_WEIGHTS)
+        for parameter in context.run.state.model.parameters()
+        if type(parameter) is nn.Parameter
+        and native.is_dense(parameter)
+        and parameter.is_floating_point()
+        if parameter.device == context.dist.device
     ]
-    return torch.cat([one.float() for one in samples]).nan_to_num() if samples else None
+    return torch.cat([sample.float() for sample in samples]).nan_to_num() if samples else None

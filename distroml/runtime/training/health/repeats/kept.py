@@ -1,4 +1,4 @@
-"""Keeps values as they are now, and restores them in place."""
+"""Copies arbitrary values, and restores them in place."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_VALUES = 4096
-"""How many are searched, the outer ones first: a batch may refer to a whole vocabulary."""
+"""The most values that are searched, outermost first. A batch may refer to a whole vocabulary."""
 _ABSENT = object()
 _ROOT = "#kept"
 
@@ -57,35 +57,45 @@ class Kept:
         """Whether a value holds something that is used up, and cannot be restored."""
 
     def add(self, values: Iterable[Any]) -> None:
-        """Keep these values with all that they hold, except for models and code."""
+        """Copy ``values`` and everything that they contain, except for models and code."""
         found = variables({_ROOT: list(values)}, _LIMITS)
-        for one in found:
-            if one.path[0] == _ROOT and found.homes.get(id(one.value)) == one.path:
-                self.has_iterator |= is_used_up(one.value)
-                self._keep_contents(one.path, one.value)
-                if one.path in found.owners and type(one.value) not in (list, dict):
-                    before = members.attributes_of(one.value)
-                    self._undo.append(((), partial(_put_attributes, one.value, before)))
-                elif one.path not in found.owners and type(one.value) in contents.COLLECTIONS:
-                    for item in contents.members(one.value):  # the tensors of a long list
+        for variable in found:
+            if variable.path[0] == _ROOT and found.homes.get(id(variable.value)) == variable.path:
+                self.has_iterator |= is_used_up(variable.value)
+                self._keep_contents(variable.path, variable.value)
+                if variable.path in found.owners and type(variable.value) not in (list, dict):
+                    before = members.attributes_of(variable.value)
+                    self._undo.append(((), partial(_put_attributes, variable.value, before)))
+                elif (
+                    variable.path not in found.owners
+                    and type(variable.value) in contents.COLLECTIONS
+                ):
+                    for item in contents.members(variable.value):  # the tensors of a long list
                         self._keep_contents((), item)
 
     def add_found(self, found: Found, also: Container[Path] = ()) -> None:
-        """Keep the variables of a search that are not large or are among ``also``, for ``put_back_variables``."""
-        self._members = {path: (one, members.members_of(one)) for path, one in found.owners.items()}
-        for one in found:
-            if found.homes.get(id(one.value)) == one.path and (
-                one.path in also or not _is_large(one.value)
+        """Copy the variables in ``found`` that are small or listed in ``also``, for ``put_back_variables``."""
+        self._members = {
+            path: (owner, members.members_of(owner)) for path, owner in found.owners.items()
+        }
+        for variable in found:
+            if found.homes.get(id(variable.value)) == variable.path and (
+                variable.path in also or not _is_large(variable.value)
             ):
-                self._keep_contents(one.path, one.value)
+                self._keep_contents(variable.path, variable.value)
 
     def add_weights(self, parameters: Iterable[nn.Parameter]) -> None:
-        for one in parameters:
-            if not nn.parameter.is_lazy(one):
-                self._undo.append(((), partial(_put_values, one, one.data, one.detach().clone())))
+        for parameter in parameters:
+            if not nn.parameter.is_lazy(parameter):
+                self._undo.append(
+                    (
+                        (),
+                        partial(_put_values, parameter, parameter.data, parameter.detach().clone()),
+                    )
+                )
 
     def add_place(self, place: Place) -> bool:
-        """Keep an attribute, and return whether that was possible."""
+        """Copy an attribute, and return whether that was possible."""
         table = place.table
         value = table[place.name] if place.name in table else _ABSENT  # noqa: SIM401 (TorchScript's has no get)
         # What a process sets up for itself, such as a file or a hook, stays.
@@ -138,7 +148,10 @@ def _can_be_written(tensor: Tensor) -> bool:
 
 
 def _put_values(tensor: Tensor, memory: Tensor, values: Tensor) -> None:
-    """Memory that has not changed may be mapped for reading only, or be expanded."""
+    """Point ``tensor`` at ``memory`` again, and restore ``values`` there.
+
+    Unchanged host memory is not written, because it may be mapped read-only or be an expanded view.
+    """
     if not tensor.is_set_to(memory):
         tensor.data = memory
     # On an accelerator a copy is cheaper than the wait for a comparison.
@@ -178,9 +191,9 @@ def _put_attributes(owner: object, before: dict[str, Any]) -> None:
 
 
 def _put_items(container: object, before: list[Any]) -> None:
-    """A container that has not changed is left alone, since another thread may be reading it."""
+    """Restore a container's items, but only if they changed, since another thread may be reading it."""
     now, old = members.items_of(container), before
     if info_of(type(container)).base in members.MAPPINGS:
-        now, old = ([one for pair in items for one in pair] for items in (now, old))
+        now, old = ([item for pair in items for item in pair] for items in (now, old))
     if len(now) != len(old) or not all(map(is_, now, old)):
         members.set_items(container, before)

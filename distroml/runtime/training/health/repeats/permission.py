@@ -30,7 +30,7 @@ def effects_of(context: CheckContext) -> SideEffects | None:
 
 
 def all_can_roll_back(context: CheckContext) -> bool:
-    """Whether the present step can still be withdrawn. All ranks call it."""
+    """Return whether every rank can still roll back the current step. All ranks must call this together."""
     attempt, adapter = context.attempt, context.strategy.adapter
     can_roll_back = attempt.can_roll_back and (
         restores_in_place(adapter) or not attempt.has_changed_weights
@@ -39,7 +39,7 @@ def all_can_roll_back(context: CheckContext) -> bool:
 
 
 def keeps_shards_at_home(context: CheckContext) -> bool:
-    """Whether the job's code ties this rank's shards to it, or a trial of other shards could not be undone."""
+    """Return whether this rank must compute its own shards, because of local state or an irreversible trial."""
     adapter = context.strategy.adapter
     may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
     return "local" in declared_rules(adapter).values() or (
@@ -96,8 +96,8 @@ def why_shards_stay(context: CheckContext, *, is_asked_for: bool) -> str:
     own = effects.failure or (_differing_attribute(context) if is_asked_for else own_state(context))
     if context.dist.shards.most > 1 and effects.carries_over:
         own = own or IN_TURN
-    mine = own[:MAX_REASON_CHARS], effects.data_digest()
-    reasons, digests = zip(*gather_short(context.group, mine, tuple[str, int]), strict=True)
+    report = own[:MAX_REASON_CHARS], effects.data_digest()
+    reasons, digests = zip(*gather_short(context.group, report, tuple[str, int]), strict=True)
     return next(filter(None, reasons), OTHER_DATA if len(set(digests)) > 1 else "")
 
 
@@ -171,6 +171,6 @@ def tell_shards_stay(context: CheckContext, reason: str) -> None:
 
 
 def _tell(context: CheckContext, subject: str, text: str) -> None:
-    """Log once that a check stands back."""
+    """Log once, on rank 0, that a check is skipped."""
     if context.group.rank == 0:
         guesses.decided(f"health.{subject}", text)

@@ -32,7 +32,7 @@ from distroml.runtime.training.torch_compat import (
 )
 
 _ENGINES = frozenset(("torch", "jax", "jaxlib", "flax", "optax", "tensorflow", "keras"))
-"""Their own objects hold weights, which the runtime takes care of, and caches of compiled code."""
+"""The packages whose objects are not searched. They hold only runtime-managed weights and compiled code."""
 
 
 def users_adapter(adapter: FrameworkAdapter) -> object | None:
@@ -61,7 +61,7 @@ def unrestored_variables(
             if key < first_hook:
                 roots.setdefault(f"{name}.hooks", []).append(table[key])
     found = variables(roots, Limits(enters=_may_hold_state, ignores=restored.has_attribute))
-    found.variables = [one for one in found if not restored.has_value(one)]
+    found.variables = [variable for variable in found if not restored.has_value(variable)]
     return found
 
 
@@ -75,7 +75,9 @@ def dataset_variables(source: BatchSource) -> Found:
         return variable.path[0] == "dataset" and not is_shared and _may_hold_state(variable)
 
     found = variables({"dataset": source.dataset}, Limits(enters=is_part))
-    found.variables = [one for one in found if is_part(one) and not _is_seeded(one.value)]
+    found.variables = [
+        variable for variable in found if is_part(variable) and not _is_seeded(variable.value)
+    ]
     return found
 
 
@@ -90,8 +92,8 @@ class _Restored:
         places = places_of(state.model)
         beside = places.beside.things().values() if places else ()
         carried = set(map(id, beside))
-        models = [one for one in (state.model, *beside) if isinstance(one, nn.Module)]
-        self._weights = {id(one) for model in models for one in model.parameters()}
+        models = [model for model in (state.model, *beside) if isinstance(model, nn.Module)]
+        self._weights = {id(parameter) for model in models for parameter in model.parameters()}
         self._attributes = {
             (id(layer), name)
             for model in models
@@ -142,8 +144,14 @@ def remove_hooks(model: nn.Module, first_hook: int) -> None:
 def _hooks(model: nn.Module) -> list[tuple[str, dict[int, Any], int]]:
     """Return the hooks of layers and parameters that are not the runtime's, each as its owner's name, its table and its id."""
     layers, weights = model.named_modules(prefix="model"), model.named_parameters(prefix="model")
-    tables = [(name, vars(layer).get(one)) for name, layer in layers for one in MODULE_HOOKS]
-    tables += [(name, backward_hooks(one)) for name, one in weights if type(one) is nn.Parameter]
+    tables = [
+        (name, vars(layer).get(table_name)) for name, layer in layers for table_name in MODULE_HOOKS
+    ]
+    tables += [
+        (name, backward_hooks(parameter))
+        for name, parameter in weights
+        if type(parameter) is nn.Parameter
+    ]
     return [
         (name, table, key)
         for name, table in tables

@@ -26,14 +26,17 @@ from distroml.runtime.training.step.undo.log import UndoLog
 
 
 def can_examine(context: CheckContext) -> bool:
-    """Whether several ranks take their steps together, and the job allows it."""
+    """Return whether the job allows the slow-rank check, and has several ranks that step together."""
     is_wanted = context.strategy.spec.health.slow_ranks != "off"
     return is_wanted and context.dist.world_size > 1 and context.strategy.repeats_steps
 
 
 @guarded("slow_ranks")
 class SlowRanks(Check):
-    """Must be the first check: its times and trials must not include what the others do."""
+    """Finds ranks that keep the others waiting, and diagnoses whether the host or the data is the cause.
+
+    It must be the first check, so that its timings and trials exclude the work of the others.
+    """
 
     def __init__(
         self, context: CheckContext, trial: Trial = trials.trial, users_dist: Dist | None = None
@@ -41,14 +44,16 @@ class SlowRanks(Check):
         super().__init__(context)
         self._trial = trial
         self._users_dist = users_dist or context.dist
-        """The one that ``train_step`` gets."""
+        """The ``Dist`` that ``train_step`` receives."""
         shards = context.dist.shards
         self._seats = _seats_of(context)
         self._notes_of_ranks = [shards.of_rank(rank)[0] for rank in range(shards.world_size)]
         self._watch = Watch(self._seats)
         # A request to move lasts for one generation, so it is made again.
-        told = (one for one in context.health.slowness if one.remedy is not Remedy.MOVE)
-        self._told = verdicts.causes_in(told)
+        reported = (
+            anomaly for anomaly in context.health.slowness if anomaly.remedy is not Remedy.MOVE
+        )
+        self._told = verdicts.causes_in(reported)
         self._processors, self._queue = processors_id(), RunQueue()
         self._queued_s = self._queue.waited_s()
         self._read_s = self._began_s = self._waited_s = self._summed_s = 0.0
@@ -115,18 +120,18 @@ class SlowRanks(Check):
             self._conclude(examination)
 
     def _own_clock(self) -> float:
-        """Stands still while this rank waits for a CPU."""
+        """Return the time on a clock that stops while this rank waits for a CPU."""
         return time.perf_counter() - self._queue.waited_s()
 
     def _examine(self, suspects: Sequence[int], clock: Clock) -> None:
-        """Explain at once what needs no trial."""
+        """Report the suspects that can be diagnosed without a trial, and start an examination of the rest."""
         partners = verdicts.partners(suspects, self._watch.punctual(), self._seats)
         pairs = [self._pair(*ranks) for ranks in partners.items()]
         computing = [
-            one for one in pairs if verdicts.is_longer(one.pace.compute_s, one.usual.compute_s)
+            pair for pair in pairs if verdicts.is_longer(pair.pace.compute_s, pair.usual.compute_s)
         ]
-        others = [one for one in pairs if one not in computing]
-        self._report(others, [found for one in others if (found := verdicts.without_trial(one))])
+        others = [pair for pair in pairs if pair not in computing]
+        self._report(others, [found for pair in others if (found := verdicts.without_trial(pair))])
         if computing:
             self._examination = Examination(
                 self.context, computing, clock, partial(self._posed_trial, computing)
@@ -163,7 +168,7 @@ class SlowRanks(Check):
     ) -> list[ShardResult]:
         """Make a trial. If shards are swapped, suspects run under their aliases and so leave out their extra work."""
         dist, nodes = self._users_dist, context.strategy.rank_context.layout.nodes
-        alias = next((one.alias for one in pairs if one.suspect.rank == dist.rank), None)
+        alias = next((pair.alias for pair in pairs if pair.suspect.rank == dist.rank), None)
         if alias is None or list(places) == sorted(places):
             return self._trial(context, shards, places, clock)
         with dist.posing_as(alias, dist.local_rank or nodes[:alias].count(nodes[alias])):
@@ -174,27 +179,46 @@ class SlowRanks(Check):
         for pair, (shard, times) in examination.lasting().items():
             if times is None:
                 findings.append(verdicts.untried(pair))
-            elif found := verdicts.from_timings(pair, shard, times, self._former_node(pair)):
-                findings.append(found)
-        hosts = {one.suspect.node: one for one in findings if one.reason is Reason.HOST}
+            elif diagnosis := verdicts.from_timings(pair, shard, times, self._former_node(pair)):
+                findings.append(diagnosis)
+        hosts = {
+            finding.suspect.node: finding for finding in findings if finding.reason is Reason.HOST
+        }
         beside = map(self.context.suspect, self._unpaired)
-        findings += [hosts[one.node]._replace(suspect=one) for one in beside if one.node in hosts]
+        findings += [
+            hosts[suspect.node]._replace(suspect=suspect)
+            for suspect in beside
+            if suspect.node in hosts
+        ]
         self._report(examination.pairs, findings)
 
     def _former_node(self, pair: Pair) -> str:
-        """Code that does more on one rank looks like a slow host wherever that rank is. It must not tour the cluster."""
+        """Return the node on which the suspect was slow before, if it has stayed slow since moving.
+
+        Code that does extra work on one rank looks like a slow host everywhere, and must not make that rank move
+        repeatedly.
+        """
         rank, node = pair.suspect.rank, pair.suspect.node
-        hosts = (one for one in self.context.health.slowness if one.kind is FailureKind.SLOW_HOST)
-        nodes = [one.node for found in hosts for one in found.suspects if one.rank == rank]
+        hosts = (
+            anomaly
+            for anomaly in self.context.health.slowness
+            if anomaly.kind is FailureKind.SLOW_HOST
+        )
+        nodes = [
+            suspect.node
+            for anomaly in hosts
+            for suspect in anomaly.suspects
+            if suspect.rank == rank
+        ]
         has_left = nodes and nodes[-1] != node
         return nodes[-1] if has_left and self._watch.was_always_late(rank) else ""
 
     def _report(self, examined: Sequence[Pair], findings: Sequence[Finding]) -> None:
-        explained = {one.suspect.rank for one in findings}
-        for rank in explained | {one.suspect.rank for one in examined}:
+        explained = {finding.suspect.rank for finding in findings}
+        for rank in explained | {pair.suspect.rank for pair in examined}:
             self._watch.pause(rank, is_explained=rank in explained)
-        new = [one for one in findings if one.cause not in self._told]
-        self._told.update(one.cause for one in new)
+        new = [finding for finding in findings if finding.cause not in self._told]
+        self._told.update(finding.cause for finding in new)
         context = self.context
         for anomaly in verdicts.anomalies_of(
             new,
@@ -206,7 +230,10 @@ class SlowRanks(Check):
 
 
 def _seats_of(context: CheckContext) -> list[Seat]:
-    """In a mesh a rank's role is its position in its team. One with several positions has no equal."""
+    """Return each rank's node, shard count and role.
+
+    In a mesh the role is the rank's position in its team. A rank with several positions has a unique role.
+    """
     shards, nodes = context.dist.shards, context.strategy.rank_context.layout.nodes
     positions = {shard: at for team in context.strategy.teams for at, shard in enumerate(team)}
     held = map(shards.of_rank, range(shards.world_size))

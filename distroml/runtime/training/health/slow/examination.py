@@ -14,12 +14,15 @@ from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow.verdicts import Pair, Timings, is_longer
 
 ROUNDS: Final = 3
-"""One in each step: all of them in one step would look like a hang."""
+"""The number of rounds. Each runs in its own step, because all in one step would look like a hang."""
 Trial = Callable[[CheckContext, Sequence[LocalBatch], Sequence[int], Clock], list[ShardResult]]
 
 
 class Examination:
-    """A round is two trials of the same step: with all shards at home, and with those of each pair swapped."""
+    """Times the shards of suspects and their partners on both ranks, over several rounds.
+
+    A round is two trials of the same step: one without moving shards, and one with each pair's shards swapped.
+    """
 
     def __init__(
         self, context: CheckContext, pairs: Sequence[Pair], clock: Clock, trial: Trial
@@ -29,17 +32,17 @@ class Examination:
         self._rounds = 0
         self._swaps: dict[Pair, tuple[int, int]] = {}
         self._least_s: dict[tuple[int, int], float] = {}
-        """By shard and rank."""
+        """The shortest time measured, by shard and rank."""
 
     def take_round(self, shards: Sequence[LocalBatch]) -> bool:
-        """Returns whether it was the last one. All ranks call it before a step."""
+        """Run one round, and return whether the examination is finished. All ranks call this before a step."""
         places = list(range(self._context.dist.shards.count))
         is_asked_for = self._context.strategy.spec.health.slow_ranks is not None
         is_bound = not self._rounds and why_bound(self._context, is_asked_for=is_asked_for)
         if is_bound or not self._time(shards, places):
             self._swaps, self._least_s = dict.fromkeys(self.pairs, (0, 0)), {}
             return True
-        swaps = self._swaps if self._rounds else {one: self._choose(one) for one in self.pairs}
+        swaps = self._swaps if self._rounds else {pair: self._choose(pair) for pair in self.pairs}
         self._swaps = {
             pair: swap
             for pair, swap in swaps.items()
@@ -54,14 +57,17 @@ class Examination:
         return self._rounds == ROUNDS
 
     def lasting(self) -> dict[Pair, tuple[int, Timings | None]]:
-        """The pairs that differed in each round, with the suspect's shard; no timings if no other rank could compute it."""
-        found: dict[Pair, tuple[int, Timings | None]] = {}
+        """Return the suspect's shard and the timings for each pair that differed in every round.
+
+        The timings are None if no other rank could compute the shard.
+        """
+        results: dict[Pair, tuple[int, Timings | None]] = {}
         for pair, (heavy, light) in self._swaps.items():
             ranks = pair.suspect.rank, pair.partner.rank
             wanted = [(shard, rank) for shard in (heavy, light) for rank in ranks]
-            times = [self._least_s[one] for one in wanted if one in self._least_s]
-            found[pair] = heavy, Timings(*times) if len(times) == len(wanted) else None
-        return found
+            times = [self._least_s[key] for key in wanted if key in self._least_s]
+            results[pair] = heavy, Timings(*times) if len(times) == len(wanted) else None
+        return results
 
     def _time(self, shards: Sequence[LocalBatch], places: Sequence[int]) -> bool:
         """Make a trial, and return whether it counts."""
@@ -76,21 +82,21 @@ class Examination:
     def _swap(self, places: list[int], *two: int) -> bool:
         """Let two shards change places, in a mesh with their whole teams, unless one of them goes elsewhere already."""
         teams = self._context.strategy.teams
-        ours, theirs = (next((team for team in teams if one in team), [one]) for one in two)
+        ours, theirs = (next((team for team in teams if shard in team), [shard]) for shard in two)
         if (places[ours[0]], places[theirs[0]]) == (ours[0], theirs[0]):
-            for one, other in zip(ours, theirs, strict=True):
-                places[one], places[other] = other, one
+            for shard, other in zip(ours, theirs, strict=True):
+                places[shard], places[other] = other, shard
         return places[ours[0]] == theirs[0]
 
     def _choose(self, pair: Pair) -> tuple[int, int]:
-        """The suspect's slowest shard, and the partner's fastest."""
+        """Return the suspect's slowest shard and the partner's fastest."""
         here, there = (
             [
                 (seconds, shard)
                 for (shard, rank), seconds in self._least_s.items()
-                if rank == one.rank
+                if rank == member.rank
             ]
-            for one in (pair.suspect, pair.partner)
+            for member in (pair.suspect, pair.partner)
         )
         return max(here)[1], min(there)[1]
 

@@ -1,4 +1,4 @@
-"""Which ranks keep the others waiting, by the times in their notes. Pure, so all ranks come to the same result."""
+"""Finds the ranks that keep others waiting, from the timings in step notes. All ranks get the same result."""
 
 from __future__ import annotations
 
@@ -11,49 +11,49 @@ from distroml.runtime.training.step.notes import Pace
 
 LATE_RATIO: Final = 1.5
 LATE_S: Final = 0.02
-"""A rank is late if its own work takes so many times the usual, and so much longer."""
+"""A rank is late if its own work exceeds the usual time by both ``LATE_RATIO`` and ``LATE_S``."""
 WINDOW_STEPS: Final = 9
 LATE_STEPS: Final = 8
-"""A rank that was late in so many steps of the window is a suspect."""
+"""The number of late steps in the window that makes a rank a suspect."""
 FIRST_PAUSE_STEPS: Final = 16
-"""Before a rank is examined again in which nothing was found. It grows by ``PAUSE_FACTOR`` each time."""
+"""The pause after an inconclusive examination of a rank. It grows by ``PAUSE_FACTOR`` each time."""
 PAUSE_FACTOR: Final = 4
 MAX_PAUSE_STEPS: Final = 4096
-"""Also the pause after a finding."""
+"""The longest pause between examinations, which also applies after a finding."""
 
 
 class Seat(NamedTuple):
-    """What a rank's times are to be judged by."""
+    """A rank's node and workload, which determine how its timings are compared."""
 
     node: str
     shards: int = 1
     role: Hashable = None
-    """Only ranks with the same role do the same work, such as one stage of a pipeline."""
+    """The rank's type of work, such as a pipeline stage. Only ranks with the same role are compared."""
 
 
 def shares_processors(paces: Sequence[Pace]) -> bool:
-    """Whether all ranks take turns on the same CPUs. To wait for a turn then says nothing about a node."""
-    return len({one.processors for one in paces}) == 1
+    """Return whether all ranks share the same CPUs, so that waiting for one says nothing about a node."""
+    return len({pace.processors for pace in paces}) == 1
 
 
 def late_ranks(paces: Sequence[Pace], seats: Sequence[Seat]) -> frozenset[int]:
-    """The ranks that kept others waiting in one step, given each rank's times."""
-    if max(one.own_s for one in paces) < LATE_S:
+    """Return the ranks that kept others waiting in one step, given each rank's timings."""
+    if max(pace.own_s for pace in paces) < LATE_S:
         return frozenset()
     usual_s = _usual_s(paces, seats)
     limit_s = max(LATE_RATIO * usual_s, usual_s + LATE_S)
-    is_shared, longest_wait_s = shares_processors(paces), max(one.waited_s for one in paces)
+    is_shared, longest_wait_s = shares_processors(paces), max(pace.waited_s for pace in paces)
     return frozenset(
         rank
-        for rank, one in enumerate(paces)
-        if one.own_s - is_shared * one.queued_s >= limit_s
-        and longest_wait_s - one.waited_s >= LATE_S / 2
+        for rank, pace in enumerate(paces)
+        if pace.own_s - is_shared * pace.queued_s >= limit_s
+        and longest_wait_s - pace.waited_s >= LATE_S / 2
     )
 
 
 def _usual_s(paces: Sequence[Pace], seats: Sequence[Seat]) -> float:
-    """What a step takes anyway: some rank has to compute the most shards, and some the longest role."""
-    most = max(one.shards for one in seats)
+    """Return the expected step time of a healthy rank with the most shards and the slowest role."""
+    most = max(seat.shards for seat in seats)
     roles: dict[Hashable, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for pace, seat in zip(paces, seats, strict=True):
         roles[seat.role][seat.node].append(pace.own_s * most / seat.shards)
@@ -62,7 +62,7 @@ def _usual_s(paces: Sequence[Pace], seats: Sequence[Seat]) -> float:
 
 
 class Watch:
-    """The newest steps of a generation, and when each rank may be examined next."""
+    """Tracks late ranks over a sliding window of steps, and when each may be examined next."""
 
     def __init__(self, seats: Sequence[Seat]) -> None:
         self._seats = seats
@@ -88,22 +88,22 @@ class Watch:
         return sorted(due, key=lambda rank: -self.typical(rank).own_s)
 
     def pause(self, rank: int, *, is_explained: bool) -> None:
-        """The rank has been examined."""
+        """Postpone the next examination of ``rank``, which has just been examined."""
         steps = MAX_PAUSE_STEPS if is_explained else self._pauses.get(rank, FIRST_PAUSE_STEPS)
         self._paused_until[rank] = self._steps + steps
         self._pauses[rank] = min(MAX_PAUSE_STEPS, PAUSE_FACTOR * steps)
 
     def typical(self, rank: int) -> Pace:
-        """The medians of its times in the window."""
+        """Return the median timings of ``rank`` in the window."""
         return Pace(*map(median, zip(*(paces[rank] for paces, _ in self._window), strict=True)))
 
     def punctual(self) -> list[int]:
-        """The ranks that were mostly on time in the window, those with the least time per shard first."""
-        ranks = (one for one in range(len(self._seats)) if 2 * self._lately(one) < WINDOW_STEPS)
+        """Return the ranks that were mostly on time in the window, fastest per shard first."""
+        ranks = (rank for rank in range(len(self._seats)) if 2 * self._lately(rank) < WINDOW_STEPS)
         return sorted(ranks, key=lambda rank: self.typical(rank).own_s / self._seats[rank].shards)
 
     def was_always_late(self, rank: int) -> bool:
-        """Whether it was late in most steps of this generation."""
+        """Return whether ``rank`` was late in most steps of this generation."""
         return 2 * self._late_steps[rank] > self._steps
 
     def _lately(self, rank: int) -> int:

@@ -1,4 +1,4 @@
-"""Why a rank is late: what two shards' times on two ranks show, and the anomalies that say so. Pure."""
+"""Diagnoses a slow rank from the timings of two shards on two ranks, and builds the anomaly. No I/O."""
 
 from __future__ import annotations
 
@@ -16,9 +16,12 @@ from distroml.runtime.training.step.notes import Pace
 
 LONGER_RATIO: Final = 1.3
 LONGER_S: Final = 0.01
-"""Both are below what makes a rank late, so that noise does not leave a late rank unexplained."""
+"""The smallest significant difference in time, together with ``LONGER_RATIO``.
+
+Both are below the thresholds for a late rank, so that noise does not leave such a rank unexplained.
+"""
 MAX_FINDINGS: Final = 16
-"""Of one anomaly. Their nodes' names must fit into its evidence."""
+"""The most findings in one anomaly. Their nodes' names must fit into its evidence."""
 MAX_NAMED_RANKS: Final = 8
 
 
@@ -30,11 +33,11 @@ class Reason(StrEnum):
     READING = "reading"
     UPDATE = "update"
     RANK = "rank"
-    """It was slow on its former node too."""
+    """The rank was slow on its previous node too."""
     OWN_WORK = "own work"
-    """It keeps up when the user's code takes it for another rank."""
+    """The rank keeps up when the user's code sees a different rank number."""
     UNKNOWN = "unknown"
-    """It computes slowly, and its shard cannot be timed on another node."""
+    """The rank computes slowly, and its shard cannot be timed on another node."""
 
 
 class Pair(NamedTuple):
@@ -44,9 +47,9 @@ class Pair(NamedTuple):
     partner: Suspect
     pace: Pace
     usual: Pace
-    """The partner's, as if it had as many shards as the suspect."""
+    """The partner's timings, scaled to the suspect's number of shards."""
     alias: int | None = None
-    """The rank that the user's code takes the suspect for while it computes the partner's shard."""
+    """The rank number that the user's code sees on the suspect while it computes the partner's shard."""
 
     @property
     def is_on_one_node(self) -> bool:
@@ -54,7 +57,10 @@ class Pair(NamedTuple):
 
 
 class Timings(NamedTuple):
-    """Seconds of the suspect's ``heavy`` shard and of the partner's ``light`` one; ``here`` is on the suspect."""
+    """Compute times in seconds of the suspect's ``heavy`` shard and the partner's ``light`` shard.
+
+    ``here`` is measured on the suspect, and ``there`` on the partner.
+    """
 
     heavy_here: float
     heavy_there: float
@@ -63,7 +69,7 @@ class Timings(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """One cause of waiting, and the sentences that tell of it."""
+    """The diagnosis of one slow rank, with its message for the user."""
 
     reason: Reason
     suspect: Suspect
@@ -72,38 +78,44 @@ class Finding(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """The same for findings that are not to be reported twice, also in different generations."""
+        """A key that identifies duplicate findings, even across generations."""
         rank, node = self.suspect.rank, self.suspect.node
         of = {Reason.HOST: f"{node} {rank}", Reason.DATA: self.shard, Reason.READING: node}
         return f"{self.reason} {of.get(self.reason, rank)}"
 
 
 def is_longer(seconds: float, than_s: float) -> bool:
-    """Whether the difference is beyond noise."""
+    """Return whether ``seconds`` exceeds ``than_s`` by more than noise."""
     return seconds >= max(LONGER_RATIO * than_s, than_s + LONGER_S)
 
 
 def partners(
     suspects: Sequence[int], punctual: Sequence[int], seats: Sequence[Seat]
 ) -> dict[int, int]:
-    """A rank of its own for each suspect while there are some: on another node, if any punctual rank is."""
-    free, found = list(punctual), {}
+    """Pair each suspect with a distinct punctual rank of the same role, on another node if there is one."""
+    free, partner_of = list(punctual), {}
     for rank in suspects[:MAX_FINDINGS]:
-        alike = {one for one in punctual if seats[one].role == seats[rank].role}
-        elsewhere = {one for one in alike if seats[one].node != seats[rank].node} or alike
-        if (partner := next((one for one in free if one in elsewhere), None)) is not None:
+        same_role = {
+            candidate for candidate in punctual if seats[candidate].role == seats[rank].role
+        }
+        elsewhere = {
+            candidate for candidate in same_role if seats[candidate].node != seats[rank].node
+        } or same_role
+        if (
+            partner := next((candidate for candidate in free if candidate in elsewhere), None)
+        ) is not None:
             free.remove(partner)
-            found[rank] = partner
-    return found
+            partner_of[rank] = partner
+    return partner_of
 
 
 def alias_for(partner: int, punctual: Sequence[int]) -> int | None:
     """Return a punctual rank for a suspect to pose as. It is never rank 0, which would log and save."""
-    return next((one for one in (partner, *punctual) if one != 0), None)
+    return next((candidate for candidate in (partner, *punctual) if candidate != 0), None)
 
 
 def without_trial(pair: Pair) -> Finding | None:
-    """The finding about a suspect that computes its shards as fast as its partner."""
+    """Return a finding if the suspect is slow at reading or updating, which needs no trial."""
     pace, usual, who = pair.pace, pair.usual, pair.suspect
     if is_longer(pace.read_s, usual.read_s):
         text = (
@@ -121,7 +133,7 @@ def without_trial(pair: Pair) -> Finding | None:
 
 
 def untried(pair: Pair) -> Finding:
-    """The finding about a suspect whose shard no other rank can compute."""
+    """Return the finding for a suspect whose shard no other rank can compute."""
     text = (
         f"{pair.suspect} computes slowly: {_both(pair, pair.pace.compute_s, pair.usual.compute_s)}. "
         "No other rank can compute its shard without side effects, so it is not known whether host or data is the cause, and it stays"
@@ -130,10 +142,10 @@ def untried(pair: Pair) -> Finding:
 
 
 def from_timings(pair: Pair, shard: int, times: Timings, former_node: str = "") -> Finding | None:
-    """What the least of several timings show; None: the slowness has passed.
+    """Diagnose a suspect from its best trial timings, or return None if it is no longer slow.
 
     Args:
-        former_node: the node that this rank was found slow on, if it has not kept up since it left.
+        former_node: the node on which this rank was found slow, if it has not kept up since it moved.
     """
     suspect, partner = pair.suspect, pair.partner
     there = f"rank {partner.rank}" if pair.is_on_one_node else f"node {partner.node}"
@@ -179,38 +191,42 @@ def from_timings(pair: Pair, shard: int, times: Timings, former_node: str = "") 
 def anomalies_of(
     findings: Sequence[Finding], *, generation: int, step: int, moves: bool
 ) -> list[Anomaly]:
-    """One for each kind among the findings."""
+    """Group the findings into one anomaly per failure kind."""
     kinds = {Reason.HOST: FailureKind.SLOW_HOST, Reason.DATA: FailureKind.HEAVY_DATA}
     by_kind: dict[FailureKind, list[Finding]] = {}
-    for one in findings:
-        by_kind.setdefault(kinds.get(one.reason, FailureKind.SLOW_RANK), []).append(one)
+    for finding in findings:
+        by_kind.setdefault(kinds.get(finding.reason, FailureKind.SLOW_RANK), []).append(finding)
     anomalies = []
-    for kind, found in by_kind.items():
-        some, is_host = found[:MAX_FINDINGS], kind is FailureKind.SLOW_HOST
-        reason = some[0].text + _others(some[1:]) + (_remedy(moves=moves) if is_host else "")
+    for kind, of_kind in by_kind.items():
+        reported, is_host = of_kind[:MAX_FINDINGS], kind is FailureKind.SLOW_HOST
+        reason = (
+            reported[0].text + _others(reported[1:]) + (_remedy(moves=moves) if is_host else "")
+        )
         anomalies.append(
             Anomaly(
                 kind=kind,
                 generation=generation,
                 step=step,
                 reason=reason,
-                suspects=tuple(one.suspect for one in some if is_host),
-                acquits=any(one.reason is Reason.RANK for one in some),
+                suspects=tuple(finding.suspect for finding in reported if is_host),
+                acquits=any(finding.reason is Reason.RANK for finding in reported),
                 remedy=Remedy.MOVE if is_host and moves else Remedy.NONE,
-                evidence=msgspec.msgpack.encode(sorted(one.cause for one in some)),
+                evidence=msgspec.msgpack.encode(sorted(finding.cause for finding in reported)),
             )
         )
     return anomalies
 
 
 def causes_in(anomalies: Iterable[Anomaly]) -> set[str]:
-    """Those of the findings that the anomalies were made of."""
-    told = (one.evidence for one in anomalies if one.evidence)
-    return {cause for one in told for cause in msgspec.msgpack.decode(one, type=list[str])}
+    """Return the ``Finding.cause`` keys stored in the anomalies' evidence."""
+    encoded = (anomaly.evidence for anomaly in anomalies if anomaly.evidence)
+    return {
+        cause for evidence in encoded for cause in msgspec.msgpack.decode(evidence, type=list[str])
+    }
 
 
 def _others(findings: Sequence[Finding]) -> str:
-    names = [str(one.suspect) for one in findings]
+    names = [str(finding.suspect) for finding in findings]
     return f". Also slow: {first_of(names, MAX_NAMED_RANKS)}" if names else ""
 
 

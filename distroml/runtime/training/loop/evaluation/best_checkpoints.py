@@ -1,4 +1,4 @@
-"""Which evaluations of a run are its best, so that the loop saves their states for ``checkpointing.keep_best``."""
+"""Tracks the best evaluations of a run, so that the loop saves them for ``checkpointing.keep_best``."""
 
 from __future__ import annotations
 

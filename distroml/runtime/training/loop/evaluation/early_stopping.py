@@ -1,4 +1,4 @@
-"""When a run has learnt what it can: a decision over the values of one metric, evaluation by evaluation."""
+"""Stops a run early when a metric has not improved for several evaluations."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ MAX_SHOWN = 20
 
 
 class Progress(Struct, frozen=True, omit_defaults=True):
-    """What the evaluations so far have shown."""
+    """The best value of the early-stopping metric so far, and how long it has not improved."""
 
     best: float | None = None
-    """None: no value was a finite number."""
+    """The best value, or None if no value was finite."""
     best_step: int = 0
     without: int = 0
     """Evaluations in a row without improvement."""
@@ -32,7 +32,7 @@ class Progress(Struct, frozen=True, omit_defaults=True):
 def judge(
     rule: EarlyStopping, so_far: Progress, value: float, step: int
 ) -> tuple[Progress, str | None]:
-    """The progress after ``step`` with this ``value``, and the reason to stop the run (None: it continues).
+    """Return the progress after an evaluation, and the reason to stop the run or None.
 
     NaN and infinities improve nothing.
     """
@@ -51,7 +51,7 @@ def judge(
 
 
 def missing_metric(rule: EarlyStopping, names: Iterable[str], rank: int) -> DistroMLError:
-    """The error for an evaluation that gives no ``rule.metric`` on rank 0; it gives ``names`` on this ``rank``."""
+    """Return the error for an evaluation without ``rule.metric`` on rank 0. ``names`` are this rank's metrics."""
     known = sorted(names)
     if rank > 0 and (not known or rule.metric in known):  # rank 0 has others
         return DistroMLError(

@@ -1,8 +1,7 @@
 """Undoes the side effects of an evaluation.
 
-After a failure some ranks evaluate again and others are given the state, so side effects would make
-them diverge. What it changes on purpose, such as rates, ``requires_grad`` and the user's values,
-stays.
+After a failure, some ranks evaluate again while others receive the state, so side effects would make them diverge.
+Deliberate changes remain, such as learning rates, ``requires_grad`` and the user's values.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
     (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
     *(
         (
-            partial(torch.is_autocast_enabled, one.type),
-            partial(torch.set_autocast_enabled, one.type),
+            partial(torch.is_autocast_enabled, device.type),
+            partial(torch.set_autocast_enabled, device.type),
         )
-        for one in filter(None, (torch.device("cpu"), torch.accelerator.current_accelerator()))
+        for device in filter(None, (torch.device("cpu"), torch.accelerator.current_accelerator()))
     ),
 )
-"""Settings of the process that change what a training step computes: how to read each and how to set it."""
+"""A getter and a setter for each process setting that affects the results of a training step."""
 
 
 @contextmanager
@@ -101,19 +100,24 @@ def _restore_setting(read: Callable[[], Any], write: Callable[[Any], object], va
 
 
 def _counted(model: nn.Module) -> list[tuple[Shared, Tensor]]:
-    """What forward passes change, with its values. Each worker would count its own share of the held-out samples."""
+    """Return the shared values that forward passes change, each with a copy.
+
+    They must be restored, because each worker would update them from its own held-out samples.
+    """
     places = places_of(model)
     if places is None or not places.all or places.adapter.spec.resources.workers == 1:
         return []
     return [
-        (one, one.flat().clone())
-        for one in shared_of(dict(model.named_modules()), places)
-        if one.place.is_shared and one.place.changes_early and not one.place.changes_in_evaluation
+        (shared, shared.flat().clone())
+        for shared in shared_of(dict(model.named_modules()), places)
+        if shared.place.is_shared
+        and shared.place.changes_early
+        and not shared.place.changes_in_evaluation
     ]
 
 
 class _Statistics:
-    """Running statistics of one layer that trains."""
+    """A copy of the running statistics of one layer in training mode."""
 
     def __init__(self, layer: nn.Module) -> None:
         self._layer = layer
@@ -124,7 +128,7 @@ class _Statistics:
         }
 
     def restore(self) -> None:
-        """Restore them, unless they were recomputed as ``torch.optim.swa_utils.update_bn`` does."""
+        """Restore the statistics, unless they were recomputed as by ``torch.optim.swa_utils.update_bn``."""
         counted = self._layer.num_batches_tracked
         if counted is None or not 0 < self._before["num_batches_tracked"] < counted:
             return
@@ -135,14 +139,14 @@ class _Statistics:
 
 
 def _moving(model: nn.Module) -> Iterable[nn.Module]:
-    """Layers whose statistics a forward pass updates unless somebody calls ``eval``."""
+    """Yield the normalization layers whose running statistics a forward pass would update."""
     for module in model.modules():
         if isinstance(module, NormBase) and module.training and module.track_running_stats:
             yield module
 
 
 def _release_from_inference(modules: Iterable[nn.Module]) -> None:
-    """What a module made under ``torch.inference_mode`` and kept (a mask, a table of positions) cannot be trained with."""
+    """Clone the tensors that modules cached under ``torch.inference_mode``, so that training can use them."""
     for module in modules:
         for place in (buffer_table(module), vars(module)):
             for name, value in place.items():

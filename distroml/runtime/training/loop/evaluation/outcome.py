@@ -1,4 +1,4 @@
-"""What follows from an evaluation: whether the run ends, whether it is among the best, and what its log warns of."""
+"""Decides after an evaluation whether the run ends and whether the result is among its best."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from distroml.spec import JobSpec
 def judge(
     spec: JobSpec, run: Run, dist: Dist, found: dict[str, float], *, stop: bool
 ) -> tuple[early_stopping.Progress, str]:
-    """What all ranks conclude from an evaluation: how ``early_stopping`` stands, and why the run is over, if it is."""
+    """Return the early-stopping progress, and the reason to end the run or an empty string.
+
+    All ranks must call this together, and all get the same result.
+    """
     rule, so_far, step = spec.early_stopping, run.control.stopping, run.state.step
     value = None if rule is None else found.get(rule.metric)
     # All follow rank 0's result: an evaluation that differs by rank, or runs only there, must

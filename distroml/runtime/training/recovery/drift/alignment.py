@@ -30,28 +30,28 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 HASH_BYTES = 8
 USER_PREFIX = f"{VALUES_PREFIX}values"
-"""Of the tensors in ``state.values``. They stay as they are: ranks may have sums of their own there."""
+"""The name prefix of tensors in ``state.values``. They are not aligned, since ranks may keep private sums there."""
 PLAIN_STATE = ("optimizer", "optimizers", "scheduler", "schedulers")
 """The values of a blob that may be computed from weights."""
 MAX_ROUNDING = 0.05
-"""Copies that differ by a larger share of their size do not differ by rounding alone."""
+"""The largest relative difference between copies that rounding can explain."""
 
 
 class Copy(Struct, frozen=True, array_like=True):
-    """What a rank reports about a tensor that it holds."""
+    """The hash and size of one rank's copy of a tensor."""
 
     digest: bytes
     size_bytes: int
     is_owner: bool
     is_trained: bool
-    """It follows from the summed gradients alone, so it is equal on holders that round identically."""
+    """Whether the tensor depends only on summed gradients, and so is equal on ranks that round identically."""
 
 
 class Inventory(Struct, frozen=True, array_like=True):
-    """What a rank reports about its state."""
+    """The summary of its state that each rank sends at the start of an alignment."""
 
     copies: dict[str, Copy]
-    """By stored name, type and shape."""
+    """The rank's tensors, keyed by stored name, dtype and shape."""
     plain: dict[str, Any]
     """Rank 0's ``PLAIN_STATE``."""
     rates: list[float]
@@ -71,7 +71,7 @@ class Inspector(Protocol):
     """Looks for corrupt copies, which an alignment would spread or hide."""
 
     def before_alignment(self) -> None:
-        """On all ranks, unless those that round identically may differ."""
+        """Called on all ranks before an alignment in which ranks that round identically must already agree."""
 
     def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None: ...
 
@@ -91,14 +91,15 @@ def align(
     roundings: Sequence[str] = (),
     inspectors: Sequence[Inspector] = (),
 ) -> Aligned:
-    """Make all copies equal. All ranks call it together, between steps.
+    """Make all ranks' copies of the state bitwise identical. All ranks call this together, between steps.
 
     Args:
-        roundings: of each rank, if the copies were equal earlier in this generation. If ranks that round identically differ now,
-            something else is wrong, and nothing is changed: the final digests must show it.
+        roundings: each rank's ``Platform.rounding``, if the copies were equal earlier in this generation. If ranks that
+            round identically differ now, something else is wrong. Nothing is changed then, so that the final digests
+            reveal it.
 
     Raises:
-        CollectiveBroken: a rank is gone.
+        CollectiveBroken: a rank was lost.
         DistroMLError: the ranks have different learning rates.
     """
     group = strategy.rank_context.group
@@ -106,28 +107,32 @@ def align(
     common = strategy.serialize_state(state)
     tensors, copies = _holdings(strategy, state, common)
     plain = {name: common.values[name] for name in PLAIN_STATE if name in common.values}
-    mine = Inventory(copies, plain if group.rank == 0 else {}, _rates(state))
-    inventories = gather_values(group, mine, Inventory)
-    _check_rates([one.rates for one in inventories])
-    held = [one.copies for one in inventories]
+    own_inventory = Inventory(copies, plain if group.rank == 0 else {}, _rates(state))
+    inventories = gather_values(group, own_inventory, Inventory)
+    _check_rates([inventory.rates for inventory in inventories])
+    held = [inventory.copies for inventory in inventories]
     if difference := unexplained(held, roundings):
         return Aligned(state, difference if group.rank == 0 else "")
     warning = ""
     for batch in _batches(shipments(held)):
-        moves = [Move(at, one.source, to) for at, one in enumerate(batch) for to in one.targets]
+        moves = [
+            Move(at, shipment.source, to)
+            for at, shipment in enumerate(batch)
+            for to in shipment.targets
+        ]
         own = {
-            at: StateBlob({"": tensors[one.key][0].tensor}, {})
-            for at, one in enumerate(batch)
-            if one.source == group.rank
+            at: StateBlob({"": tensors[shipment.key][0].tensor}, {})
+            for at, shipment in enumerate(batch)
+            if shipment.source == group.rank
         }
-        for at, came in send_pieces(group, moves, own).items():
-            key, theirs = batch[at].key, came.tensors[""]
+        for at, blob in send_pieces(group, moves, own).items():
+            key, replacement = batch[at].key, blob.tensors[""]
             if copies[key].is_trained and not warning:
-                warning = _beyond_rounding(batch[at], tensors[key][0].tensor, theirs)
+                warning = _beyond_rounding(batch[at], tensors[key][0].tensor, replacement)
             for inspector in inspectors:
-                inspector.on_replacing(batch[at], tensors[key][0], theirs)
-            for one in tensors[key]:
-                one.tensor.detach().copy_(theirs)
+                inspector.on_replacing(batch[at], tensors[key][0], replacement)
+            for entry in tensors[key]:
+                entry.tensor.detach().copy_(replacement)
     if plain != inventories[0].plain or not _is_live(common, strategy.serialize_state(state)):
         values = state.values
         state = strategy.restore_state(
@@ -138,22 +143,22 @@ def align(
 
 
 def shipments(held: Sequence[Mapping[str, Copy]]) -> list[Shipment]:
-    """What must travel if rank r has ``held[r]``."""
+    """Plan the transfers that make all copies equal, where ``held[r]`` describes the tensors of rank ``r``."""
     holders: dict[str, list[int]] = defaultdict(list)
     for rank, copies in enumerate(held):
         for key in copies:
             holders[key].append(rank)
-    found = []
+    planned = []
     for key, ranks in holders.items():
         source = next((rank for rank in ranks if held[rank][key].is_owner), ranks[0])
         right = held[source][key]
         if targets := [rank for rank in ranks if held[rank][key].digest != right.digest]:
-            found.append(Shipment(key, right.size_bytes, source, targets, len(ranks)))
-    return found
+            planned.append(Shipment(key, right.size_bytes, source, targets, len(ranks)))
+    return planned
 
 
 def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) -> str:
-    """The first difference between ranks that round identically, for display; empty if there is none."""
+    """Describe the first difference between ranks that round identically, or return an empty string."""
     first: dict[tuple[str, str], int] = {}
     for rank, rounding in enumerate(roundings):
         for key, copy in held[rank].items():
@@ -169,40 +174,42 @@ def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) ->
 def _holdings(
     strategy: Strategy, state: TrainState, common: StateBlob
 ) -> tuple[dict[str, list[Held]], dict[str, Copy]]:
-    """This rank's tensors by key, and what it reports about them. Its pieces may share a key."""
+    """Return this rank's tensors and their hashes by key. Local pieces that share a key are made equal."""
     rank_context, trained = strategy.rank_context, trained_names(state)
     owned = rank_context.layout.owned_by(rank_context.group.rank)
     tensors: dict[str, list[Held]] = defaultdict(list)
     copies: dict[str, Copy] = {}
     blobs = {COMMON: common, **strategy.give(state)}
-    for one in sorted(held_in(blobs, USER_PREFIX), key=lambda one: one.piece not in owned):
-        name, tensor = one.whole_name, one.tensor
-        key = f"'{one.name}' ({tensor.dtype}{list(tensor.shape)})"
+    for entry in sorted(held_in(blobs, USER_PREFIX), key=lambda entry: entry.piece not in owned):
+        name, tensor = entry.whole_name, entry.tensor
+        key = f"'{entry.name}' ({tensor.dtype}{list(tensor.shape)})"
         digest = blake3(tensor_view(tensor)).digest(HASH_BYTES)
         is_trained = name in trained or name.startswith(OPTIMIZER_PREFIX)
-        first = copies.setdefault(key, Copy(digest, tensor.nbytes, one.piece in owned, is_trained))
-        if first.digest != digest:  # the pieces came from unlike ranks
+        first = copies.setdefault(
+            key, Copy(digest, tensor.nbytes, entry.piece in owned, is_trained)
+        )
+        if first.digest != digest:  # the pieces came from ranks that round differently
             tensor.detach().copy_(tensors[key][0].tensor)
-        tensors[key].append(one)
+        tensors[key].append(entry)
     return tensors, copies
 
 
 def _batches(due: Sequence[Shipment]) -> Iterator[list[Shipment]]:
-    """So that a rank needs ``ROUND_BYTES`` beside its state, or the size of one tensor."""
+    """Group shipments into batches of at most ``ROUND_BYTES``, or of one larger tensor, to bound memory."""
     batch: list[Shipment] = []
     size_bytes = 0
-    for one in due:
-        if batch and size_bytes + one.size_bytes > ROUND_BYTES:
+    for shipment in due:
+        if batch and size_bytes + shipment.size_bytes > ROUND_BYTES:
             yield batch
             batch, size_bytes = [], 0
-        batch.append(one)
-        size_bytes += one.size_bytes
+        batch.append(shipment)
+        size_bytes += shipment.size_bytes
     if batch:
         yield batch
 
 
 def _is_live(blob: StateBlob, again: StateBlob) -> bool:
-    """Whether a blob has the state's own tensors; an adapter's ``serialize_state`` may make copies."""
+    """Return whether two serializations share memory, which shows that ``serialize_state`` made no copies."""
     return all(
         name in again.tensors and again.tensors[name].data_ptr() == tensor.data_ptr()
         for name, tensor in blob.tensors.items()
@@ -210,12 +217,12 @@ def _is_live(blob: StateBlob, again: StateBlob) -> bool:
     )
 
 
-def _beyond_rounding(shipment: Shipment, own: Tensor, theirs: Tensor) -> str:
-    """A warning if the two are too far apart."""
+def _beyond_rounding(shipment: Shipment, own: Tensor, replacement: Tensor) -> str:
+    """Return a warning if two copies of a weight differ by more than rounding explains, or an empty string."""
     if shipment.key.startswith(f"'{OPTIMIZER_PREFIX}") or not own.is_floating_point():
         return ""
-    theirs = theirs.float()
-    share = float(torch.dist(own.detach().cpu().float(), theirs) / theirs.norm())
+    replacement = replacement.float()
+    share = float(torch.dist(own.detach().cpu().float(), replacement) / replacement.norm())
     if not share > MAX_ROUNDING:
         return ""
     return (
@@ -226,11 +233,14 @@ def _beyond_rounding(shipment: Shipment, own: Tensor, theirs: Tensor) -> str:
 
 def _rates(state: TrainState) -> list[float]:
     rates = (group.get("lr") for group in param_groups_of(state))
-    return [float(one) for one in rates if isinstance(one, int | float | Tensor)]
+    return [float(rate) for rate in rates if isinstance(rate, int | float | Tensor)]
 
 
 def _check_rates(by_rank: Sequence[Sequence[float]]) -> None:
-    """Ranks that round identically compare their optimizers' options exactly, in each step."""
+    """Raise ``DistroMLError`` if the ranks' learning rates differ by more than rounding explains.
+
+    This replaces the exact comparison that ranks with identical rounding make in each step.
+    """
     for rank, rates in enumerate(by_rank):
         for own, first in zip(rates, by_rank[0], strict=False):
             if abs(own - first) > MAX_ROUNDING * abs(first):

@@ -1,4 +1,4 @@
-"""``Replicas``: when the ranks of a generation align their copies of the state. Ranks that round identically never do."""
+"""Decides when the ranks align their copies of the state, which only differences in rounding require."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ ALIGN_EVERY_N_STEPS = 100
 
 @dataclass
 class Replicas:
-    """One rank's part, for one generation."""
+    """Tracks whether the ranks' copies of the state drift apart during one generation, and aligns them."""
 
     platforms: Sequence[Platform] = ()
-    """Of each rank."""
+    """The platform of each rank."""
     have_drifted: bool = False
     """Whether the copies that the ranks joined with may differ, even if these ranks round identically."""
     attach: Callable[[], None] = lambda: None
-    """Trains the run's model from now on, after the adapter has made a new one."""
+    """A callback that hooks into the run's model again, after the adapter has replaced it or an optimizer."""
     inspectors: Sequence[Inspector] = ()
     _has_noted: bool = False
     _has_warned: bool = False
@@ -33,10 +33,11 @@ class Replicas:
     def __post_init__(self) -> None:
         self.round_alike = round_alike(self.platforms)
         self.drift = not self.round_alike and arithmetic_flags.aligns_replicas()
-        """Whether they are aligned while they train. A job of the first arithmetic keeps its exact results to the end."""
+        """Whether the copies are aligned during training. Jobs of the first arithmetic version align only at the end.
+        """
 
     def begin(self, strategy: Strategy, run: Run) -> None:
-        """The ranks have agreed on a step to resume from."""
+        """Warn if the ranks round differently, and align copies that drifted in earlier generations."""
         if not self.round_alike and strategy.rank_context.group.rank == 0:
             kinds = "; ".join(dict.fromkeys(map(str, self.platforms)))
             say(
@@ -48,7 +49,7 @@ class Replicas:
                 self.align(strategy, run, compares=False)
 
     def note_step(self, run: Run, step: int) -> None:
-        """These ranks have completed ``step``."""
+        """Record this generation's platforms in the run, after its first completed step."""
         if not self._has_noted:
             self._has_noted, control = True, run.control
             control.platforms = with_step(control.platforms, self.platforms, step)
@@ -61,12 +62,16 @@ class Replicas:
         )
 
     def align(self, strategy: Strategy, run: Run, *, compares: bool = True) -> None:
-        """See ``alignment.align``; ``compares``: whether a difference between ranks that round identically is a fault."""
+        """Make all copies of the run's state identical, with ``alignment.align``.
+
+        Args:
+            compares: whether a difference between ranks that round identically is a fault.
+        """
         compares &= self.drift
         for inspector in self.inspectors if compares else ():
             inspector.before_alignment()
         before = (run.state.model, *optimizers_of(run.state).values())
-        roundings = [one.rounding for one in self.platforms] if compares else []
+        roundings = [platform.rounding for platform in self.platforms] if compares else []
         state, warning = align(strategy, run.state, roundings, self.inspectors)
         run.state.become(state)
         if before != (state.model, *optimizers_of(state).values()):

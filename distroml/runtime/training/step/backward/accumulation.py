@@ -1,4 +1,4 @@
-"""Gradients between backward passes: as in a plain loop they add up until an optimizer has used them."""
+"""Accumulates gradients across backward passes until an optimizer uses them, as plain PyTorch does."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from distroml.runtime.training.step.optimizer_watch import OptimizerWatch, param
 
 
 class KeptGradients:
-    """Gradients of one model that no optimizer has used yet, during a generation.
+    """Tracks the gradients of a model that no optimizer has used yet, for one generation.
 
     Args:
-        optimizers: those that the job uses beside the state's.
-        shared: whether other ranks have parts of each batch.
+        optimizers: the job's optimizers other than those in the state.
+        shared: whether other ranks compute parts of each batch.
     """
 
     def __init__(
@@ -46,25 +46,32 @@ class KeptGradients:
             ]
 
     def close(self) -> None:
-        """Let go of the parameters."""
+        """Remove the hooks from the parameters."""
         for hook in self._hooks:
             hook.remove()
 
     def set_aside(self) -> dict[nn.Parameter, Tensor]:
-        """Remove the existing gradients; autograd would add those of one shard to those of all."""
-        kept = {one: one.grad.clone() for one in self._trained.all if one.grad is not None}
-        for parameter in kept:
+        """Remove the existing gradients from the parameters, and return copies of them.
+
+        They are already summed over all shards, so autograd must not add a single shard's gradients to them.
+        """
+        earlier = {
+            parameter: parameter.grad.clone()
+            for parameter in self._trained.all
+            if parameter.grad is not None
+        }
+        for parameter in earlier:
             parameter.grad = None
-        return kept
+        return earlier
 
     def add(self, kept: dict[nn.Parameter, Tensor]) -> None:
-        """Add what was set aside to what has come since."""
+        """Add the gradients that ``set_aside`` returned to the current ones."""
         for parameter, gradient in kept.items():
             own = parameter.grad
             parameter.grad = gradient if own is None else own + gradient
 
     def put_back(self, state: TrainState) -> None:
-        """At the beginning of a step: put back the gradients that no optimizer has used yet, and only those."""
+        """Reset the gradients to those that ``state`` carries over from earlier steps."""
         for parameter in self._trained.all:
             parameter.grad = None
         named, waiting = self._trained.named, state.gradients
@@ -74,10 +81,10 @@ class KeptGradients:
             named[name].grad = gradient.clone()
 
     def for_next_step(self, state: TrainState, versions: list[int]) -> dict[str, Tensor]:
-        """Return copies of the gradients that no update has used, by the names of their parameters.
+        """Return copies of the gradients that no update has used, by parameter name.
 
         Args:
-            versions: those of the parameters at the end of the step's last backward pass.
+            versions: the parameters' version counters after the step's last backward pass.
         """
         unused = self._unused(state)
         if self._watch.used and self._saw_manual_update:
@@ -106,11 +113,13 @@ class KeptGradients:
     def _unused(self, state: TrainState) -> dict[str, Tensor]:
         """Return the gradients of the optimizers that have not stepped."""
         used = self._watch.used
-        idle = [one for one in self._all(state) if one not in used]
+        idle = [optimizer for optimizer in self._all(state) if optimizer not in used]
         if not idle:
             return {}
-        gone = {id(parameter) for one in used for parameter in parameters_of(one)}
-        waiting = {id(parameter) for one in idle for parameter in parameters_of(one)} - gone
+        updated = {id(parameter) for optimizer in used for parameter in parameters_of(optimizer)}
+        waiting = {
+            id(parameter) for optimizer in idle for parameter in parameters_of(optimizer)
+        } - updated
         return {
             name: parameter.grad
             for name, parameter in self._trained.named.items()
@@ -118,11 +127,12 @@ class KeptGradients:
         }
 
     def check_optimizers(self) -> None:
-        """Check that each optimizer without gradients in this step could have had some. Users
-        supply the gradients of parameter copies themselves.
+        """Check that each optimizer that stepped without gradients holds a parameter of the model.
+
+        An optimizer over copies of the parameters passes, because the user's code sets their gradients.
 
         Raises:
-            DistroMLError: one is of another model.
+            DistroMLError: an optimizer belongs to another model.
         """
         for optimizer in self._watch.idle:
             held = {*map(id, parameters_of(optimizer))}

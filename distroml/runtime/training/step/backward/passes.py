@@ -40,7 +40,7 @@ from distroml.runtime.training.step.weighting.weights import announce
 
 @dataclass(frozen=True)
 class StepRequests:
-    """What a rank asks of all ranks for the end of a step. The requests travel with the gradients."""
+    """A rank's requests to stop or save after a step, which are sent to all ranks with the gradients."""
 
     flags: int = 0
     """Flags such as ``STOP``. One rank's flag is enough."""
@@ -58,13 +58,13 @@ class BatchPart:
     batch: Any
     samples: int
     shard_index: int
-    """The position of its logical shard among those of this rank."""
+    """The position of the part's logical shard among those of this rank."""
     number: int
-    """Its position within that shard."""
+    """The position of the part within its logical shard."""
     is_last: bool
-    """Whether it is this rank's last part of the step."""
+    """Whether this is the rank's last part of the step."""
     declared_count: object = None
-    """What the adapter's ``loss_count`` returns for it."""
+    """The result of the adapter's ``loss_count`` for this part."""
     backward_calls: int = 0
 
     @property
@@ -99,13 +99,13 @@ class BackwardPasses:
         self.used_collective = False
         """Whether ``train_step`` has used a collective of its own."""
         self.counted = 0.0
-        """What this rank's newest loss is a mean over."""
+        """The number of samples or targets over which this rank's latest loss is averaged."""
         self._is_summed_loss = False
         self._earlier_gradients: dict[nn.Parameter, Tensor] = {}
 
     @property
     def is_busy(self) -> bool:
-        """Whether this rank has told the others that it still writes an earlier checkpoint."""
+        """Whether this rank has reported that it is still writing an earlier checkpoint."""
         return bool(self._facts.flags & BUSY)
 
     @property

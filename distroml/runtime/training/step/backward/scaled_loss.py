@@ -1,7 +1,7 @@
-"""What a loss was before a ``GradScaler`` scaled it.
+"""Recovers the original loss from one that a ``GradScaler`` has scaled.
 
-``dist.backward(scaler.scale(loss))`` is how mixed precision is written. The loss that is meant is the one before, and all ranks
-must hear of that one with the gradients: afterwards a rank may be lost, and its part of the mean with it.
+Mixed-precision code calls ``dist.backward(scaler.scale(loss))``, but the loss to report is the unscaled one. It must
+reach all ranks together with the gradients, because a rank that is lost later takes its share of the mean with it.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ from torch import Tensor
 from distroml.runtime.training.torch_compat import saved_by
 
 MIN_OWN_SCALE = 256
-"""A smaller factor is more likely a weight than a hand-written loss scale."""
+"""The smallest factor that counts as a hand-written loss scale. A smaller one is more likely a weight."""
 _MARK, _SCALER = "_distroml_unscaled", "_distroml_scaler"
 
 
 def remember_scaling() -> None:
     """Patch ``GradScaler.scale`` in this process so that its result remembers the unscaled loss.
     Idempotent."""
-    plain = torch.amp.GradScaler.scale
-    if hasattr(plain, _MARK):
+    original_scale = torch.amp.GradScaler.scale
+    if hasattr(original_scale, _MARK):
         return
 
-    @wraps(plain)
+    @wraps(original_scale)
     def scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
-        scaled = plain(scaler, outputs)
+        scaled = original_scale(scaler, outputs)
         several = isinstance(outputs, (list, tuple))
-        for one, made in zip(outputs, scaled, strict=True) if several else [(outputs, scaled)]:
-            if isinstance(one, Tensor) and made is not one:
-                setattr(made, _MARK, one.detach())
-                setattr(made, _SCALER, scaler)
+        for loss, scaled_loss in (
+            zip(outputs, scaled, strict=True) if several else [(outputs, scaled)]
+        ):
+            if isinstance(loss, Tensor) and scaled_loss is not loss:
+                setattr(scaled_loss, _MARK, loss.detach())
+                setattr(scaled_loss, _SCALER, scaler)
         return scaled
 
     setattr(scale, _MARK, True)
@@ -42,13 +44,13 @@ def remember_scaling() -> None:
 
 
 def unscaled(loss: Tensor) -> Tensor:
-    """``loss`` without its graph, as it was before a ``GradScaler`` scaled it, if one did."""
+    """Return ``loss`` detached, and without the scale that a ``GradScaler`` may have applied."""
     before: Tensor = getattr(loss, _MARK, loss)
     return before.detach()
 
 
 def scale_of(loss: Tensor) -> float:
-    """The factor by which a ``GradScaler`` scaled ``loss``; 1 if none did."""
+    """Return the factor by which a ``GradScaler`` scaled ``loss``, or 1 if none did."""
     scaler: torch.amp.GradScaler | None = getattr(loss, _SCALER, None)
     return 1.0 if scaler is None else scaler.get_scale()
 
@@ -61,16 +63,16 @@ class Scaling:
         self._factor: Tensor | float | None = None
 
     def note(self, loss: Tensor) -> None:
-        """Look at a loss before its backward pass frees the graph."""
+        """Record how ``loss`` was scaled. Call this before the backward pass frees its graph."""
         node, self._has_scaler, self._factor = loss.grad_fn, hasattr(loss, _SCALER), None
         if node is not None and node.name().startswith("MulBackward"):
-            first, *others = (one for one, _ in node.next_functions)
+            first, *others = (operand for operand, _ in node.next_functions)
             if first is None or not any(others):
                 self._factor = saved_by(node, "self" if first is None else "other")
 
     @property
     def is_scaled(self) -> bool:
-        """Whether it came from a ``GradScaler``, wherever that is kept, or was last multiplied by a large power of two."""
+        """Whether the loss came from any ``GradScaler``, or was last multiplied by a large power of two."""
         if self._has_scaler or self._factor is None:
             return self._has_scaler
         factor = float(self._factor)

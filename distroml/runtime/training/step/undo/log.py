@@ -13,11 +13,11 @@ class Scope(IntEnum):
     """How much a rollback undoes. Each scope includes the ones before it."""
 
     PART = 1
-    """What every part of a batch must find unchanged, such as the user's values and the optimizers' options."""
+    """The state that each part of a batch must find unchanged, such as user values and optimizer options."""
     SHARD = 2
-    """Also what carries over between the parts of one logical shard, such as running statistics."""
+    """``PART``, plus the state that carries over within a logical shard, such as running statistics."""
     ATTEMPT = 3
-    """Also the gradients, and all else that changes before the optimizer runs."""
+    """``SHARD``, plus the gradients and everything else that changes before the optimizer runs."""
 
 
 class UndoLog:

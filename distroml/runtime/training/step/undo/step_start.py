@@ -1,4 +1,4 @@
-"""What a training step began with, beside its tensors: an interrupted step is repeated from there."""
+"""Copies the lightweight state at the start of a step, so that an interrupted step can be repeated."""
 
 from __future__ import annotations
 
@@ -23,15 +23,20 @@ from distroml.runtime.training.torch_compat import STEP_COUNT
 _ADD = "add_param_group"
 _COUNTERS = ("last_epoch", STEP_COUNT)
 MAX_COPIED_ITEMS = 1024
-"""A scheduler's lists have an item for each parameter group. A longer one is a table of rates, which does not change."""
+"""The size of the largest scheduler list or dict that is copied.
+
+A scheduler's lists have one item per parameter group. A longer list is a constant table of rates.
+"""
 
 
 class StepStart:
-    """The user's values, the options of the optimizers, the schedulers, the loss scale, which modules were in training mode,
+    """A copy of the state at the start of a step, excluding weights and optimizer tensors.
+
+    It covers the user's values, the optimizers' options, the schedulers, the loss scale, each module's training mode,
     and the attributes of layers and of the adapter.
 
     Args:
-        may_repeat: an earlier attempt at this step may have been cut short, on some ranks or all.
+        may_repeat: whether an earlier attempt at this step may have been interrupted on any rank.
     """
 
     def __init__(
@@ -45,23 +50,27 @@ class StepStart:
             for name, optimizer in optimizers_of(state).items()
         }
         built = state.built.groups if may_repeat and state.built else {}
-        self._settled = {name: len(built.get(name, one)) for name, one in self._options.items()}
+        self._settled = {
+            name: len(built.get(name, groups)) for name, groups in self._options.items()
+        }
         """How many groups of each optimizer are certain to be older than this step."""
-        settled = [one for name, n in self._settled.items() for one in self._options[name][:n]]
+        settled = [
+            options for name, n in self._settled.items() for options in self._options[name][:n]
+        ]
         self.options_digest = zlib.crc32(repr(list(map(numbers_of, settled))).encode())
-        """Equal on ranks with the same learning rates and other options."""
+        """A hash of the optimizers' numeric options, such as learning rates, for comparing ranks."""
         self._modes = [(module, module.training) for module in modules]
         places = places_of(state.model)
         trained = [module for module, _ in self._modes]
         self._snapshot = None if places is None else Snapshot(places, trained)
 
     def restore(self, state: TrainState) -> None:
-        """Restore them. Called for each part of a batch, so that all parts begin alike."""
+        """Restore the copied state. This also runs between the parts of a batch, so that all start identically."""
         state.values = copy.deepcopy(self._values)
         state.loss_scale = copy.copy(self._scale)
         for name, optimizer in optimizers_of(state).items():
-            kept = self._options.get(name, [])
-            for group, options in zip(optimizer.param_groups, kept, strict=False):
+            saved_options = self._options.get(name, [])
+            for group, options in zip(optimizer.param_groups, saved_options, strict=False):
                 group.update(_options_of(options))
         if arithmetic_flags.rewinds_schedulers():
             self.schedulers.restore()
@@ -72,7 +81,7 @@ class StepStart:
 
     @contextmanager
     def adding_groups_once(self, state: TrainState) -> Iterator[None]:
-        """Meanwhile ``add_param_group`` accepts a group again that this step has added before.
+        """Make ``add_param_group`` idempotent for groups added in this step, while the context is active.
 
         Removing the group in ``restore`` would lose it where the user's code remembers having added it.
         """
@@ -87,25 +96,29 @@ class StepStart:
             yield
 
     def _release(self, *_: object) -> None:
-        """Once parameters move, going back takes a copy of the whole state. So an average that follows them needs none here."""
+        """Release the copied tensors just before an optimizer steps.
+
+        From then on a rollback needs a copy of the whole state anyway, so a moving average of the weights need not be
+        copied here.
+        """
         assert self._snapshot is not None
         self._snapshot.release_tensors()
 
     def _add_once(self, name: str, optimizer: Optimizer, param_group: dict[str, Any]) -> None:
         if isinstance(param_group["params"], Iterator):
             param_group["params"] = list(param_group["params"])
-        kept = self._options[name]
-        pairs = zip(optimizer.param_groups, kept, strict=False)
+        saved_options = self._options[name]
+        pairs = zip(optimizer.param_groups, saved_options, strict=False)
         for group, options in islice(pairs, self._settled[name], None):
             if _parameter_ids(group) == _parameter_ids(param_group):
                 group.update(_options_of(options))
                 return
         type(optimizer).add_param_group(optimizer, param_group)
-        kept += map(_options_of, optimizer.param_groups[len(kept) :])
+        saved_options += map(_options_of, optimizer.param_groups[len(saved_options) :])
 
 
 class SchedulerSnapshot:
-    """The attributes of schedulers and of those within them, with which a call of ``step`` can be undone.
+    """A copy of the attributes of schedulers, including nested ones, which can undo a call of ``step``.
 
     Each training step takes one, so it is a shallow copy and not a ``state_dict``.
     """
@@ -116,7 +129,10 @@ class SchedulerSnapshot:
             self._add(scheduler)
 
     def restore(self) -> None:
-        """Put them back if one has stepped. Other changes stay, such as the entries for a group that was added."""
+        """Restore the schedulers if any has stepped.
+
+        Otherwise their changes remain, such as the entries for a newly added parameter group.
+        """
         pairs = self._attributes.values()
         if all(live.get(name) == saved.get(name) for live, saved in pairs for name in _COUNTERS):
             return
@@ -148,9 +164,9 @@ def _is_short_sequence(value: Any) -> bool:
 
 
 def _parameter_ids(group: dict[str, Any]) -> list[int]:
-    """Torch takes one parameter, several, or pairs of a name and a parameter."""
-    given = [group["params"]] if isinstance(group["params"], Tensor) else group["params"]
-    return [id(one[1] if isinstance(one, tuple) else one) for one in given]
+    """Return the ids of a group's parameters, given as one tensor, several, or (name, tensor) pairs."""
+    entries = [group["params"]] if isinstance(group["params"], Tensor) else group["params"]
+    return [id(entry[1] if isinstance(entry, tuple) else entry) for entry in entries]
 
 
 def _options_of(group: dict[str, Any]) -> dict[str, Any]:
@@ -162,11 +178,9 @@ def _options_of(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def numbers_of(options: dict[str, Any]) -> dict[str, list[float]]:
-    """The options that are numbers, of whatever kind, or tuples of them."""
-    found = {}
+    """Return the options that are numbers or sequences of numbers, each as a list of floats."""
+    numbers = {}
     for name, value in options.items():
-        with suppress(
-            TypeError, ValueError
-        ):  # such as a text, a flag that is None, an object of the user's
-            found[name] = [*map(float, value if isinstance(value, (tuple, list)) else (value,))]
-    return found
+        with suppress(TypeError, ValueError):  # such as a string, None, or a user-defined object
+            numbers[name] = [*map(float, value if isinstance(value, (tuple, list)) else (value,))]
+    return numbers

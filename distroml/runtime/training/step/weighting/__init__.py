@@ -1,1 +1,1 @@
-"""How much each part of a batch counts in its loss: by its samples, or by its tokens where the loss is a mean over those."""
+"""Weights the parts of a batch by their samples, or by their tokens if the loss is a mean over tokens."""

@@ -19,11 +19,11 @@ from distroml.runtime.training.step.weighting.terms import Kind
 from distroml.runtime.training.step.weighting.units import Unit
 
 MIN_TELLING_SAMPLES = 4
-"""With fewer samples in a part, its count too often equals their number by chance."""
+"""The fewest samples in a part for which a count equal to the sample count is unlikely to be chance."""
 
 
 class Mode(IntEnum):
-    """What a run knows about its loss. Checkpoints store these numbers."""
+    """The state of a run's decision on how to weight its loss. Checkpoints store these numbers."""
 
     BY_COUNT = 0
     BY_SAMPLES = 1
@@ -36,7 +36,7 @@ class Mode(IntEnum):
 
 
 class Verdict(Enum):
-    """What one batch has shown."""
+    """The conclusion that one batch allows about how the loss is averaged."""
 
     NOTHING = auto()
     ONE_MEAN = auto()
@@ -62,7 +62,7 @@ class Form(NamedTuple):
 
     @classmethod
     def of(cls, share: Share) -> Form:
-        divisors = [one for one in share.divisors if one >= 0] or [0.0]
+        divisors = [divisor for divisor in share.divisors if divisor >= 0] or [0.0]
         return cls(share.samples, share.counted, share.factor, min(divisors), max(divisors))
 
 
@@ -98,7 +98,7 @@ class Weighting(NamedTuple):
         return self.mode >= Mode.FIRST_STEP
 
     def count_for(self, keyword: object, declared: object, samples: int) -> object:
-        """Return the ``count`` for ``share_of``, given that of ``dist.backward`` and that of the adapter's ``loss_count``."""
+        """Choose the ``count`` for ``share_of`` from ``dist.backward(count=)`` and the adapter's ``loss_count``."""
         if keyword is None:
             return samples if declared is None and self.mode is Mode.BY_SAMPLES else declared
         is_weight = declared is not None or isinstance(keyword, Share)
@@ -162,7 +162,7 @@ class Weighting(NamedTuple):
         return share.counted
 
     def judge(self, batch: Evidence) -> Verdict:
-        """Return what a batch that was weighted in this way shows about the loss."""
+        """Return the verdict on how the loss is averaged, from a batch that used this weighting."""
         if batch.part.is_keyword:
             is_idle = batch.was_overruled and not batch.is_uneven
             if self.mode is Mode.COUNT_IS_METRIC or batch.has_invalid_count or is_idle:
@@ -206,7 +206,10 @@ class Weighting(NamedTuple):
 
 
 def total_count(batch: Evidence, verdict: Verdict) -> float:
-    """Return what the weighted sum of a batch's parts is divided by. By samples, the parts without a loss count too."""
+    """Return the divisor for the weighted sum of a batch's parts.
+
+    When weighting by samples, the parts without a loss are included.
+    """
     if verdict.is_by_samples and 0 < batch.empty_samples < batch.samples:
         return batch.counted * batch.samples / (batch.samples - batch.empty_samples)
     return batch.counted
@@ -226,9 +229,9 @@ def _is_fraction(form: Form) -> Any:
     return is_whole & (2 * chosen < form.samples) & (form.counted % (chosen + (chosen == 0)) == 0)
 
 
-def _close(one: Any, other: Any) -> Any:
-    return abs(one - other) <= ROUNDING * abs(other)
+def _close(value: Any, other: Any) -> Any:
+    return abs(value - other) <= ROUNDING * abs(other)
 
 
-def _differ(one: Any, other: Any) -> Any:
-    return abs(one - other) > ROUNDING * abs(other)
+def _differ(value: Any, other: Any) -> Any:
+    return abs(value - other) > ROUNDING * abs(other)

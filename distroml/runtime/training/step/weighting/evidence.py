@@ -15,23 +15,23 @@ from distroml.runtime.training.step.weighting.shares import (
 
 
 class Evidence(NamedTuple):
-    """What is known about the losses of one or more parts of a batch."""
+    """A summary of how the losses of one or more parts of a batch were averaged and weighted."""
 
     part: Share = Share(0, 0.0)
-    """One of them, with which others can be compared."""
+    """A representative part, with which others can be compared."""
     samples: float = 0.0
     counted: float = 0.0
-    """The sum of their weights."""
+    """The sum of the parts' weights."""
     adds_up: bool = True
-    """Whether weighting them by what they counted gives the loss of the whole."""
+    """Whether weighting the parts by their counts yields the loss of the whole batch."""
     empty_samples: float = 0.0
-    """The samples of those that had a weight of zero."""
+    """The number of samples in parts with a weight of zero."""
     keyword_sum: float = 0.0
     """The sum of ``count=`` over the samples, as for any metric."""
     is_uneven: bool = False
-    """Whether those that are not empty count differently per sample."""
+    """Whether the non-empty parts differ in their count per sample."""
     was_overruled: bool = False
-    """Whether the weight of any was not its count."""
+    """Whether any part was weighted by something other than its count."""
     has_invalid_count: bool = False
     has_exchanged: bool = False
     """Whether ``train_step`` had used a collective."""
@@ -51,20 +51,21 @@ class Evidence(NamedTuple):
         )
 
 
-def combined(several: Sequence[Evidence], *, is_first_step: bool) -> Evidence:
+def combined(summaries: Sequence[Evidence], *, is_first_step: bool) -> Evidence:
     """Return the evidence of all these parts of one batch together."""
-    if len(several) == 1:
-        return several[0]
-    parts = [one.part for one in several]
+    if len(summaries) == 1:
+        return summaries[0]
+    parts = [summary.part for summary in summaries]
     return Evidence(
         representative(parts),
-        samples=sum(one.samples for one in several),
-        counted=sum(one.counted for one in several),
-        adds_up=all(one.adds_up for one in several) and add_up(parts, is_first_step=is_first_step),
-        empty_samples=sum(one.empty_samples for one in several),
-        keyword_sum=sum(one.keyword_sum for one in several),
-        is_uneven=any(one.is_uneven for one in several) or not are_even(parts),
-        was_overruled=any(one.was_overruled for one in several),
-        has_invalid_count=any(one.has_invalid_count for one in several),
-        has_exchanged=any(one.has_exchanged for one in several),
+        samples=sum(summary.samples for summary in summaries),
+        counted=sum(summary.counted for summary in summaries),
+        adds_up=all(summary.adds_up for summary in summaries)
+        and add_up(parts, is_first_step=is_first_step),
+        empty_samples=sum(summary.empty_samples for summary in summaries),
+        keyword_sum=sum(summary.keyword_sum for summary in summaries),
+        is_uneven=any(summary.is_uneven for summary in summaries) or not are_even(parts),
+        was_overruled=any(summary.was_overruled for summary in summaries),
+        has_invalid_count=any(summary.has_invalid_count for summary in summaries),
+        has_exchanged=any(summary.has_exchanged for summary in summaries),
     )

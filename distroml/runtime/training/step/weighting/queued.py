@@ -1,7 +1,8 @@
-"""A part's weight while its loss is still being computed on an accelerator.
+"""Computes a part's weight on the accelerator, without waiting for its loss.
 
-What a loss counted, such as the targets that are no padding, is a tensor there, and backward needs it. So the weight is computed
-on the device too, by the rules of ``shares``, and the host learns the part's ``Share`` later, together with all else.
+The count of a loss, such as its number of non-padding targets, is a device tensor that the backward pass needs. So the
+weight is computed on the device too, by the rules of ``shares``. The host reads the part's ``Share`` later, with the
+step's other values.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from distroml.runtime.training.step.weighting.terms import (
 
 
 class QueuedShare(NamedTuple):
-    """What backward needs of a ``Share``: numbers, or tensors of one element where only the device knows them."""
+    """The fields of a ``Share`` that the backward pass needs, as numbers or as scalar device tensors."""
 
     counted: float | Tensor
     is_void: bool | Tensor
     read: Callable[[], Share]
-    """To be called once the readback has waited."""
+    """Returns the full ``Share``. Call it only after the readback has waited."""
     form: Callable[[], Form] | None = None
-    """Computes its form on the device; None if its count is declared."""
+    """Computes the loss's ``Form`` on the device. It is None if the count was declared."""
     is_keyword: bool = False
 
     @classmethod
@@ -56,7 +57,7 @@ class QueuedShare(NamedTuple):
         )
 
     def under(self, weighting: Weighting, *, has_exchanged: bool = False) -> QueuedShare:
-        """Return it with ``Weighting.weight_of`` as its count. ``read`` still gives its own."""
+        """Return this share with ``Weighting.weight_of`` as its count. ``read`` still returns the original."""
         if self.form is None or not (self.is_keyword or weighting.is_undecided):
             return self
         form = self.form()
@@ -75,7 +76,7 @@ class QueuedShare(NamedTuple):
 def queue_share(
     loss: Tensor, count: object, samples: int, batch: Any, readback: Readback
 ) -> QueuedShare:
-    """``share_of`` without a wait for the device."""
+    """Compute a part's share like ``share_of``, but without waiting for the device."""
     if (
         loss.is_cpu
         or isinstance(count, Share)
@@ -91,7 +92,7 @@ def queue_share(
     factors: list[Tensor] = []
     terms = queued_terms_of(loss, samples, factors)
     fields = [*factors, *tensors_in(terms or [])]
-    if terms is not None and not fields and not any(_may_be_empty(one) for one in terms):
+    if terms is not None and not fields and not any(_may_be_empty(term) for term in terms):
         return QueuedShare.of(share_by_terms(terms, 1.0, samples, batch))  # whatever the value
     loss_on_host, *on_host = readback.request([value, *fields])
 
@@ -108,8 +109,8 @@ def queue_share(
         if not terms:
             return Form(samples, counted)
         factor = _on_device(1.0, value)
-        for term, is_it in reversed(list(zip(terms, is_main, strict=True))):
-            factor = _where(is_it, term.factor, factor)
+        for term, is_main_term in reversed(list(zip(terms, is_main, strict=True))):
+            factor = _where(is_main_term, term.factor, factor)
         least, most = _extremes(with_padding(terms, batch), factors, value)
         return Form(
             samples, counted, factor, least, most.masked_fill(_is_empty(terms, value, samples), 0.0)
@@ -122,14 +123,14 @@ def queue_share(
 
 
 def _of_keyword(count: Keyword, loss: Tensor, samples: int, readback: Readback) -> QueuedShare:
-    value, given = loss.detach().reshape(()), count.value
+    value, keyword = loss.detach().reshape(()), count.value
     factors: list[Tensor] = []
     terms = plain_terms(queued_terms_of(loss, samples, factors) if count.is_checked else None)
     fields = [*factors, *tensors_in(terms)]
-    if isinstance(given, Tensor) and not given.is_cpu and given.numel() == 1:
-        counted, may_be_void = given.detach().reshape(()).double(), True
+    if isinstance(keyword, Tensor) and not keyword.is_cpu and keyword.numel() == 1:
+        counted, may_be_void = keyword.detach().reshape(()).double(), True
     else:
-        number = keyword_share(given, [], 1.0, samples).counted
+        number = keyword_share(keyword, [], 1.0, samples).counted
         if number and not fields:
             return QueuedShare.of(keyword_share(number, terms, 1.0, samples))
         counted, may_be_void = _on_device(number, value), not number
@@ -173,11 +174,11 @@ def _counted(terms: list[Term], value: Tensor, samples: int) -> tuple[Tensor, li
     is_main: list[bool | Tensor] = [False] * len(terms)
     kinds = {term.kind if term.is_of_samples else None for term in terms}
     if kinds in ({Kind.DIVIDED}, {Kind.MEAN}):
-        every = torch.stack([_on_device(term.counted, value) for term in terms])
-        least = every.amin()
+        counts = torch.stack([_on_device(term.counted, value) for term in terms])
+        least = counts.amin()
         divisor = least.masked_fill(least == 0, math.inf)
-        fits = (every % divisor == 0 if Kind.DIVIDED in kinds else every == least).all()
-        counted, is_main = torch.where(fits, least, counted), list(fits & (every == least))
+        fits = (counts % divisor == 0 if Kind.DIVIDED in kinds else counts == least).all()
+        counted, is_main = torch.where(fits, least, counted), list(fits & (counts == least))
     return counted.masked_fill(_is_empty(terms, value, samples), 0.0), is_main
 
 
@@ -192,10 +193,10 @@ def _is_empty(terms: list[Term], value: Tensor, samples: int) -> Tensor:
 
 def _extremes(terms: list[Term], factors: list[Tensor], like: Tensor) -> tuple[Tensor, Tensor]:
     """Return the smallest and the largest count of the terms, or zeros if a factor of the whole loss is zero."""
-    every = torch.stack([_on_device(term.counted, like) for term in terms])
+    counts = torch.stack([_on_device(term.counted, like) for term in terms])
     for factor in factors:
-        every = every.masked_fill(factor.reshape(()) == 0, 0.0)
-    return every.amin(), every.amax()
+        counts = counts.masked_fill(factor.reshape(()) == 0, 0.0)
+    return counts.amin(), counts.amax()
 
 
 def _where(condition: bool | Tensor, number: float | Tensor, otherwise: Tensor) -> Tensor:
@@ -205,7 +206,7 @@ def _where(condition: bool | Tensor, number: float | Tensor, otherwise: Tensor) 
 
 
 def _on_device(number: float | Tensor, like: Tensor) -> Tensor:
-    """Filled there: a copy from the host would wait."""
+    """Return ``number`` as a tensor on the device of ``like``, without a blocking copy from the host."""
     if isinstance(number, Tensor):
         return number
     return torch.full((), number, dtype=torch.float64, device=like.device)
@@ -215,10 +216,12 @@ def _on_device(number: float | Tensor, like: Tensor) -> Tensor:
 def zeroed_if(
     is_void: Tensor, parameters: Iterable[nn.Parameter], *, adding: bool
 ) -> Iterator[None]:
-    """Meanwhile gradients become zeros if the device finds the part void; a weight of 0 would leave their NaN.
+    """Zero the gradients computed in this context if ``is_void`` is true on the device.
+
+    A weight of 0 would not remove their NaNs.
 
     Args:
-        adding: they are added to earlier ones, which only -0.0 leaves bitwise as they are.
+        adding: whether the gradients are added to earlier ones, which only -0.0 leaves bitwise unchanged.
     """
     zeroed = partial(_zeroed, is_void, -0.0 if adding else 0.0)
     with ExitStack() as hooks:

@@ -24,7 +24,7 @@ from distroml.runtime.training.step.weighting.terms import Kind, Term, shows_its
 IGNORED = -100
 """The target that torch's cross-entropy leaves out."""
 ROUNDING = 1e-4
-"""Counts that add up the weights of classes are in single precision."""
+"""The relative tolerance for comparing counts. Sums of class weights have only single precision."""
 DIVISORS = 2 * len(Kind)
 _ABSENT = -1.0
 _NO_DIVISORS = (_ABSENT,) * DIVISORS
@@ -36,15 +36,15 @@ OF_A_SUM = (
 
 
 class Share(NamedTuple):
-    """What is known of one part's loss."""
+    """A description of how the loss of one part of a batch was averaged."""
 
     samples: int
     counted: float
-    """What the loss is a mean over, or else ``samples``."""
+    """The number of items over which the loss is averaged, or ``samples`` if that is unknown."""
     divisors: tuple[float, ...] = _NO_DIVISORS
     """The smallest and the largest count among its terms of each ``Kind``; -1 if it has no such term."""
     factor: float = 1.0
-    """By which the user's code has multiplied the mean over ``counted``."""
+    """The factor by which the user's code has multiplied the mean."""
     is_void: bool = False
     """Whether its gradients must not be used: nothing was counted, and they may be 0 / 0."""
     remark: str = ""
@@ -74,15 +74,16 @@ class Keyword(NamedTuple):
 
 
 def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
-    """The share of a part with this loss.
+    """Return the ``Share`` of a part, from its declared count or else from the graph of its loss.
 
-    A batch that is not cut needs it too: it may have no targets, and a worker that steps by itself is weighted later.
+    An unsplit batch needs one too: it may have no targets, and a worker that steps independently is weighted later.
 
     Args:
-        count: what the user's code declared, if anything; or the share, from the stage of a pipeline that had the loss.
+        count: the count that the user's code declared, None, or the share from the pipeline stage that computed the
+            loss.
 
     Raises:
-        DistroMLError: it is no count.
+        DistroMLError: the declared count is not a finite, non-negative number.
     """
     if isinstance(count, Share):
         return count
@@ -143,8 +144,10 @@ def plain_terms(terms: list[Term] | None) -> list[Term]:
         return []
     # A divisor of 1 or less may only guard against dividing by zero.
     return [
-        one._replace(counted=one.counted * (one.counted > 1)) if one.kind is Kind.DIVIDED else one
-        for one in terms
+        term._replace(counted=term.counted * (term.counted > 1))
+        if term.kind is Kind.DIVIDED
+        else term
+        for term in terms
     ]
 
 
@@ -157,7 +160,7 @@ def keyword_share(count: object, terms: Sequence[Term], loss: float, samples: in
 
 
 def declared_share(count: object, loss: float, samples: int) -> Share:
-    """The share of a part whose ``count`` the user's code gave."""
+    """Return the share of a part whose ``count`` the user's code has declared."""
     number = as_metrics({"count": count}, "dist.backward")["count"]
     if not is_count(number):
         raise DistroMLError(
@@ -167,8 +170,8 @@ def declared_share(count: object, loss: float, samples: int) -> Share:
 
 
 def share_by_terms(terms: list[Term] | None, value: float, samples: int, batch: Any) -> Share:
-    """The share that the graph of a loss shows. ``queued`` has the same rules for a device."""
-    if terms is None or (value == 0 and terms and all(_is_empty(one, samples) for one in terms)):
+    """Derive a part's share from the terms of its loss. ``queued`` applies the same rules on a device."""
+    if terms is None or (value == 0 and terms and all(_is_empty(term, samples) for term in terms)):
         return Share(samples, 0.0 if value == 0 else float(samples))
     if not terms:
         return by_samples(samples)
@@ -176,7 +179,7 @@ def share_by_terms(terms: list[Term] | None, value: float, samples: int, batch: 
     main = _main_term(terms)
     counted, factor = (float(samples), 1.0) if main is None else (main.counted, main.factor)
     is_void = counted == 0 and not (math.isfinite(value) or has_safe_gradients(terms))
-    is_sum = all(one.kind is Kind.SUM and one.is_of_samples for one in terms)
+    is_sum = all(term.kind is Kind.SUM and term.is_of_samples for term in terms)
     return Share(samples, counted, _divisors(terms), factor, is_void, OF_A_SUM if is_sum else "")
 
 
@@ -186,26 +189,33 @@ def with_padding(terms: list[Term], batch: Any) -> list[Term]:
         return terms
     ignored = sum(_ignored_in(batch)) or 1
     return [
-        one._replace(counted=one.counted * ignored) if one.kind is Kind.UNKNOWN else one
-        for one in terms
+        term._replace(counted=term.counted * ignored) if term.kind is Kind.UNKNOWN else term
+        for term in terms
     ]
 
 
 def has_safe_gradients(terms: Sequence[Term]) -> bool:
-    """These are NaN without targets, but their gradients are zeros, which an optimizer treats differently from none."""
+    """Return whether ``terms`` have zero gradients without targets, even though their value is NaN.
+
+    Such gradients are kept, because an optimizer treats zeros differently from None.
+    """
     return all(
-        one.kind is Kind.TARGETS or (one.kind is Kind.MEAN and one.is_masked_out) for one in terms
+        term.kind is Kind.TARGETS or (term.kind is Kind.MEAN and term.is_masked_out)
+        for term in terms
     )
 
 
 def _is_empty(term: Term, samples: int) -> bool:
-    """For a loss of zero. People divide by ``count.clamp(min=1)`` or ``count + 1e-8``, so as not to divide by zero."""
+    """Return whether a term of a zero loss counted nothing.
+
+    This recognizes guards against division by zero, such as ``count.clamp(min=1)`` and ``count + 1e-8``.
+    """
     is_guarded = term.kind is Kind.DIVIDED and term.counted <= 1 and term.counted != samples
     return term.counted == 0 or term.is_masked_out or is_guarded
 
 
 def _main_term(terms: Sequence[Term]) -> Term | None:
-    """The one whose count is the part's; None: its samples are."""
+    """Return the term that determines the part's count, or None to count its samples."""
     first = min(terms, key=lambda term: term.kind)
     if first.kind is Kind.TARGETS:
         return first
@@ -213,7 +223,7 @@ def _main_term(terms: Sequence[Term]) -> Term | None:
         # One may be over the same tokens and all classes, as in label smoothing.
         least = min(terms, key=lambda term: term.counted)
         return None if any(term.counted % (least.counted or math.inf) for term in terms) else least
-    is_one_mean = all(one[:3] == (Kind.MEAN, first.counted, True) for one in terms)
+    is_one_mean = all(term[:3] == (Kind.MEAN, first.counted, True) for term in terms)
     return first if is_one_mean else None
 
 
@@ -241,40 +251,46 @@ def _ignored_in(batch: Any) -> Iterator[int]:
 
 
 def representative(shares: Sequence[Share]) -> Share:
-    """One of these parts, with which those of other shards can be compared."""
-    return max(shares, key=lambda one: (one.counted > 0, max(one.divisors) > 0, one.is_keyword))
+    """Return the most informative of ``shares``, for comparison with the parts of other shards."""
+    return max(
+        shares, key=lambda share: (share.counted > 0, max(share.divisors) > 0, share.is_keyword)
+    )
 
 
 def are_even(shares: Sequence[Share]) -> bool:
     """Return whether the parts that are not empty count the same per sample. Beside ``count=``, a readable loss decides."""
     sizes = [
         (
-            max(one.divisors) if one.is_keyword and max(one.divisors) > 0 else one.counted,
-            one.samples,
+            max(share.divisors) if share.is_keyword and max(share.divisors) > 0 else share.counted,
+            share.samples,
         )
-        for one in shares
+        for share in shares
     ]
     rates = [size / samples for size, samples in sizes if size and samples]
     return not rates or math.isclose(min(rates), max(rates), rel_tol=ROUNDING)
 
 
 def add_up(shares: Sequence[Share], *, is_first_step: bool) -> bool:
-    """Whether these parts of one batch, weighted by what they counted, give the loss of the whole."""
+    """Return whether weighting the parts of a batch by their counts yields the loss of the whole batch."""
     if shares.count(shares[0]) == len(shares):
         return True
-    shares = [Share(one.samples, one.counted) if one.is_keyword else one for one in shares]
+    shares = [
+        Share(share.samples, share.counted) if share.is_keyword else share for share in shares
+    ]
     first = representative(shares)
-    others = (one for one in shares if one != first and (one.counted or max(one.divisors) > 0))
-    return not first.counted or all(_match(first, one, is_first_step) for one in others)
+    others = (
+        share for share in shares if share != first and (share.counted or max(share.divisors) > 0)
+    )
+    return not first.counted or all(_match(first, share, is_first_step) for share in others)
 
 
-def _match(one: Share, other: Share, is_first_step: bool) -> bool:
-    pairs = list(zip(one.divisors, other.divisors, strict=True))
-    m, n = one.samples, other.samples
-    if not _in_ratio(one.counted, other.counted, m, n):
-        if other.counted and not math.isclose(one.factor, other.factor, rel_tol=ROUNDING):
+def _match(share: Share, other: Share, is_first_step: bool) -> bool:
+    pairs = list(zip(share.divisors, other.divisors, strict=True))
+    m, n = share.samples, other.samples
+    if not _in_ratio(share.counted, other.counted, m, n):
+        if other.counted and not math.isclose(share.factor, other.factor, rel_tol=ROUNDING):
             return False  # the user's code may have weighted them already
-        ratio = one.counted, other.counted
+        ratio = share.counted, other.counted
         return all(a == b == _ABSENT or (a > 0 and _in_ratio(a, b, *ratio)) for a, b in pairs)
     # A term over pairs of samples, say, must not change a run's weighting at the short last batch of an epoch.
     if m != n and not is_first_step:

@@ -21,7 +21,7 @@ from distroml.runtime.training.communication.staging import on_host
 from distroml.runtime.training.torch_compat import saved_by
 
 MAX_DEPTH = 4
-"""How many operations before a term are looked at."""
+"""The number of operations before a term that are inspected."""
 _MEAN_REDUCTION = 1
 _OF_SCALARS = {
     "Add", "Sub", "Rsub", "Neg", "ToCopy", "Clone", "Alias", "View", "Squeeze", "Unsqueeze", "NanToNum",
@@ -51,14 +51,17 @@ class Kind(IntEnum):
 
 
 class Term(NamedTuple):
-    """In those of ``queued_terms_of``, ``counted``, ``factor`` and ``is_masked_out`` may be tensors of an accelerator."""
+    """One addend of a loss, with the reduction that produced it.
+
+    In the results of ``queued_terms_of``, ``counted``, ``factor`` and ``is_masked_out`` may be accelerator tensors.
+    """
 
     kind: Kind
     counted: float = 1.0
     is_of_samples: bool = True
-    """False: the samples were reduced earlier, so ``counted`` is of something else, such as features or tasks."""
+    """Whether this reduction covers the samples. If not, ``counted`` refers to features, tasks or the like."""
     factor: float = 1.0
-    """By which the user's code has multiplied it."""
+    """The factor by which the user's code has multiplied the term."""
     is_masked_out: bool = False
     """Whether it is a mean of no elements, or a sum of nothing that was divided by 1 or less."""
     node: Node | None = None
@@ -66,7 +69,7 @@ class Term(NamedTuple):
 
 
 class _Scaling(NamedTuple):
-    """What lies between a term and the loss."""
+    """The constant factor and divisor that are applied between a term and the loss."""
 
     factor: float = 1.0
     divisor: float | None = None
@@ -78,7 +81,7 @@ class _Scaling(NamedTuple):
 
 
 def terms_of(loss: Tensor, samples: int) -> list[Term] | None:
-    """The terms that depend on the batch; None if all of the loss is multiplied by zero, or is a constant."""
+    """Return the terms of ``loss`` that depend on the batch, or None if it is constant or multiplied by zero."""
     terms = queued_terms_of(loss, samples)
     if loss.is_cpu or not terms:
         return terms
@@ -86,13 +89,13 @@ def terms_of(loss: Tensor, samples: int) -> list[Term] | None:
 
 
 def tensors_in(terms: Sequence[Term]) -> list[Tensor]:
-    """The fields that only the device knows."""
+    """Return the fields of ``terms`` that are still device tensors."""
     return [field for term in terms for field in term if isinstance(field, Tensor)]
 
 
 def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
-    """``terms`` with numbers, from the host's copies of ``tensors_in(terms)``."""
-    numbers = (one.item() for one in copies)
+    """Return ``terms`` with numbers in place of tensors, from host ``copies`` of ``tensors_in(terms)``."""
+    numbers = (copy.item() for copy in copies)
 
     def known(field: object) -> Any:
         return next(numbers) if isinstance(field, Tensor) else field
@@ -103,16 +106,19 @@ def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
 def queued_terms_of(
     loss: Tensor, samples: int, factors: list[Tensor] | None = None
 ) -> list[Term] | None:
-    """``terms_of`` with counts left on the accelerator. A factor there is read: if it is zero, there is no term.
+    """Return the terms of ``loss`` like ``terms_of``, but leave their counts on the accelerator.
+
+    Factors are read from the device, because a factor of zero removes a term.
 
     Args:
-        factors: gets those of the whole loss instead, unread. If one of them is zero, the right result is None.
+        factors: if given, collects the factors of the whole loss without reading them. If any is zero, the caller must
+            treat the result as None.
     """
     root = loss.grad_fn
     if root is not None and _is_loss(root) and not _is_of_one_sample(root, samples):
         return [_single_term(root, _Scaling())._replace(node=root)]  # the usual case
-    found = list(_walk(root, samples, factors)) if root else []
-    return [term for term in found if term is not None] if found else None
+    terms = list(_walk(root, samples, factors)) if root else []
+    return [term for term in terms if term is not None] if terms else None
 
 
 def shows_its_count(term: Term) -> bool:
@@ -123,14 +129,17 @@ def shows_its_count(term: Term) -> bool:
     if _is_loss(node):
         return term.kind is Kind.TARGETS or saved_by(node, "weight") is None
     return not any(
-        isinstance(one, BackwardCFunction)
-        or (_name(one) in ("Mul", "Div") and len(_inputs(one)) == 1)
-        for one, _ in _before(node)
+        isinstance(operand_node, BackwardCFunction)
+        or (_name(operand_node) in ("Mul", "Div") and len(_inputs(operand_node)) == 1)
+        for operand_node, _ in _before(node)
     )
 
 
 def _walk(root: Node, samples: int, factors: list[Tensor] | None) -> Iterator[Term | None]:
-    """None stands for a penalty on the parameters, which is the same for each part however that is weighted."""
+    """Yield the terms in the graph below ``root``.
+
+    None stands for a penalty on the parameters, which is the same for every part regardless of weighting.
+    """
     waiting = [(root, _Scaling())]
     seen = set()
     while waiting:
@@ -153,14 +162,14 @@ def _walk(root: Node, samples: int, factors: list[Tensor] | None) -> Iterator[Te
         elif operand is not None:
             waiting.append((inputs[0], scaling.by(name, abs(operand))))
         elif name in _OF_SCALARS:
-            waiting += [(one, scaling) for one in reversed(inputs)]
+            waiting += [(operand_node, scaling) for operand_node in reversed(inputs)]
         elif (scalars := _scalars_in(node)) is None:
             yield None if _is_penalty(node) else _term(node, scaling, samples)._replace(node=node)
         elif name == "Mean" and len(scalars) == samples and _name(inputs[0]) == "Stack":
             yield Term(Kind.MEAN, samples)
         else:
             scaling = scaling.by("Div", len(scalars)) if name == "Mean" else scaling
-            waiting += [(one, scaling) for one in reversed(scalars)]
+            waiting += [(operand_node, scaling) for operand_node in reversed(scalars)]
 
 
 def _is_mean_of_loop(summed: Node, divisor: float | None, samples: int) -> bool:
@@ -207,9 +216,13 @@ def _sum_term(node: Node, scaling: _Scaling) -> Term:
 
 
 def _before(node: Node) -> Iterator[tuple[Node, int]]:
-    """The operations between ``node`` and the model's last layer, nearest first, each with the number of the output used."""
+    """Yield the operations between ``node`` and the model's last layer, nearest first, with their output index."""
     for _ in range(MAX_DEPTH):
-        edges = [(one, output) for one, output in node.next_functions if one is not None]
+        edges = [
+            (operand_node, output)
+            for operand_node, output in node.next_functions
+            if operand_node is not None
+        ]
         if not edges or _name(edges[0][0]).lower().endswith("mm"):
             return
         node = edges[0][0]
@@ -217,49 +230,52 @@ def _before(node: Node) -> Iterator[tuple[Node, int]]:
 
 
 def _is_of_one_sample(node: Node, samples: int) -> bool:
-    """Whether it is of ``outputs[i]``, as in a loop over the samples."""
-    for one, output in _before(node):
-        if _name(one) in ("Select", "Unbind") and saved_by(one, "dim") == 0:
-            sizes = saved_by(one, "self_sym_sizes")
+    """Return whether ``node`` is computed from ``outputs[i]``, as in a loop over the samples."""
+    for operation, output in _before(node):
+        if _name(operation) in ("Select", "Unbind") and saved_by(operation, "dim") == 0:
+            sizes = saved_by(operation, "self_sym_sizes")
             return output < samples if sizes is None else bool(sizes[0] == samples)
     return False
 
 
 def _is_masked_out(node: Node) -> bool:
-    """Whether a sum has no elements, or only ones that are ignored or multiplied by zero."""
+    """Return whether a sum has no elements, or only elements that are ignored or multiplied by zero."""
     are_ignored = False
-    for one in (node, *(before for before, _ in _before(node))):
-        if _name(one) in _CROSS_ENTROPIES and (targets := saved_by(one, "target")) is not None:
+    for operation in (node, *(before for before, _ in _before(node))):
+        if (
+            _name(operation) in _CROSS_ENTROPIES
+            and (targets := saved_by(operation, "target")) is not None
+        ):
             # Torch shows a negative index without its sign.
-            ignored = c_int64(saved_by(one, "ignore_index")).value
+            ignored = c_int64(saved_by(operation, "ignore_index")).value
             are_ignored = are_ignored | _truth((targets == ignored).all())
-        if _name(one) == "Mul" and (mask := _constant_operand(one)) is not None:
+        if _name(operation) == "Mul" and (mask := _constant_operand(operation)) is not None:
             return are_ignored | _truth(~torch.as_tensor(mask).any().bool())
     return are_ignored | (_elements(node) == 0)
 
 
 def _number(value: Tensor) -> float:
-    """That of an accelerator stays there, and computes like a float."""
+    """Convert a scalar CPU tensor to a float. An accelerator tensor stays there, and stands in for one."""
     return float(value) if value.is_cpu else cast(float, value.detach().reshape(()).double())
 
 
 def _truth(value: Tensor) -> bool:
-    """That of an accelerator stays there, for ``&`` and ``|``."""
+    """Convert a scalar CPU tensor to a bool. An accelerator tensor stays there, for use with ``&`` and ``|``."""
     return bool(value) if value.is_cpu else cast(bool, value)
 
 
 def _name(node: Node) -> str:
-    """Of its operation. Torch has a class of nodes for each, such as ``MeanBackward0``."""
+    """Return the name of a node's operation, such as ``Mean`` for ``MeanBackward0``."""
     return type(node).__name__.partition("Backward")[0]
 
 
 def _inputs(node: Node) -> list[Node]:
-    return [one for one, _ in node.next_functions if one is not None]
+    return [operand_node for operand_node, _ in node.next_functions if operand_node is not None]
 
 
 def _constant_operand(node: Node) -> Tensor | float | None:
-    """What a product or quotient scales its other operand by, if that has no gradient."""
-    first, *rest = (one for one, _ in node.next_functions)
+    """Return the factor or divisor of a product or quotient if it has no gradient, or else None."""
+    first, *rest = (operand_node for operand_node, _ in node.next_functions)
     if any(rest) if first is not None else _name(node) == "Div":
         return None
     operand: Tensor | float | None = saved_by(node, "other" if first is not None else "self")
@@ -281,7 +297,7 @@ def _scalar_operand(node: Node) -> float | None:
 
 
 def _elements(node: Node) -> int | None:
-    """Of the tensor that ``node`` reduces."""
+    """Return the number of elements in the tensor that ``node`` reduces, or None if unknown."""
     if (sizes := saved_by(node, "self_sym_sizes")) is None:
         tensor = saved_by(node, "self")
         return None if tensor is None else int(tensor.numel())
@@ -289,7 +305,7 @@ def _elements(node: Node) -> int | None:
 
 
 def _scalars_in(node: Node) -> list[Node] | None:
-    """The losses of which ``node`` is the mean or sum; None if it is no such thing."""
+    """Return the scalar losses that ``node`` averages or sums, or None if it does something else."""
     if _name(node) not in ("Mean", "Sum"):
         return None
     (reduced,) = _inputs(node)
@@ -300,7 +316,7 @@ def _scalars_in(node: Node) -> list[Node] | None:
 
 
 def _means_in(node: Node) -> int:
-    """How many losses Python's ``sum`` has added up to give ``node``; 0 if it is no sum, or one of sums."""
+    """Return how many losses Python's ``sum`` added to produce ``node``, or 0 for a non-sum or a sum of sums."""
     if _name(node) != "Add" or _is_sum(_inputs(node)[-1]):
         return 0
     count = 1
@@ -320,26 +336,31 @@ def _is_sum(node: Node) -> bool:
 
 
 def _earlier_reduction(node: Node) -> Node | None:
-    """A mean or sum shortly before ``node`` along the first dimension, which may be that of the samples."""
+    """Return a mean or sum over the first dimension shortly before ``node``, which may reduce the samples."""
     level = _inputs(node)
     for _ in range(MAX_DEPTH):
-        for one in level:
-            if _name(one) in ("Mean", "Sum") and 0 in (saved_by(one, "dim") or (0,)):
-                return one
+        for operation in level:
+            if _name(operation) in ("Mean", "Sum") and 0 in (saved_by(operation, "dim") or (0,)):
+                return operation
         # What goes into a loss of torch's is the model's output.
-        level = [before for one in level if "Loss" not in _name(one) for before in _inputs(one)]
+        level = [
+            before
+            for operation in level
+            if "Loss" not in _name(operation)
+            for before in _inputs(operation)
+        ]
     return None
 
 
 def _is_penalty(node: Node) -> bool:
-    """Whether it is made of parameters alone."""
+    """Return whether ``node`` is computed from parameters alone, like a weight penalty."""
     waiting, seen = [node], {node}
     while waiting:
-        one = waiting.pop()
-        inputs = _inputs(one)
+        operation = waiting.pop()
+        inputs = _inputs(operation)
         # An operand without gradient may be of the batch, but Python's sum begins with a zero.
-        has_operand = len(inputs) < len(one.next_functions) and _name(one) != "Add"
-        if _name(one) not in _OF_PENALTIES or has_operand:
+        has_operand = len(inputs) < len(operation.next_functions) and _name(operation) != "Add"
+        if _name(operation) not in _OF_PENALTIES or has_operand:
             return False
         waiting += set(inputs) - seen
         seen.update(inputs)

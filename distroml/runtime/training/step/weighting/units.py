@@ -21,7 +21,7 @@ MAX_EXCESS = 8.0
 
 
 class Unit(NamedTuple):
-    """So many samples usually count so much. Two numbers, since their quotient would round."""
+    """The usual count per sample, stored as numerator and denominator to avoid rounding."""
 
     samples: float = 1.0
     counted: float = 1.0
@@ -35,24 +35,24 @@ class Unit(NamedTuple):
         return counted * self.samples / self.counted
 
     def excess(self, counted: float, samples: float) -> float:
-        """Of a batch; 1 if it has no gradient anyway."""
+        """Return the ratio of a batch's actual count to its expected count, or 1 if it counted nothing."""
         return self.as_samples(counted) / samples if counted else 1.0
 
     def after(self, counted: float, samples: float) -> Unit:
-        """The unit for the steps that follow such a batch."""
+        """Return the unit for the following steps, which changes only if this batch exceeds ``MAX_EXCESS``."""
         fits = 1 / MAX_EXCESS <= self.excess(counted, samples) <= MAX_EXCESS
         return self if fits else Unit(samples, counted)
 
 
 def weighted(loss: Tensor, counted: float | Tensor, unit: Unit, batch_samples: int) -> Tensor:
-    """``loss`` times its part's weight, also where only the device knows what it counted."""
+    """Return ``loss`` multiplied by its part's weight. ``counted`` may be a device tensor."""
     if not isinstance(counted, Tensor):
         return loss * (unit.as_samples(counted) / batch_samples)
-    # By a number of the host, a GPU multiplies with its reciprocal, which rounds twice.
-    usual, batch = (torch.full_like(counted, one) for one in (unit.counted, batch_samples))
+    # A GPU divides by a host scalar by multiplying with its reciprocal, which rounds twice.
+    usual, batch = (torch.full_like(counted, divisor) for divisor in (unit.counted, batch_samples))
     return loss * (counted * unit.samples / usual / batch).to(loss.dtype)
 
 
 def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:
-    """Whether batches are cut. If not, there is nothing to weight, and rounding stays that of a plain loop."""
+    """Return whether batches are split. If not, nothing is weighted, and rounding matches a plain loop."""
     return shards.count > 1 or spec.hyperparameters.accumulate > 1

@@ -1,4 +1,4 @@
-"""Keeps the weightings of a run in step on all ranks, and tells the user what was chosen."""
+"""Keeps a run's loss weightings identical on all ranks, and logs which one was chosen."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from distroml.runtime.training.step.weighting.shares import Share
 from distroml.runtime.training.step.weighting.terms import Kind
 
 MAX_WEIGHTINGS = 16
-"""Calls of ``dist.backward`` in a step that have weightings of their own; later ones share the last."""
+"""The most calls of ``dist.backward`` per step with their own weighting. Later calls share the last one."""
 BEFORE_FIRST_STEP = Weighting(mode=Mode.FIRST_STEP)
 """Decides how a loss is read until the ranks have agreed on a reference."""
 
@@ -63,7 +63,7 @@ class Weights:
         self._next: dict[int, Weighting] = {}
 
     def begin_step(self, stored: Sequence[Sequence[float]]) -> None:
-        self._now, self._next = [Weighting.from_numbers(one) for one in stored], {}
+        self._now, self._next = [Weighting.from_numbers(numbers) for numbers in stored], {}
 
     def is_new(self, call: int) -> bool:
         """Return whether the run makes this call for the first time, so that the ranks must ``agree``."""
@@ -76,17 +76,19 @@ class Weights:
         return BEFORE_FIRST_STEP if self.is_new(call) else self._now[_index(call)]
 
     def conclude(self, call: int, batch: Evidence) -> tuple[Verdict, float]:
-        """Learn from a complete batch. Return what it has shown, and its total count."""
+        """Choose the next step's weighting from a complete batch, and return the verdict and total count."""
         weighting = self.of_call(call)
         verdict = weighting.judge(batch)
         self._next[_index(call)] = weighting.after(batch, verdict)
         return verdict, total_count(batch, verdict)
 
     def of_this_step(self) -> list[tuple[float, ...]]:
-        return [one.as_numbers() for one in self._now]
+        return [weighting.as_numbers() for weighting in self._now]
 
     def of_next_step(self) -> list[tuple[float, ...]]:
-        return [self._next.get(call, one).as_numbers() for call, one in enumerate(self._now)]
+        return [
+            self._next.get(call, weighting).as_numbers() for call, weighting in enumerate(self._now)
+        ]
 
 
 def _index(call: int) -> int:
@@ -105,9 +107,9 @@ def first_weighting(share: Share, group: RankGroup, shards: LogicalShards) -> We
 def judge_together(shares: Sequence[Share], *, is_first_step: bool) -> tuple[Verdict, Evidence]:
     """Judge parts that are weighted only after all of them are known. If a worker has fallen back to samples, all do."""
     weighting = Weighting.first(shares[0])
-    parts = [Evidence.of(one, weighting.weight_of(one)) for one in shares]
+    parts = [Evidence.of(share, weighting.weight_of(share)) for share in shares]
     batch = combined(parts, is_first_step=is_first_step)
-    earlier = (Verdict[one.remark] for one in shares if one.remark in Verdict.__members__)
+    earlier = (Verdict[share.remark] for share in shares if share.remark in Verdict.__members__)
     return next(earlier, None) or weighting.judge(batch), batch
 
 

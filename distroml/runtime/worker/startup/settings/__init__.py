@@ -1,1 +1,1 @@
-"""Makes a job's settings count: it applies them to a run that the job continues, and names those that have no effect."""
+"""Applies a job's settings to a run that it continues, and warns about settings that have no effect."""

@@ -40,7 +40,10 @@ _WRITES_OPTIONS: Final = r"param_groups(?!\[\w+\]\[.\w+.\][,)}:\n])"
 
 @dataclass(frozen=True)
 class Beginning:
-    """What a process keeps of its new state, since it may have to load the other job's checkpoint after it has trained."""
+    """A copy of a job's initial settings, optimizers and schedulers.
+
+    The process may have to load the other job's checkpoint again after it has trained.
+    """
 
     settings: Settings
     optimizers: Unused
@@ -99,7 +102,7 @@ class Continuation:
         return not (self._has_new_optimizers and is_slot)
 
     def apply(self, strategy: Strategy, run: Run) -> None:
-        """Give the restored run what this job has changed."""
+        """Apply this job's changed settings to the restored run."""
         adapter, state = strategy.adapter, run.state
         if self._has_new_schedulers:
             run.control.schedules_itself = False  # the step loop finds out again

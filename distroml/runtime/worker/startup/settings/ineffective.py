@@ -1,4 +1,4 @@
-"""Finds the fields that a job sets in vain. They get a warning and no refusal, because such jobs have always run."""
+"""Finds specification fields that have no effect. They only cause a warning, because such jobs have always run."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def warnings_for(
 ) -> Iterator[str]:
     """Yield a line for each field that differs from its default and has no effect."""
     user = adapter.user if isinstance(adapter, Bridge) else adapter
-    found = dict(_overruled(spec, adapter, total_steps))
+    reasons = dict(_overruled(spec, adapter, total_steps))
     if spec.entrypoint is not None:
-        found |= _left_to_the_adapter(spec, user, settings)
-    for path, reason in found.items():
+        reasons |= _left_to_the_adapter(spec, user, settings)
+    for path, reason in reasons.items():
         is_option = path.startswith(("model_options.", "dataset_options.", "huggingface."))
         is_set = is_option or attrgetter(path)(spec) != attrgetter(path)(_DEFAULTS)
         if is_set and not may_mention(user, _reading(path, is_option=is_option)):

@@ -1,4 +1,4 @@
-"""What the log and the errors of a job say about how it differs from the job of ``init_from``. Pure."""
+"""Log and error messages about how a job differs from the job of ``init_from``."""
 
 from __future__ import annotations
 

@@ -31,10 +31,10 @@ from distroml.spec.frameworks.fine_tunes.optimizer_checks import TORCH_OPTIMIZER
 SETTINGS_VALUE: Final = "distroml.settings"
 """The record's key among the values of a checkpoint."""
 ATTRIBUTE: Final = "self."
-"""Begins the name of something that the adapter keeps in an attribute."""
+"""The name prefix for objects that the adapter holds in attributes."""
 MAX_FIELD_CHARACTERS: Final = 200
 MAX_ELEMENTS: Final = 1024
-"""Of a tensor or list that may be a setting."""
+"""The most elements in a tensor or list that is treated as a setting."""
 MAX_DEPTH: Final = 6
 _SECTIONS: Final = (
     "model", "model_options", "dataset", "dataset_options", "hyperparameters", "precision", "seed", "steps", "huggingface",
@@ -45,31 +45,31 @@ Options = dict[str, Any]
 
 class OptimizerSettings(msgspec.Struct, frozen=True):
     kind: str
-    """Optimizers of one kind can use each other's state."""
+    """The optimizer's base class name. Optimizers with the same one can use each other's state."""
     groups: list[Options]
 
 
 class SchedulerSettings(msgspec.Struct, frozen=True):
-    """Both lists have the scheduler itself first, and then those inside it."""
+    """The class names and states of a scheduler, followed by those of its nested schedulers."""
 
     kinds: list[str]
     states: list[Options]
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What a job had before it loaded any state or took any step."""
+    """A job's settings as built, before it loaded any state or took any step."""
 
     fields: dict[str, str]
     """The fields of its specification that say what is trained, as text by their paths."""
     optimizers: dict[str, OptimizerSettings]
     schedulers: dict[str, SchedulerSettings]
     variant: str = ""
-    """What the classes of a fine-tune's optimizers leave open, such as the width of their state."""
+    """The details of a fine-tune's optimizer that its class does not determine, such as the precision of its state."""
     values: Options = {}
-    """See ``adapter_values``."""
+    """The adapter's numeric attributes and small buffers; see ``adapter_values``."""
 
     def encoded(self) -> str:
-        """Return it as text, in which infinities survive, unlike in a manifest's own JSON."""
+        """Serialize the settings to a string that preserves infinities, unlike a manifest's own JSON."""
         return json.dumps(msgspec.to_builtins(self), separators=(",", ":"))
 
 
@@ -80,7 +80,7 @@ def settings_in(values: Mapping[str, Any]) -> Settings | None:
 
 
 def settings_of(spec: JobSpec, adapter: FrameworkAdapter, state: TrainState) -> Settings:
-    """Describe a state as it is now."""
+    """Return the current settings of a state and its adapter."""
     optimizers, schedulers = all_optimizers(adapter, state), all_schedulers(adapter, state)
     return Settings(
         fields=_fields_of(spec),
@@ -132,7 +132,7 @@ def adapter_values(adapter: FrameworkAdapter, state: TrainState) -> Options:
     for name, helper in helpers_of(adapter, state).items():
         with contextlib.suppress(Exception):  # it may have no state before its first use
             tables[name] = dict(helper.state_dict())
-    found: Options = {
+    values: Options = {
         f"{owner}.{key}": comparable(value)
         for owner, table in tables.items()
         for key, value in table.items()
@@ -142,12 +142,12 @@ def adapter_values(adapter: FrameworkAdapter, state: TrainState) -> Options:
         for name, module in (
             {"model": state.model} | _attributes(adapter, state, nn.Module)
         ).items():
-            found |= _buffers(name, module)
-    return found
+            values |= _buffers(name, module)
+    return values
 
 
 def comparable(value: Any, depth: int = MAX_DEPTH) -> Any:
-    """Return a value as JSON gives it back. Whatever cannot be a setting becomes None."""
+    """Return ``value`` as it would be after a JSON round trip, or None if it cannot be a setting."""
     if isinstance(value, Tensor):
         is_readable = type(value) is Tensor and value.layout is torch.strided and not value.is_meta
         is_small = is_readable and not value.is_quantized and value.numel() <= MAX_ELEMENTS
@@ -169,14 +169,16 @@ def differing(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 
 def _is_numeric(value: Any) -> bool:
-    """Return whether it is a number, or a list with one for each parameter group or the like."""
+    """Return whether ``value`` is a number or a short list of numbers."""
     is_short_list = type(value) is list and 0 < len(value) <= MAX_ELEMENTS
     return all(isinstance(item, Real) for item in (value if is_short_list else [value]))
 
 
 def _attributes(adapter: FrameworkAdapter, state: TrainState, kind: type) -> dict[str, Any]:
-    found = Carried(adapter).beside(state)
-    return {ATTRIBUTE + name: thing for name, thing in found.items() if isinstance(thing, kind)}
+    attributes = Carried(adapter).beside(state)
+    return {
+        ATTRIBUTE + name: value for name, value in attributes.items() if isinstance(value, kind)
+    }
 
 
 def _buffers(prefix: str, model: nn.Module) -> Iterator[tuple[str, str]]:
@@ -193,7 +195,7 @@ def _without(table: Any, *keys: str) -> Options:
 
 
 def _kind_of(optimizer: Optimizer) -> str:
-    """Return the name of its most basic class of torch, so that AdamW is an Adam, or else of its own class."""
+    """Return the name of the optimizer's most basic torch class (``Adam`` for AdamW), or else of its own class."""
     bases = [base for base in type(optimizer).__mro__ if base is not Optimizer]
     of_torch = [base for base in bases if base.__module__.startswith("torch.optim.")]
     return (of_torch[-1] if of_torch else type(optimizer)).__name__

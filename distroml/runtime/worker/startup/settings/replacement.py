@@ -32,12 +32,12 @@ class Unused:
     what: str
     """``OPTIMIZER`` or ``SCHEDULER``."""
     attributes: tuple[str, ...]
-    """The names of those among them that the adapter keeps in attributes."""
+    """The names of the adapter's attributes that hold such an optimizer or scheduler."""
     blob: StateBlob
 
     @classmethod
     def of(cls, what: str, names: Iterable[str], fresh: StateBlob) -> Unused:
-        """Keep them out of a new state. A tensor of equal elements, as nearly all are, then takes the memory of one."""
+        """Extract the optimizers or schedulers from a new state. Constant tensors are stored as one element."""
         attributes = [name.removeprefix(ATTRIBUTE) for name in names if name.startswith(ATTRIBUTE)]
         unused = cls(what, tuple(attributes), StateBlob({}, fresh.values))
         for name, tensor in fresh.tensors.items():
@@ -50,30 +50,30 @@ class Unused:
 
     @property
     def fresh(self) -> dict[str, Any]:
-        """Their values by name."""
+        """The serialized initial values of each optimizer or scheduler, by name."""
         return self.saved_in(self.blob)
 
     @property
     def can_replace(self) -> bool:
-        """Whether they are saved in the usual form, and have nothing that may stem from this job's untrained weights."""
+        """Whether this state can replace a checkpoint's: it has the standard format and does not depend on weights."""
         return bool(self.fresh) and not any(tensor.is_meta for tensor in self.blob.tensors.values())
 
     def has_tensor(self, name: str) -> bool:
-        """Return whether a checkpoint's tensor belongs to them."""
+        """Return whether the checkpoint tensor ``name`` belongs to these optimizers or schedulers."""
         places = [self.what, *(f"carried/{attribute}/" for attribute in self.attributes)]
         is_slot = self.what == OPTIMIZER and name.startswith(OPTIMIZER_PREFIX)
         return is_slot or name.startswith(tuple(VALUES_PREFIX + place for place in places))
 
     def saved_in(self, blob: StateBlob) -> dict[str, Any]:
-        """Return the values that a state has in their places, by name."""
-        found, carried = several(blob.values, self.what), blob.values.get("carried", {})
+        """Return the serialized values of the corresponding optimizers or schedulers in ``blob``, by name."""
+        by_name, carried = several(blob.values, self.what), blob.values.get("carried", {})
         for name in carried.keys() & self.attributes:
             saved = carried[name]
-            found[ATTRIBUTE + name] = saved.get("values", {}) if self.what == OPTIMIZER else saved
-        return untagged(found) if self.what == SCHEDULER else found
+            by_name[ATTRIBUTE + name] = saved.get("values", {}) if self.what == OPTIMIZER else saved
+        return untagged(by_name) if self.what == SCHEDULER else by_name
 
     def put_into(self, blob: StateBlob) -> StateBlob:
-        """Return a state with them in the place of its own."""
+        """Return ``blob`` with its optimizers or schedulers replaced by these initial ones."""
         own, keys = self.blob.values, (self.what, f"{self.what}s")
         values = _swapped(blob.values, own, keys)
         names = set(filter(self.has_tensor, [*blob.tensors, *self.blob.tensors]))

@@ -1,4 +1,4 @@
-"""Gives a restored optimizer and its schedulers the settings that the new job has changed, and leaves them their progress."""
+"""Applies a new job's changed settings to a restored optimizer and its schedulers, preserving their progress."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from distroml.runtime.worker.startup.settings.record import (
 )
 
 SAME_RATE: Final = 1e-6
-"""Rates that are relatively this close differ only by rounding, as in a tensor or on another host."""
+"""The relative tolerance for learning rates that differ only by rounding, as in a tensor or on another host."""
 _OF_SCHEDULERS: Final = ("initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum")
 """The options that torch's schedulers add to a parameter group."""
 
@@ -42,7 +42,7 @@ class FirstState:
         self._tensors = copy.deepcopy(aside.tensors)
 
     def rewind(self, scheduler: Any) -> None:
-        """Take a scheduler back to it."""
+        """Reset ``scheduler`` to its initial state."""
         lr_schedule.load(scheduler, self._parts[0], copy.deepcopy(self._tensors))
 
     def assign(self, scheduler: Any, keys_by_part: Sequence[Sequence[str]]) -> None:
@@ -64,10 +64,10 @@ class Schedule:
     scheduler: Any
     first: FirstState
     before: SchedulerSettings | None
-    """What the other job built; None if that was another scheduler, so that this one has no progress."""
+    """The other job's settings, or None if it used a different scheduler, so that this one has no progress."""
     now: SchedulerSettings
     position: int | None
-    """How often it would have been stepped by now; None if that is unknown."""
+    """The number of times that the scheduler would have been stepped by now, or None if unknown."""
 
     @property
     def changed_keys(self) -> list[list[str]]:
@@ -76,7 +76,7 @@ class Schedule:
 
     @property
     def can_replay(self) -> bool:
-        """Whether its rates follow from its position alone."""
+        """Whether the scheduler's rates depend only on its position."""
         parts = schedulers_in(self.scheduler)
         has_plateau = any(isinstance(part, ReduceLROnPlateau) for part in parts)
         return self.position is not None and not has_plateau

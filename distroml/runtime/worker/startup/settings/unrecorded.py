@@ -24,10 +24,10 @@ _FROM_ARGUMENTS: Final = (
     "step_ratio",
     "schedule_phases",
 )
-"""What torch's schedulers keep of their arguments under other names."""
+"""The attributes in which torch's schedulers store their arguments under different names."""
 _NEVER_TRAINED: Final = ("initial_lr", "max_lr", "min_lr")
 _USUAL_OPTIONS: Final = ("lr", "weight_decay", "momentum", "betas", "eps")
-"""An optimizer that is not torch's may count in its other options."""
+"""The options that are always settings. A third-party optimizer may store its progress in the others."""
 
 
 def group_as_built(

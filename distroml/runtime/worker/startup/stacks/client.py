@@ -1,4 +1,4 @@
-"""A starter's side of the forkserver of a stack: which one it may share, how that is launched, and the request for a worker."""
+"""The client with which a starter finds or launches a stack's forkserver, and requests a worker from it."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from distroml.runtime.workspace.stack import Stack
 
 SERVER: Final = "distroml.runtime.worker.startup.stacks.server"
 IDLE_S: Final = 300.0
-"""For so long a forkserver waits for the next job."""
+"""How long an idle forkserver waits for the next job."""
 RUN_IDLE_S: Final = 15.0
-"""For so long one that serves a single run waits for the successors of its workers."""
+"""How long an idle forkserver that serves a single run waits for replacement workers."""
 ATTEMPTS: Final = 2
-"""An idle forkserver may end just as a starter connects."""
+"""The number of connection attempts. An idle forkserver may exit just as a starter connects."""
 POLL_S: Final = 0.2
 SHOWN_LINES: Final = 40
 
@@ -41,7 +41,7 @@ class Sharing(NamedTuple):
     """Which workers of one stack may have the same forkserver."""
 
     scope: tuple[str | int, ...]
-    """Is equal for all of them."""
+    """A key that is equal for all workers that may share a forkserver."""
     idle_s: float
 
 
@@ -51,7 +51,7 @@ def sharing_of(plan: WorkerPlan, stack: Stack) -> Sharing:
         return Sharing((plan.run_id, plan.worker), idle_s=0.0)
     if plan.sandbox is not None or stack.prefix:
         # A run that comes back to the node gets new directories, which old mounts do not show.
-        inodes = (os.stat(one).st_ino for one in (plan.run_dir, "/tmp") if os.path.exists(one))
+        inodes = (os.stat(path).st_ino for path in (plan.run_dir, "/tmp") if os.path.exists(path))
         return Sharing((plan.run_id, *inodes), RUN_IDLE_S)
     return Sharing((), IDLE_S)
 

@@ -20,7 +20,7 @@ from typing import BinaryIO, Final
 from distroml.runtime.workspace.workdir.layout import locked
 
 MAX_IDLE: Final = 2
-"""So many forkservers may be without workers, each with some 300 MB. The slots limit the others."""
+"""The most idle forkservers, each of which takes about 300 MB. The node's slots limit the busy ones."""
 BACKLOG: Final = 1024
 
 

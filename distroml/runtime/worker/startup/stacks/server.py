@@ -34,9 +34,9 @@ from distroml.runtime.worker.startup.preloading import preload
 from distroml.runtime.worker.startup.stacks.registry import Entry
 
 NAME: Final = "stack-forks"
-"""What ``ps`` shows."""
+"""The process name that ``ps`` shows."""
 IMPORT_TIMEOUT_S: Final = 600
-"""The first import from a new environment compiles thousands of files."""
+"""The time limit for imports. The first import in a new environment compiles thousands of files."""
 CHECK_EVERY_S: Final = 0.5
 
 
@@ -49,7 +49,7 @@ class StackForkserver:
         self._listener, self._entry = listener, entry
         self._node_pid, self._idle_s, self._warning = node_pid, idle_s, warning
         self._starters: dict[int, socket.socket] = {}
-        """By the pid of their worker."""
+        """The starters' connections, by the pid of their worker."""
         self._idle_since_s = time.monotonic()
         self._poll = select.poll()
 
@@ -146,10 +146,10 @@ def main() -> NoReturn:
     parser.add_argument("--node-pid", type=int, required=True, help="the node's forkserver")
     parser.add_argument("--idle-s", type=float, required=True, help="its life without workers")
     parser.add_argument("--store", required=True, help="a store whose libraries it imports")
-    given = parser.parse_args()
-    if given.protocol != WORKER_PROTOCOL:
+    args = parser.parse_args()
+    if args.protocol != WORKER_PROTOCOL:
         sys.exit("another version of DistroML has been installed on the node; restart the node")
-    listener = socket.socket(fileno=given.listener)
+    listener = socket.socket(fileno=args.listener)
     listener.set_inheritable(False)
     forked.set_name(NAME)
     signal.alarm(IMPORT_TIMEOUT_S)
@@ -160,14 +160,14 @@ def main() -> NoReturn:
         say(printed(error))
         _turn_away(listener, summary_of(error))
         os._exit(1)
-    preload_store(given.store)
+    preload_store(args.store)
     gc.collect()
     gc.freeze()  # or the collector would copy the pages that workers share
     gc.enable()
     signal.alarm(0)
-    entry = Entry(given.entry)
+    entry = Entry(args.entry)
     StackForkserver(
-        listener, entry, node_pid=given.node_pid, idle_s=given.idle_s, warning=warning
+        listener, entry, node_pid=args.node_pid, idle_s=args.idle_s, warning=warning
     ).run()
     os._exit(0)  # unloading torch takes half a second
 

@@ -1,4 +1,4 @@
-"""The life of a starter, which speaks for a worker until that exists, and then ends as the worker does.
+"""The starter process, which reports on a worker's behalf until that exists, and then mirrors its exit.
 
 To the node's forkserver the starter is the worker. The real one joins its process group, so whoever kills that group kills both.
 """
@@ -29,7 +29,7 @@ from distroml.runtime.workspace.provisioning import stack_for
 
 FAILED_EXIT = 1
 SPARE_PAUSE_S = 60.0
-"""How long a spare keeps its failure to itself, unless it gets a rank. The agent would replace it at once, again and again."""
+"""How long a spare without a rank delays reporting a failure, so that the agent does not respawn it in a loop."""
 
 
 def main(spawn: Spawn, log: int, heir: socket.socket) -> int:
