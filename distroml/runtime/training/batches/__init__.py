@@ -1,4 +1,4 @@
-"""From a data set, a loader or a stream to the batches of each rank, in the one order of the run.
+"""Turns a dataset, a data loader or a stream into each rank's batches, in a deterministic order.
 
 The order itself is arithmetic and belongs to ``datasets.order``.
 """

@@ -23,7 +23,7 @@ SYNTHETIC_NOISE = 1.0
 SYNTHETIC_DISTANCE = 0.28
 """Typical size of a class centre's components, in units of the noise. The classes can be learned, but not at once."""
 MAX_KEPT_VALUES = 1 << 20
-"""Synthetic data of up to this many values are kept once generated (4 MiB)."""
+"""The largest synthetic dataset, in values, that is cached once generated (4 MiB)."""
 MAX_HOLDOUT_SAMPLES = 2048
 DIGITS_CLASSES = 10
 DIGITS_SCALE = 16.0
@@ -42,13 +42,13 @@ class TensorPairs:
         return self.inputs.shape[0]
 
     def batch(self, indices: Indices) -> Pair:
-        """Inputs [n, ...] and targets [n, ...]."""
+        """Return the inputs [n, ...] and targets [n, ...] at ``indices``."""
         rows = torch.from_numpy(indices)
         return self.inputs[rows], self.targets[rows]
 
 
 class Noisy:
-    """Samples with noise that is redrawn each time: augmented at random, as most image data are."""
+    """A dataset that adds fresh noise to its inputs on every read, to imitate random augmentation."""
 
     def __init__(self, samples: TensorPairs, noise: float) -> None:
         self._samples, self._noise = samples, noise
@@ -58,7 +58,6 @@ class Noisy:
         return len(self._samples)
 
     def batch(self, indices: Indices) -> Pair:
-        """The batch of the underlying samples, with fresh noise."""
         inputs, targets = self._samples.batch(indices)
         return inputs + self._noise * torch.randn_like(inputs), targets
 
@@ -94,7 +93,7 @@ class Synthetic:
         return self._samples
 
     def batch(self, indices: Indices) -> Pair:
-        """Inputs float32 [n, features] and classes int64 [n]."""
+        """Return float32 inputs [n, features] and int64 classes [n]."""
         if not self._keeps:
             return self._generate(indices)
         missing = indices[~self._present[indices]]
@@ -115,7 +114,7 @@ class Synthetic:
 
 
 def synthetic(samples: int, features: int, classes: int) -> tuple[Synthetic, Synthetic]:
-    """Training and held-out part; the latter has an eighth of the samples, up to 2048, at least 64."""
+    """Return the synthetic training set and a held-out set an eighth its size (64 to 2048 samples)."""
     held_out = max(64, min(MAX_HOLDOUT_SAMPLES, samples // 8))
     train = Synthetic(samples, features, classes)
     return train, Synthetic(held_out, features, classes, first=samples)
@@ -129,7 +128,10 @@ def _mix(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def _noise(numbers: NDArray[np.uint64]) -> NDArray[np.float32]:
-    """About normal with variance 1: the sum of the four 16-bit quarters of a hash (Irwin-Hall)."""
+    """Hash each number to an approximately standard normal value.
+
+    The value is the scaled sum of the four 16-bit quarters of the hash (Irwin-Hall).
+    """
     quarters = _mix(numbers).view(np.uint16).reshape(*numbers.shape, 4)
     sums = quarters.sum(axis=-1, dtype=np.int64) - 2 * 65_535
     return (sums * np.float64(3.0**0.5 / 65_536)).astype(np.float32)
@@ -139,7 +141,9 @@ def _noise(numbers: NDArray[np.uint64]) -> NDArray[np.float32]:
 
 
 def digits(holdout: float, noise: float = 0.0) -> tuple[TensorPairs | Noisy, TensorPairs]:
-    """scikit-learn's 1,797 handwritten digits: inputs float32 [n, 64] in 0..1, classes int64 [n].
+    """Return scikit-learn's 1,797 handwritten digits as a training set and a held-out set.
+
+    Inputs are float32 [n, 64] in 0..1, and classes are int64 [n].
 
     Args:
         noise: standard deviation of what is added to each training sample whenever it is read.
@@ -160,18 +164,18 @@ def digits(holdout: float, noise: float = 0.0) -> tuple[TensorPairs | Noisy, Ten
 
 
 def _digits_table() -> NDArray[np.float64]:
-    """Rows of 64 pixels (0..16) and a class.
+    """Load the digits as rows of 64 pixels (0..16) and a class.
 
-    Importing scikit-learn takes longer than everything else a worker does before its first step, so its data
-    file is read where it lies; the import is for a version that keeps it elsewhere.
+    Importing scikit-learn takes longer than the rest of a worker's startup, so its data file is read directly. The
+    import is a fallback for versions that store the file elsewhere.
     """
-    found = importlib.util.find_spec("sklearn")
-    if found is None or found.origin is None:
+    module_spec = importlib.util.find_spec("sklearn")
+    if module_spec is None or module_spec.origin is None:
         raise InvalidSpec(
             "Dataset 'digits' needs scikit-learn on each node: pip install 'distroml[digits]'.",
             field="dataset",
         )
-    file = Path(found.origin).parent / "datasets" / "data" / "digits.csv.gz"
+    file = Path(module_spec.origin).parent / "datasets" / "data" / "digits.csv.gz"
     if file.is_file():
         text = gzip.decompress(file.read_bytes()).decode("ascii")
         return np.loadtxt(io.StringIO(text), delimiter=",")
@@ -195,14 +199,14 @@ class Windows:
         return max(0, (self._text.size - 1) // self._context)
 
     def batch(self, indices: Indices) -> Pair:
-        """Inputs and targets, int64 [n, context]; targets are the inputs one byte later."""
+        """Return int64 inputs and targets [n, context]. The targets are the inputs shifted by one byte."""
         places = indices[:, None] * self._context + self._lanes
         tokens = torch.from_numpy(self._text[places].astype(np.int64))
         return tokens[:, :-1], tokens[:, 1:]
 
 
 def text(path: str, max_bytes: int, holdout: float, context: int) -> tuple[Windows, Windows]:
-    """Training part and held-out end of a text.
+    """Load a text, and split it into a training set and a held-out set taken from its end.
 
     Args:
         path: a file, a directory (all its files in order of path) or "" for the Python standard library.
@@ -233,11 +237,11 @@ def _text_files(path: str) -> Iterator[Path]:
     if not path:
         yield from sorted(Path(os.__file__).parent.glob("*.py"))
         return
-    place = Path(path)
-    if place.is_file():
-        yield place
-    elif place.is_dir():
-        for folder, folders, names in os.walk(place):
+    location = Path(path)
+    if location.is_file():
+        yield location
+    elif location.is_dir():
+        for folder, folders, names in os.walk(location):
             folders[:] = sorted(name for name in folders if not name.startswith("."))
             yield from (Path(folder, name) for name in sorted(names) if not name.startswith("."))
     else:

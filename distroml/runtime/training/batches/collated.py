@@ -1,4 +1,4 @@
-"""Single samples, as map-style datasets give them, joined into batches."""
+"""Collates the samples of map-style datasets into batches, and explains why that failed."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ class CollatedDataset:
 
 
 def join(samples: list[Any], collate: Collate) -> Any:
-    """One batch of ``samples``.
+    """Collate ``samples`` into one batch.
 
     Raises:
-        DistroMLError: ``collate`` failed, and they differ in shape or type; the message names the place.
+        DistroMLError: ``collate`` failed and the samples differ in shape or type. The message says where.
     """
     try:
         return collate(samples)
@@ -52,7 +52,7 @@ def join(samples: list[Any], collate: Collate) -> Any:
 
 
 def difference(samples: Sequence[Any], name: str = "a sample") -> str | None:
-    """Why ``samples`` have no common form: the first part of them that differs in shape, keys or type, or is None."""
+    """Describe the first part of ``samples`` that differs in shape, keys or type, or is None, if there is one."""
     first = samples[0]
     for other in samples:
         if other is None:
@@ -60,35 +60,34 @@ def difference(samples: Sequence[Any], name: str = "a sample") -> str | None:
         if type(other) is not type(first):
             return f"{name} is a {type(first).__name__} and a {type(other).__name__}"
     if isinstance(first, (Tensor, np.ndarray)):
-        shapes = sorted({tuple(one.shape) for one in samples})
+        shapes = sorted({tuple(sample.shape) for sample in samples})
         return f"{name} has the shapes {_some(shapes)}" if len(shapes) > 1 else None
     if isinstance(first, Mapping):
         for key in first:
-            if not all(key in one for one in samples):
+            if not all(key in sample for sample in samples):
                 return f"{name} has {key!r} only sometimes"
-            found = difference([one[key] for one in samples], f"{key!r}")
-            if found is not None:
-                return found
+            mismatch = difference([sample[key] for sample in samples], f"{key!r}")
+            if mismatch is not None:
+                return mismatch
     elif isinstance(first, (list, tuple)):
-        lengths = sorted({len(one) for one in samples})
+        lengths = sorted({len(sample) for sample in samples})
         if len(lengths) > 1:
             return f"{name} has the lengths {_some(lengths)}"
         for place in range(lengths[0]):
             part = name if type(first) is list else f"part {place} of {name}"
-            found = difference([one[place] for one in samples], part)
-            if found is not None:
-                return found
+            mismatch = difference([sample[place] for sample in samples], part)
+            if mismatch is not None:
+                return mismatch
     return None
 
 
 def _some(values: Sequence[object]) -> str:
-    shown = [str(list(one) if isinstance(one, tuple) else one) for one in values[:3]]
+    shown = [str(list(value) if isinstance(value, tuple) else value) for value in values[:3]]
     return ", ".join(shown) + (", …" if len(values) > 3 else "")
 
 
 def _gives_several(kind: type) -> bool:
-    """Whether torch's ``__getitems__`` exists and matches ``__getitem__``, which a subclass may
-    have overridden."""
+    """Return whether a class has a ``__getitems__`` that does not bypass an overridden ``__getitem__``."""
     owners = [
         next((place for place, base in enumerate(kind.__mro__) if name in vars(base)), None)
         for name in ("__getitems__", "__getitem__")

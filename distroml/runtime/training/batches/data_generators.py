@@ -1,8 +1,8 @@
-"""Seeds the generators that data keeps where ``seed_all`` does not look: in closures, classes, slots, partials and defaults.
+"""Seeds the data's random generators that ``seed_all`` misses: in closures, classes, slots, partials and defaults.
 
-The search cannot tell which code draws from a generator, and a training step may rely on all ranks drawing alike. So these generators
-are seeded only while samples are read, and get their states back afterwards. Generators that began in the same state, such as one for
-images and one for their masks, get the same seeds.
+The search cannot tell which code draws from a generator, and a training step may rely on identical draws on all ranks.
+So these generators are seeded only while samples are read, and their states are restored afterwards. Generators that
+started in the same state, such as one for images and one for their masks, get the same seeds.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MAX_VARIABLES = 10_000
 MAX_GENERATORS = 256
 """One search returns at most this many generators, since each is seeded for every batch."""
 MAX_PROBED = 16
-"""Of this many containers that are too long to search, the last element is searched, to warn of generators."""
+"""The number of containers too long to search whose last element is checked, in order to warn about generators."""
 
 Batch = TypeVar("Batch")
 
@@ -40,14 +40,14 @@ class _Generator(NamedTuple):
     name: str
     value: object
     controls: Controls
-    """They rewind it to its first state."""
+    """Functions that seed the generator or rewind it to its initial state."""
     first_state: bytes
-    """A digest of that state."""
+    """A digest of the generator's initial state."""
 
 
 _of_job: list[_Generator] = []
 _older_than_data: list[_Generator] = []
-"""Those of the job that stay the same objects when a stream or a loader is built again."""
+"""The job's generators that remain the same objects when a stream or a loader is rebuilt."""
 _were_read: set[str] = set()
 
 
@@ -55,16 +55,16 @@ def find_generators(roots: Mapping[str, object], without: object = None) -> list
     """Return the generators that ``roots`` lead to and ``seed_all`` does not seed. Log where the search was cut short."""
     if not arithmetic_flags.seeds_all_data_generators():
         return []
-    limits = Limits(MAX_VARIABLES, enters=lambda one: one.value is not without)
-    found = variables({name: one for name, one in roots.items() if not _is_long(one)}, limits)
+    limits = Limits(MAX_VARIABLES, enters=lambda variable: variable.value is not without)
+    found = variables({name: root for name, root in roots.items() if not _is_long(root)}, limits)
     for limit, path in found.exhausted.items():
         if limit != "max_length":
             guesses.decided(
                 "search for generators",
                 f"The search for random generators reached its limit at {spelled(path)}. Any that lie deeper may not be seeded.",
             )
-    for one in [one for one in found if _is_long(one.value)][:MAX_PROBED]:
-        inside = variables({"": [last_of(one.value)]}, Limits(MAX_VARIABLES // MAX_PROBED))
+    for variable in [variable for variable in found if _is_long(variable.value)][:MAX_PROBED]:
+        inside = variables({"": [last_of(variable.value)]}, Limits(MAX_VARIABLES // MAX_PROBED))
         if any(
             _is_generator(own)
             and not own.path[0]
@@ -72,16 +72,22 @@ def find_generators(roots: Mapping[str, object], without: object = None) -> list
             and not is_seeded(own.value)
             for own in inside
         ):
-            _warn_of_too_many(one.name)
-    own = (one for one in found if _is_generator(one) and not found.is_alias(one))
-    new = [one for one in (*own, *_in_classes_of_libraries(found)) if not is_seeded(one.value)]
+            _warn_of_too_many(variable.name)
+    own = (
+        variable for variable in found if _is_generator(variable) and not found.is_alias(variable)
+    )
+    new = [
+        variable
+        for variable in (*own, *_in_classes_of_libraries(found))
+        if not is_seeded(variable.value)
+    ]
     if len(new) > MAX_GENERATORS:
         _warn_of_too_many(new[MAX_GENERATORS].name)
     return new[:MAX_GENERATORS]
 
 
 def keep_data_generators(before_data: list[Variable], after_data: list[Variable]) -> None:
-    """Set the job's generators, as they were found before and after its data was built. Their present states are their first."""
+    """Register the generators found before and after the job's data was built, and record their initial states."""
     _older_than_data[:] = _extended([], before_data)
     _of_job[:] = _extended(_older_than_data, after_data)
     _were_read.clear()
@@ -96,10 +102,12 @@ def read_seeded(
         _were_read.add(purpose)
         seed_all(seed, purpose, *position)
         with _restoring(_of_job):
-            for one in _of_job:
-                one.controls.rewind()
+            for generator in _of_job:
+                generator.controls.rewind()
             batch = read()
-            has_drawn = any(encode(one.value).digest() != one.first_state for one in _of_job)
+            has_drawn = any(
+                encode(generator.value).digest() != generator.first_state for generator in _of_job
+            )
         known = len(_of_job)
         _of_job[:] = _extended(_of_job, find_generators({"dataset": dataset}))
         if not has_drawn and len(_of_job) == known:
@@ -115,13 +123,15 @@ def seeded(*words: int | str) -> Iterator[None]:
     with _restoring(_of_job):
         # By name, since the first state of ``random.Random()`` differs between processes.
         names: dict[bytes, str] = {}
-        for one in _of_job:
-            one.controls.seed(_seed_of(names.setdefault(one.first_state, one.name), *words))
+        for generator in _of_job:
+            generator.controls.seed(
+                _seed_of(names.setdefault(generator.first_state, generator.name), *words)
+            )
         yield
 
 
 class EpochGenerators:
-    """Gives a stream or a loader its own states of the generators, which depend only on their first states and the epoch.
+    """Separate generator states for one stream or loader, derived only from the initial states and the epoch.
 
     That suffices, since a recovery reads the epoch again from its beginning. Shards that shuffle alike continue to do so.
 
@@ -135,18 +145,18 @@ class EpochGenerators:
         else:
             known, found = _of_job, find_generators({"data": source})
         self._generators = _extended(
-            known, (one for one in found if one.value not in seeded_already)
+            known, (variable for variable in found if variable.value not in seeded_already)
         )
-        self._states = [one.controls for one in self._generators]
+        self._states = [generator.controls for generator in self._generators]
 
     def begin(self, epoch: int) -> None:
-        """Set the states for the beginning of an epoch. The first one draws what the user's seeds give."""
+        """Set the generator states for the start of an epoch. Epoch 0 uses the user's own seeds."""
         with self.reading():
-            for one in self._generators:
+            for generator in self._generators:
                 if epoch == 0:
-                    one.controls.rewind()
+                    generator.controls.rewind()
                 else:
-                    one.controls.seed(_seed_of(one.first_state, epoch))
+                    generator.controls.seed(_seed_of(generator.first_state, epoch))
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -155,12 +165,12 @@ class EpochGenerators:
             for state in self._states:
                 state.rewind()
             yield
-            self._states = [controls_of(one.value) for one in self._generators]
+            self._states = [controls_of(generator.value) for generator in self._generators]
 
 
 @contextmanager
 def _restoring(generators: list[_Generator]) -> Iterator[None]:
-    states = [controls_of(one.value) for one in generators]
+    states = [controls_of(generator.value) for generator in generators]
     try:
         yield
     finally:
@@ -169,11 +179,17 @@ def _restoring(generators: list[_Generator]) -> Iterator[None]:
 
 
 def _extended(known: list[_Generator], found: Iterable[Variable]) -> list[_Generator]:
-    ids = {id(one.value) for one in known}
+    """Return ``known`` plus the generators in ``found`` that nothing seeds yet, and log the additions."""
+    ids = {id(generator.value) for generator in known}
     new = [
-        _Generator(one.name, one.value, controls_of(one.value), encode(one.value).digest())
-        for one in found
-        if id(one.value) not in ids and not is_seeded(one.value)
+        _Generator(
+            variable.name,
+            variable.value,
+            controls_of(variable.value),
+            encode(variable.value).digest(),
+        )
+        for variable in found
+        if id(variable.value) not in ids and not is_seeded(variable.value)
     ]
     if new:
         names = new[0].name + (f" and {len(new) - 1} more generators" if new[1:] else "")
@@ -187,7 +203,7 @@ def _extended(known: list[_Generator], found: Iterable[Variable]) -> list[_Gener
 def _in_classes_of_libraries(found: Found) -> Iterator[Variable]:
     """Yield the generators that objects inherit from classes which the search does not enter, as MONAI's transforms do."""
     kinds = dict.fromkeys(map(type, found.owners.values()))
-    for cls in dict.fromkeys(base for one in kinds for base in class_attribute(one, "__mro__")):
+    for cls in dict.fromkeys(base for kind in kinds for base in class_attribute(kind, "__mro__")):
         for name, value in members_of(cls).items():
             if info_of(type(value)).kind == "generator" and id(value) not in found.homes:
                 yield Variable((*name_of(cls), name), cls, value)

@@ -1,7 +1,8 @@
-"""Where the step loop's batches come from; here: samples by index, in our order.
+"""The interface of the training loop's batch sources, and the source for indexed datasets.
 
-Batches come by logical shard, so who computes a shard changes nothing about what is in it.
-``loaded`` handles the user's own data loaders, ``streamed`` data without index or length, ``registered`` registered datasets.
+Batches are defined per logical shard, so their contents do not depend on which rank computes them. The other sources
+are in ``loaded`` (the user's data loaders), ``streamed`` (data without an index or a length) and ``registered``
+(registered datasets).
 """
 
 from __future__ import annotations
@@ -36,17 +37,17 @@ _BUILT_IN = (Synthetic, TensorPairs, Windows)
 
 @runtime_checkable
 class Dataset(Protocol):
-    """Samples addressed by index. An optional ``digest`` (str) names the content; it keys the order.
+    """Samples addressed by index. An optional ``digest`` string identifies the content and seeds the order.
 
     A dataset with ``__getitem__`` instead of ``batch`` (such as a torch map-style dataset) works too.
     """
 
     def __len__(self) -> int:
-        """Number of samples, equal on all ranks."""
+        """Return the number of samples, which must be equal on all ranks."""
         ...
 
     def batch(self, indices: Indices) -> Any:
-        """The samples at int64 ``indices`` of shape [n] as one batch, such as a pair (inputs, targets)."""
+        """Return the samples at int64 ``indices`` [n] as one batch, such as a pair (inputs, targets)."""
         ...
 
 
@@ -56,24 +57,23 @@ class LocalBatch:
 
     batch: Any
     samples: int
-    """0 where ``batch`` is a stand-in that must not count."""
+    """The number of samples, or 0 if ``batch`` is a placeholder that must not contribute to the step."""
     batch_samples: int
-    """Samples of the global batch."""
+    """The number of samples in the global batch."""
     epoch: int
     ends_epoch: bool
     ids_digest: tuple[float, float] = NO_IDS
-    """Which samples are in it (see ``ledger``)."""
+    """A hash of the sample ids (see ``ledger``)."""
     data_wait_s: float = 0.0
-    """How long its rank waited for registered datasets in this step."""
+    """The time that this rank waited for registered datasets in this step."""
     shard: int | None = None
-    """The logical shard that it is, if it stands in the place of another one."""
+    """The logical shard that this batch belongs to, if it is computed in place of another one."""
     ids: Indices | None = field(default=None, compare=False)
     """The index of each sample in the dataset, if it has one."""
 
 
 class Ranks(Protocol):
-    """What a source needs of ``Dist``: which shards are this rank's, and a way to talk to the other
-    ranks."""
+    """The members of ``Dist`` that a batch source uses: this rank's logical shards and an all-gather."""
 
     @property
     def shards(self) -> LogicalShards: ...
@@ -82,27 +82,28 @@ class Ranks(Protocol):
 
 
 class BatchSource(Protocol):
-    """Yields the batch of any step; steps are 0-based and mostly asked for in order."""
+    """A provider of the batch for any step. Steps count from 0 and are usually requested in order."""
 
     digest: str
-    """Names the data: equal on all ranks, or their copies differ."""
+    """An identifier of the data, which ranks compare to detect that their copies differ."""
     batches_per_epoch: int | None
-    """None: an epoch ends when the data does."""
+    """The length of an epoch, or None if it is only known once the data is exhausted."""
     has_ids: bool
-    """Whether samples have names, so that a record of them can be kept."""
+    """Whether samples have ids that the ledger can record."""
 
     def at(self, step: int, ranks: Ranks) -> list[LocalBatch]:
-        """This rank's logical shards of the batch that step ``step`` consumes, in order."""
+        """Return this rank's logical shards of the batch for ``step``, in order."""
         ...
 
     def cursor(self, step: int) -> DataCursor:
-        """Where a state that has completed ``step`` steps continues to read. ``step`` is at most one beyond the newest
-        batch.
+        """Return where reading resumes after ``step`` completed steps.
+
+        ``step`` may be at most one beyond the latest batch that was read.
         """
         ...
 
     def values(self) -> dict[str, Any]:
-        """Plain values that belong to the run's state; {} where the step alone determines everything."""
+        """Return the plain values to save with the run's state; empty if the step alone determines the batches."""
         return {}
 
     def recall(self, values: Mapping[str, Any]) -> None:
@@ -110,16 +111,16 @@ class BatchSource(Protocol):
         return
 
     def position(self, step: int, shards: int) -> DataPosition | None:
-        """For display: where ``shards`` logical shards resume reading after ``step`` steps; None if ``cursor`` is enough."""
+        """Return, for display, where each logical shard resumes after ``step`` steps, or None if ``cursor`` suffices."""
         return None
 
 
 class IndexedBatches(BatchSource):
-    """Batches of a dataset in the deterministic order of ``order.permutation``.
+    """Batches of an indexed dataset in the deterministic order of ``order.permutation``.
 
     Args:
-        least_samples: what the model needs at a time (``min_batch``).
-        parts: of each shard's batch, at most.
+        least_samples: the smallest batch that the model accepts (see ``min_batch``).
+        parts: the maximum number of parts that each shard's batch is split into.
     """
 
     has_ids = True
@@ -187,7 +188,7 @@ class IndexedBatches(BatchSource):
 
 
 def schedule_of(samples: int, batch_size: int, drop_last: bool, least_samples: int) -> Schedule:
-    """Raises ``DistroMLError`` where an epoch would have no batch."""
+    """Return the batch schedule of a dataset, or raise ``DistroMLError`` if an epoch would have no batch."""
     if samples < 1:
         raise DistroMLError("The training dataset is empty: len(dataset) is 0.")
     schedule = Schedule(samples, batch_size, drop_last, least_samples)
@@ -201,13 +202,10 @@ def schedule_of(samples: int, batch_size: int, drop_last: bool, least_samples: i
 
 
 def as_dataset(samples: Any, collate: Collate = default_collate) -> Dataset:
-    """``samples`` itself where it gives batches, else wrapped so that it does.
-
-    Args:
-        collate: joins single samples.
+    """Return ``samples`` as a ``Dataset``, wrapping it with ``collate`` unless it has ``batch(indices)``.
 
     Raises:
-        DistroMLError: it can neither be indexed nor give batches; the message has advice.
+        DistroMLError: ``samples`` cannot be read by index. The message suggests a fix.
     """
     if not is_indexed(samples):
         raise DistroMLError(_why_not_indexed(samples))
@@ -218,7 +216,7 @@ def as_dataset(samples: Any, collate: Collate = default_collate) -> Dataset:
 
 
 def is_indexed(samples: Any) -> bool:
-    """Whether samples can be read by their number from 0 on."""
+    """Return whether ``samples`` has a length and can be read by integer index from 0."""
     if not hasattr(samples, "__len__"):
         return False
     if _gives_batches(samples):
@@ -229,12 +227,14 @@ def is_indexed(samples: Any) -> bool:
 
 
 def _is_table(samples: Any) -> bool:
-    """Whether it is a DataFrame, which is indexed by column."""
+    """Return whether ``samples`` is a DataFrame, which is indexed by column."""
     return hasattr(samples, "iloc") and hasattr(samples, "columns")
 
 
 def _gives_batches(samples: Any) -> bool:
-    """Whether it has our ``batch(indices)``. Hugging Face's and torchdata's ``batch(batch_size)`` is something else."""
+    """Return whether ``samples`` has ``batch(indices)``, as opposed to Hugging Face's or torchdata's
+    ``batch(batch_size)``.
+    """
     batch = getattr(samples, "batch", None)
     if not callable(batch):
         return False
@@ -269,10 +269,13 @@ def _why_not_indexed(samples: Any) -> str:
 
 
 def _name_of(dataset: Any) -> str:
-    """What keys the order of samples: another name for the same data would change the result of a job that is resumed."""
-    given = getattr(dataset, "digest", None)
-    if given and not callable(given):
-        return str(given)
+    """Return the key that seeds the sample order: the dataset's ``digest``, or a hash of its class and length.
+
+    The key must stay stable, or a resumed job would end with a different result.
+    """
+    digest = getattr(dataset, "digest", None)
+    if digest and not callable(digest):
+        return str(digest)
     if isinstance(dataset, CollatedDataset):
         inner = dataset.samples
     else:

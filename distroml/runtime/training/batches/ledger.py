@@ -1,8 +1,8 @@
-"""The record of what was learnt from: a rolling digest of the sample ids that each step consumed.
+"""The sample ledger: a rolling digest of the sample ids that each step consumed.
 
-Each logical shard's ids are hashed where they are read, the hashes of a step travel with its note, and every rank
-chains them. It is part of the state, so a step that was done again did not count twice and one that was lost is
-missing: two runs with the same digest have seen the same samples in the same steps.
+Each logical shard's ids are hashed where they are read. The hashes are exchanged with the step's notes, and every rank
+chains them. The ledger is part of the state, so a repeated step counts once and a lost step does not count. Two runs
+with the same digest have seen the same samples in the same steps.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ EMPTY_LEDGER = ""
 
 
 def digest_ids(ids: bytes) -> tuple[float, float]:
-    """64 bits of a hash of the ids of one shard, as two floats that hold 32 bits exactly."""
+    """Return a 64-bit hash of one shard's sample ids, as two floats that each hold 32 bits exactly."""
     high, low = struct.unpack(">II", hashlib.blake2b(ids, digest_size=8).digest())
     return float(high), float(low)
 
 
 def advance(ledger: str, step: int, ids: Iterable[tuple[float, float]]) -> str:
-    """The digest (hexadecimal SHA-256) after ``step`` consumed ``ids``, given by shard in order."""
+    """Return the ledger (a hexadecimal SHA-256) after ``step`` consumed ``ids``, which are in shard order."""
     chain = hashlib.sha256(ledger.encode())
     chain.update(struct.pack(">q", step))
     for high, low in ids:

@@ -1,4 +1,4 @@
-"""Batches of the user's own data loaders, one per logical shard, which have no index."""
+"""Reads batches from the user's own data loaders, one loader per logical shard."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class LoadedBatches(BatchSource):
             for shard in ranks.shards.mine
         ]
         lengths = [loader.batches for loader in self._loaders]
-        own = UNKNOWN if None in lengths else float(max(one or 0 for one in lengths))
+        own = UNKNOWN if None in lengths else float(max(length or 0 for length in lengths))
         gathered = [row[0] for row in ranks.all_gather([own])]
         self.batches_per_epoch = None if UNKNOWN in gathered else int(max(gathered))
         if self.batches_per_epoch == 0:
@@ -86,11 +86,11 @@ class LoadedBatches(BatchSource):
                 loader.begin(cursor, step)
         self._next_step = step + 1
         samples = [loader.take(step) for loader in self._loaders]
-        goes_on = False
+        has_more = False
         if self.batches_per_epoch is None:
             following = [loader.look_ahead(step + 1) for loader in self._loaders]
-            goes_on = any(following)
-        rows = ranks.all_gather([float(sum(samples)), float(goes_on)])
+            has_more = any(following)
+        rows = ranks.all_gather([float(sum(samples)), float(has_more)])
         batch_samples = int(sum(row[0] for row in rows))
         if batch_samples == 0 and len(rows) == ranks.shards.world_size:  # else others may have some
             raise DistroMLError(self._why_empty(cursor))
@@ -127,7 +127,7 @@ class LoadedBatches(BatchSource):
 
 
 class _Loader:
-    """One logical shard's data loader and where it stands.
+    """One logical shard's data loader and its read position.
 
     Each batch is drawn after seeding from its step, so a loader that is read again from the beginning of the epoch gives
     the same batches.
@@ -144,7 +144,7 @@ class _Loader:
     ) -> None:
         self._checks_rows = checks_rows
         self._is_packed = False
-        """Whether its batches must not be cut, even where the rows of all tensors happen to fit."""
+        """Whether batches must stay unsplit, even when all tensors happen to have one row per sample."""
         self._build, self._shard, self._seed = build, shard, seed
         self._drops = drop_last
         self._loader: Any = build(shard)
@@ -155,7 +155,7 @@ class _Loader:
         self._iterator: Iterator[Any] = iter(())
         self._last: Any = None
         self._ahead: Any = None
-        """The batch after the last one, if it was drawn already; ``_NOTHING`` at the end."""
+        """The next batch if it was read ahead, or ``_NOTHING`` if the loader is exhausted."""
         self.batches = _length(self._loader, drop_last=drop_last)
 
     def begin(self, cursor: DataCursor, step: int) -> None:
@@ -178,7 +178,7 @@ class _Loader:
             self.take(skipped)
 
     def take(self, step: int) -> int:
-        """Move on to the batch of ``step``. Returns its number of samples, 0 at the end of the loader."""
+        """Advance to the batch of ``step``, and return its number of samples, or 0 if the loader is exhausted."""
         batch = self._draw(step) if self._ahead is None else self._ahead
         self._ahead = None
         if batch is _NOTHING:
@@ -189,16 +189,12 @@ class _Loader:
         return samples
 
     def look_ahead(self, step: int) -> bool:
-        """Whether there is a batch for ``step``, the next one."""
+        """Read the batch of the upcoming ``step`` ahead, and return whether there is one."""
         self._ahead = self._draw(step)
         return self._ahead is not _NOTHING
 
     def shown(self) -> Any:
-        """The newest batch.
-
-        Raises:
-            DistroMLError: there has been none.
-        """
+        """Return the latest batch, or raise ``DistroMLError`` if the loader has never yielded one."""
         if self._last is None:
             raise DistroMLError(f"build_dataloader yields no batch at all for shard {self._shard}.")
         return Parts([(self._last, samples_in(self._last))]) if self._is_packed else self._last
@@ -214,7 +210,10 @@ class _Loader:
 
 
 def collating_in_parts(loader: Any, cutting: Cutting) -> Any:
-    """``loader``, or a copy that gives ``Parts`` where it is torch's own and collates samples."""
+    """Return a copy of a plain ``DataLoader`` that collates each batch as ``Parts``.
+
+    Other loaders, and those of jobs that do not accumulate by samples, are returned unchanged.
+    """
     is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
     if (
         cutting.most == 1
@@ -229,7 +228,7 @@ def collating_in_parts(loader: Any, cutting: Cutting) -> Any:
 
 
 def _length(loader: Any, *, drop_last: bool) -> int | None:
-    """Batches of an epoch; None if unknown until they are read."""
+    """Return the number of batches per epoch, or None if it is unknown until they are read."""
     try:
         batches = len(loader)
         if not drop_last or getattr(loader, "drop_last", False):
@@ -243,10 +242,10 @@ def _length(loader: Any, *, drop_last: bool) -> int | None:
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:
-    """Do what torch asks of a training loop at the beginning of an epoch.
+    """Call ``set_epoch`` on a loader, its dataset and its samplers, and reset its persistent workers.
 
-    Samplers of distributed data, and Hugging Face's streams, shuffle by the number that ``set_epoch`` gives them.
-    Processes that outlive an epoch would keep drawing from their current position, which those of a replaced worker cannot know.
+    Distributed samplers and Hugging Face's streams shuffle by the epoch. Persistent workers would carry their random
+    state into the next epoch, which a replacement rank could not reproduce.
     """
     sampler = getattr(loader, "batch_sampler", None)
     for part in (
@@ -263,7 +262,7 @@ def _set_epoch(loader: Any, epoch: int) -> None:
 
 
 def _without_short_last(batches: Iterator[Any], full: int) -> Iterator[Any]:
-    """``batches`` without a last one that has fewer samples than ``full`` (0: than the first one)."""
+    """Yield ``batches``, dropping the last if it has fewer than ``full`` samples (0: than the first batch)."""
     held: list[Any] = []
     for batch in batches:
         yield from held
@@ -277,10 +276,10 @@ def _without_short_last(batches: Iterator[Any], full: int) -> Iterator[Any]:
 
 
 def samples_in(batch: Any) -> int:
-    """Samples of a batch: the first dimension of the first tensor or array in it.
+    """Return the number of samples in a batch: the first dimension of its first tensor or array.
 
     Raises:
-        DistroMLError: there is none in it.
+        DistroMLError: the batch contains no tensor or array.
     """
     if isinstance(batch, Parts):
         return sum(samples for _, samples in batch.parts)

@@ -1,4 +1,4 @@
-"""How many samples a model needs at a time."""
+"""Determines the smallest batch that a model can train on."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ _POOLING = (
 
 
 def least_samples(model: nn.Module) -> int:
-    """The smallest usable batch: 2 if a batch norm layer sees one value per sample and channel,
-    since one value has no variance.
+    """Return the smallest usable batch size: 2 if a batch norm layer sees one value per sample and channel, else 1.
 
-    That is ``BatchNorm1d``, and the others if they follow a global pooling. Those that are frozen
-    (in eval mode, with running statistics) need 1 like every other layer.
+    A single value has no variance. This affects ``BatchNorm1d``, and other batch norm layers after a global pooling,
+    unless they are frozen (in eval mode, with running statistics).
     """
     return 2 if any(_needs_two(module) for module in model.modules()) else 1
 
 
 def _needs_two(module: nn.Module) -> bool:
-    """Whether ``module`` is such a layer, or holds one after a pooling layer."""
+    """Return whether ``module`` is an unfrozen ``BatchNorm1d``, or has an unfrozen batch norm after a global pooling."""
     if isinstance(module, nn.BatchNorm1d):
         return _learns(module)
     pooled = False

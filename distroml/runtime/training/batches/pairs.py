@@ -1,4 +1,4 @@
-"""From the fields of a sample to a pair (inputs, targets), which the default ``forward`` and ``loss`` work with."""
+"""Converts a sample's fields to the pair (inputs, targets) that the default ``forward`` and ``loss`` expect."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from distroml.runtime.datasets.schema.fields import is_index
 
 Pair = tuple[NDArray[Any], NDArray[Any]]
 TOKENS, IMAGE, LABEL = "tokens", "image", "label"
-"""The fields that tokens and image folders have."""
+"""The field names of token datasets and image folders."""
 MAX_SHOWN_FIELDS = 20
 
 
 @dataclass(frozen=True)
 class Pairing:
-    """Which fields are what. What is left out follows from the sample.
+    """A choice of input and target fields that converts samples to pairs. Omitted fields are inferred.
 
     Args:
-        side: images are scaled to a square of so many pixels; None: they stay as they are.
-        dtypes: of the fields, which a sample's values do not always show.
+        side: the side, in pixels, of the square that images are scaled to. None leaves them unscaled.
+        dtypes: the dtypes of the fields, which a sample's values do not always reveal.
     """
 
     inputs: tuple[str, ...] = ()
@@ -40,7 +40,7 @@ class Pairing:
 
     @classmethod
     def of(cls, options: Mapping[str, Any], side: int | None = None) -> Pairing:
-        """As ``dataset_options`` say."""
+        """Create a pairing from a job's ``dataset_options``."""
         names = (name.strip() for name in str(options.get("inputs", "")).split(","))
         side = options.get("side", side)
         if side is not None and (type(side) is not int or side < 1):
@@ -52,21 +52,24 @@ class Pairing:
         return bool(self.inputs or self.targets)
 
     def settled_by(self, dataset: Dataset) -> Pairing:
-        """With the types of its fields, and "all but the targets" named once, by the first sample.
+        """Return a copy with the dataset's dtypes, and with implicit inputs resolved from its first sample.
 
-        Others may have their fields in another order. An index of the rows is no input: it often gives the target away.
+        Inputs are resolved once because other samples may order their fields differently. A row index is not used as an
+        input, since it often reveals the target.
         """
         known = dtypes_of(() if dataset.transforms.functions else dataset.members)
-        dtypes = {name: one for name, one in known.items() if isinstance(one, np.dtype)}
+        dtypes = {name: dtype for name, dtype in known.items() if isinstance(dtype, np.dtype)}
         typed = replace(self, dtypes=dtypes)
         if self.inputs or not self.targets or not isinstance(first := dataset[0], Mapping):
             return typed
-        fields = (one for member in dataset.members for one in member.index.summary.fields)
-        indexes = {one.name for one in fields if is_index(one)}
+        fields = (column for member in dataset.members for column in member.index.summary.fields)
+        indexes = {column.name for column in fields if is_index(column)}
         return replace(typed, inputs=self._fields_of(first, indexes)[0])
 
     def __call__(self, sample: Mapping[str, Any]) -> Pair:
-        """Integers become int64, other numbers float32, an image float32 [3, height, width] from 0 to 1.
+        """Convert a sample to (inputs, targets).
+
+        Integers become int64, other numbers float32, and an image float32 [3, height, width] from 0 to 1.
 
         Several inputs are joined into one vector. Tokens without targets predict the next token.
 
@@ -115,7 +118,7 @@ class Pairing:
         return np.concatenate([part.ravel() for part in parts], dtype=np.float32)
 
     def _numbers(self, sample: Mapping[str, Any], name: str, option: str) -> NDArray[Any]:
-        """A field as int64 or float32, or as uint64 where only that holds it."""
+        """Return a field as an int64 or float32 array, or as uint64 if its values may need that range."""
         value = value_of(sample, name, option)
         try:
             numbers = np.asarray(value)
@@ -145,7 +148,7 @@ class Pairing:
 
 
 def value_of(sample: Mapping[str, Any], name: str, option: str) -> Any:
-    """Raises ``InvalidDataset`` where the field that ``dataset_options.<option>`` names is missing or empty."""
+    """Return the field that ``dataset_options.<option>`` names; raise ``InvalidDataset`` if it is missing or None."""
     if name not in sample:
         raise InvalidDataset(
             f"A sample has no field {name!r} for dataset_options.{option}{meant(name, list(map(str, sample)))}. It has: "
@@ -164,18 +167,18 @@ def is_tokens(numbers: NDArray[Any]) -> bool:
 
 
 def stacked(pairs: list[Pair]) -> tuple[torch.Tensor, torch.Tensor]:
-    """One batch. A transform may give integers among floats, so a part is float32 unless all of it is integers."""
+    """Stack pairs into one batch. Integers mixed with floats, as a transform may return them, become float32."""
     inputs, targets = (torch.from_numpy(_stacked(part)) for part in zip(*pairs, strict=True))
     return inputs, targets
 
 
 def _stacked(parts: tuple[NDArray[Any], ...]) -> NDArray[Any]:
-    found = np.stack(parts)
-    if found.dtype != np.float64:
-        return found
-    if all(one.dtype.kind != "f" for one in parts) and found.min(initial=0) >= 0:
+    batch = np.stack(parts)
+    if batch.dtype != np.float64:
+        return batch
+    if all(part.dtype.kind != "f" for part in parts) and batch.min(initial=0) >= 0:
         return np.stack(parts, dtype=np.uint64, casting="unsafe")  # int64 beside uint64
-    return found.astype(np.float32)
+    return batch.astype(np.float32)
 
 
 def _is_image(value: object) -> bool:

@@ -1,6 +1,6 @@
-"""A logical shard's batch in parts that are computed one after the other, so that each needs less memory.
+"""Splits a logical shard's batch into parts for gradient accumulation, which saves memory.
 
-Samples are shared out before they are collated, since only ``collate`` knows what of a batch belongs to which sample.
+Samples are split before they are collated, since only ``collate`` knows which data in a batch belongs to which sample.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from distroml.runtime.training.state import arithmetic_flags, guesses
 
 
 class Parts(NamedTuple):
-    """Stands for a batch that was made in parts. A tuple, so that a DataLoader pins what is in it."""
+    """A batch that was collated in several parts. It is a tuple so that a DataLoader pins its contents."""
 
     parts: list[tuple[Any, int]]
-    """Each with the number of its samples."""
+    """Each part's batch and number of samples."""
 
 
 @dataclass(frozen=True)
 class Cutting:
-    """How a job cuts its batches.
+    """The rule by which a job splits each batch into parts of about equal size.
 
     Args:
-        most: parts of each, of about the same size.
-        least_samples: what the model needs at a time.
+        most: the maximum number of parts.
+        least_samples: the smallest batch that the model accepts.
     """
 
     most: int = 1
@@ -42,7 +42,7 @@ class Cutting:
         return [rank_slice(samples, part, count) for part in range(count)]
 
     def joined(self, join: Callable[[Any], Any], samples: Any) -> Any:
-        """The batch that ``join`` makes of a sequence of samples or indices, or its ``Parts``."""
+        """Build a batch from samples or indices with ``join``, as ``Parts`` if the job splits its batches."""
         if self.most == 1 or not arithmetic_flags.accumulates_by_samples():
             return join(samples)
         spans = self.spans(len(samples))
@@ -52,14 +52,14 @@ class Cutting:
 def parts_of(
     batch: Any, samples: int, cutting: Cutting, own: Any = lambda *_: None
 ) -> Sequence[tuple[Any, int]]:
-    """The parts of a batch, each with the number of its samples. One that was made whole is cut now.
+    """Return the parts of a batch with their sample counts, splitting it now if it was collated whole.
 
     Args:
-        samples: in the batch; 0 for a stand-in, which has one part.
+        samples: the size of the batch; 0 for a placeholder, which has one part.
         own: the adapter's ``slice_batch``.
 
     Raises:
-        DistroMLError: it cannot be cut, and the job is strict.
+        DistroMLError: the batch cannot be split, and the job is strict.
     """
     if isinstance(batch, Parts):
         return batch.parts if samples else [(batch.parts[0][0], 0)]
@@ -86,15 +86,15 @@ def _cut_by_hook(
     cut = [first, *(own(batch, *span) for span in spans[1:])]
     # An older adapter's method of this name may cut along time, or take a start and a length.
     if arithmetic_flags.checks_slice_hook() and _row_counts(batch) == {samples}:
-        found = [_row_counts(part) for part in cut]
-        if all(len(one) == 1 for one in found) and sum(map(max, found)) > samples:
+        row_counts = [_row_counts(part) for part in cut]
+        if all(len(counts) == 1 for counts in row_counts) and sum(map(max, row_counts)) > samples:
             _ignore_hook("does not return the samples from begin to end")
             return None
     return cut
 
 
 def _row_counts(batch: Any) -> set[int]:
-    return {len(one) for _, one in _tensors(batch, "batch")}
+    return {len(tensor) for _, tensor in _tensors(batch, "batch")}
 
 
 def _ignore_hook(why: str) -> None:
@@ -104,7 +104,10 @@ def _ignore_hook(why: str) -> None:
 
 
 def is_slice_hook(own: Any) -> bool:
-    """Whether an adapter's ``slice_batch`` takes (batch, begin, end). One that is older than the hook may use the name otherwise."""
+    """Return whether an adapter's ``slice_batch`` takes (batch, begin, end), and log it if not.
+
+    An adapter written before this hook existed may use the name for something else.
+    """
     try:
         bound = inspect.signature(own).bind("batch", "begin", "end")
     except (TypeError, ValueError):
@@ -134,20 +137,23 @@ def has_packed_rows(batch: Any, samples: int, before: Any) -> bool:
 
 
 def _of_other_rows(batch: Any, samples: int) -> dict[str, Any]:
-    return {name: one for name, one in _tensors(batch, "batch") if len(one) not in (1, samples)}
+    """Return the tensors of a batch, by name, that have neither one row per sample nor a single row."""
+    return {
+        name: tensor for name, tensor in _tensors(batch, "batch") if len(tensor) not in (1, samples)
+    }
 
 
 def _tensors(value: Any, name: str) -> Iterator[tuple[str, Any]]:
-    """Without those in inner lists, which may each be of one sample."""
+    """Yield a batch's tensors and numeric arrays with their names, skipping inner lists, which may be per sample."""
     is_array = isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
     if (is_array or isinstance(value, Tensor)) and value.ndim:
         yield name, value
     elif isinstance(value, Mapping):
-        for key, one in value.items():
-            yield from _tensors(one, f"{name}[{key!r}]")
+        for key, item in value.items():
+            yield from _tensors(item, f"{name}[{key!r}]")
     elif isinstance(value, list | tuple) and name == "batch":
-        for place, one in enumerate(value):
-            yield from _tensors(one, f"{name}[{place}]")
+        for place, item in enumerate(value):
+            yield from _tensors(item, f"{name}[{place}]")
 
 
 def _warn_of_whole(why: str) -> None:
@@ -168,7 +174,7 @@ def _rows(value: Any, samples: int, begin: int, end: int, is_inside: bool = Fals
     ):
         return value[begin:end] if value.ndim and len(value) == samples else value
     if isinstance(value, Mapping):
-        inner = {key: _rows(one, samples, begin, end, True) for key, one in value.items()}
+        inner = {key: _rows(item, samples, begin, end, True) for key, item in value.items()}
         if all(inner[key] is value[key] for key in inner):
             return value
         return inner if type(value) is dict else type(value)(inner)  # type: ignore[call-arg]
@@ -177,7 +183,7 @@ def _rows(value: Any, samples: int, begin: int, end: int, is_inside: bool = Fals
             is_inside and len(value) == samples
         ):  # one item for each sample: a text, an image of its own size
             return value[begin:end]
-        rows = [_rows(one, samples, begin, end, True) for one in value]
+        rows = [_rows(item, samples, begin, end, True) for item in value]
         if any(new is not old for new, old in zip(rows, value, strict=True)):
             return type(value)(*rows) if hasattr(value, "_fields") else type(value)(rows)
         return value

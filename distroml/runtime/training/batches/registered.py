@@ -1,4 +1,4 @@
-"""Batches of registered datasets: in lanes, so that each logical shard keeps to its own files, and read ahead."""
+"""Batches of registered datasets, read ahead in lanes so that each logical shard needs only its own files."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ ORDER_VALUE, NAMES_VALUE = "order", "datasets"
 
 @dataclass(frozen=True)
 class Registered:
-    """A registered dataset, and how its samples become the batches of a job.
+    """A registered dataset with the functions that turn its samples into a job's batches.
 
     Args:
-        pair: makes (inputs, targets) of a sample that has fields; None: it keeps them.
-        collate: the adapter's own; None: the usual one.
-        draws: whether ``pair`` uses the global generators.
+        pair: converts a sample's fields to (inputs, targets). None leaves samples unchanged.
+        collate: the adapter's collate function, or None for the default.
+        draws: whether ``pair`` uses the global random generators.
     """
 
     dataset: Dataset
@@ -64,6 +64,7 @@ class Registered:
         """Raise an error that names the sample for which ``joined`` has failed, if a subclass can tell."""
 
     def joined(self, samples: list[Any]) -> Any:
+        """Collate samples into one batch, converting them to pairs first if required."""
         # A transform may have made pairs already.
         if self.pair is None or not isinstance(samples[0], Mapping):
             return join(samples, self.collate or self.dataset.collate)
@@ -80,12 +81,14 @@ class Registered:
 
 
 class RegisteredBatches(BatchSource):
-    """Lives as long as its process, so what it has read ahead serves the next generation too.
+    """The batch source for a registered dataset.
+
+    It lives as long as the process, so prefetched data also serves the next generation.
 
     Args:
-        steps: of the run; None: ``epochs`` decide. Nothing is fetched for later ones.
-        least_samples: what the model needs at a time (``min_batch``).
-        parts: of each shard's batch, at most.
+        steps: the length of the run, or None to derive it from ``epochs``. Nothing is fetched beyond it.
+        least_samples: the smallest batch that the model accepts (see ``min_batch``).
+        parts: the maximum number of parts that each shard's batch is split into.
     """
 
     has_ids = True
@@ -111,9 +114,11 @@ class RegisteredBatches(BatchSource):
         )
         weakref.finalize(self, self._feed.close)
         members = data.dataset.members
-        order = [data.dataset.digest, [one.chosen_lanes for one in members], schedule, seed]
+        order = [data.dataset.digest, [member.chosen_lanes for member in members], schedule, seed]
         self.digest = hashlib.sha256(msgspec.json.encode(order)).hexdigest()
-        names = " + ".join(f"{one.name} ({one.chosen_lanes.count} lanes)" for one in members)
+        names = " + ".join(
+            f"{member.name} ({member.chosen_lanes.count} lanes)" for member in members
+        )
         self._values = {
             ORDER_VALUE: self.digest,
             NAMES_VALUE: f"{names} in batches of {batch_size} with seed {seed}",
@@ -123,7 +128,7 @@ class RegisteredBatches(BatchSource):
         return self._schedule.cursor(step)
 
     def values(self) -> dict[str, Any]:
-        """The step determines where to resume; these determine the order."""
+        """Return a digest and a description of the sample order. The position follows from the step alone."""
         return self._values
 
     def at(self, step: int, ranks: Ranks) -> list[LocalBatch]:
@@ -170,5 +175,5 @@ class RegisteredBatches(BatchSource):
             samples_consumed=sum(drawn),
             batches_per_epoch=self.batches_per_epoch,
             shards=shards,
-            places=[NextSample(**msgspec.structs.asdict(one)) for one in places[:MAX_PLACES]],
+            places=[NextSample(**msgspec.structs.asdict(place)) for place in places[:MAX_PLACES]],
         )

@@ -21,7 +21,7 @@ Indices = NDArray[np.int64]
 
 
 def permute(positions: Indices, samples: int, keys: tuple[int, ...]) -> Indices:
-    """``order.sample_at`` of each position; same shape."""
+    """Return the sample index at each position: a vectorized ``permutation.sample_at``."""
     bits = np.uint64(half_bits(samples))
     mask = np.uint64((1 << int(bits)) - 1)
     values = positions.astype(np.uint64)
@@ -57,7 +57,7 @@ class SampleOrder:
         self._blocks: dict[int, Indices] = {}
 
     def indices(self, epoch: int, begin: int, end: int) -> Indices:
-        """Samples at positions ``begin`` up to ``end`` of ``epoch``, as int64 of shape [end - begin]."""
+        """Return the int64 sample indices at positions ``begin`` (inclusive) to ``end`` (exclusive) of ``epoch``."""
         if epoch != self._epoch:
             self._epoch, self._keys = epoch, round_keys(self._digest, self._seed, epoch)
             self._blocks = {}
@@ -72,7 +72,7 @@ class SampleOrder:
         block = self._blocks.get(number)
         if block is None:
             # Steps only move forward: blocks behind the previous one are not needed again.
-            self._blocks = {n: kept for n, kept in self._blocks.items() if n >= number - 1}
+            self._blocks = {n: cached for n, cached in self._blocks.items() if n >= number - 1}
             begin = number * BLOCK_POSITIONS
             positions = np.arange(begin, min(self.samples, begin + BLOCK_POSITIONS))
             block = self._blocks[number] = permute(positions, self.samples, self._keys)

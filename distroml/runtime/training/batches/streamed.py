@@ -28,26 +28,25 @@ from distroml.runtime.training.state.user_generators import OwnGenerators
 
 
 def is_stream(samples: Any) -> bool:
-    """Whether ``build_dataset`` returned something that can only be iterated."""
+    """Return whether the result of ``build_dataset`` can only be iterated."""
     if is_indexed(samples) or not hasattr(samples, "__iter__"):
         return False
     return isinstance(samples, IterableDataset) or not hasattr(samples, "__len__")
 
 
 class StreamedBatches(BatchSource):
-    """Global batches of a stream, each cut over the logical shards like those of an indexed dataset.
+    """Global batches of a stream, each split over the logical shards like those of an indexed dataset.
 
-    Each rank reads the whole stream, under the same seeds, and joins the samples of its own shards alone. So a batch has
-    the same samples on any number of workers, in the order of the stream, and each sample counts once per epoch. An epoch
-    ends when the stream does. A rank that lost its place reads the epoch again from its beginning. Where reading costs
-    more than training, ``collate`` (for a shard's samples only) or ``build_dataloader`` (a stream per shard) is the place
-    for it.
+    Every rank reads the whole stream with the same seeds, and collates only its own shards. So a batch has the same
+    samples on any number of workers, in stream order, and each sample counts once per epoch. An epoch ends with the
+    stream. A rank that has lost its position rereads the epoch from the start. Expensive preprocessing therefore
+    belongs in ``collate``, which sees only a shard's samples, or in ``build_dataloader``, which creates one stream per
+    shard.
 
     Args:
-        stream: the first one.
-        again: makes another one, where ``stream`` is an iterator and can be read only once.
-        least_samples: what the model needs at a time (``min_batch``).
-        parts: of each shard's batch, at most.
+        again: creates a new stream, if ``stream`` is an iterator that can be read only once.
+        least_samples: the smallest batch that the model accepts (see ``min_batch``).
+        parts: the maximum number of parts that each shard's batch is split into.
     """
 
     batches_per_epoch = None
@@ -76,10 +75,10 @@ class StreamedBatches(BatchSource):
         self._others = EpochGenerators(stream, self._own)
         self._iterator: Iterator[Any] = iter(())
         self._read: list[Any] = []
-        """Samples beyond the present batch."""
+        """Samples that were read ahead of the current batch."""
         self._step = -1
         self._batch: list[Any] = []
-        """The samples of ``_step``; a step that was cut short asks for them again."""
+        """The samples of ``_step``, cached because an interrupted step requests them again."""
         self._goes_on = True
         self._ends = EpochEnds()
 
@@ -149,7 +148,7 @@ class StreamedBatches(BatchSource):
         self._step = step
 
     def _begin(self, epoch: int) -> None:
-        self._step = -1  # until all before the wanted one has been read
+        self._step = -1  # invalid until the requested step has been read
         if self._spent:
             self._stream = self._again()
         self._others.begin(epoch)

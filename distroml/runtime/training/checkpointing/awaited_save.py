@@ -19,7 +19,7 @@ from distroml.runtime.training.checkpointing.checkpointer import (
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 WRITE_WAIT_S = 600.0
-"""How long training waits for a shard. A store that hangs must not stop it for good."""
+"""The timeout for writing a shard, so that a hanging store cannot stall training forever."""
 SLOWEST_COPY_BYTES_PER_S = 100e6
 SIGN_OF_LIFE_S = 0.25
 
@@ -31,13 +31,13 @@ def commit_limit_s(size_bytes: int) -> float:
 
 @dataclass(frozen=True)
 class AwaitedSave:
-    """One rank's part in such a save."""
+    """One rank's side of a save that blocks training until the checkpoint is committed."""
 
     checkpointer: Checkpointer
     group: RankGroup
     all_gather: Callable[[list[float]], list[list[float]]]
     give_sign_of_life: Callable[[], None]
-    """Keeps a slow store from being taken for a hang."""
+    """A callback that reports progress, so that a slow store is not mistaken for a hang."""
 
     def run(self, step: int, begin_save: Callable[[], None]) -> None:
         """Save ``step`` and wait for its commit, or log that the store has not taken it. All ranks must call this together.

@@ -1,4 +1,4 @@
-"""Checkpoints as the step loop sees them: take one now, or come back from one."""
+"""Saves a worker's share of each checkpoint in the background, and reads checkpoints back."""
 
 from __future__ import annotations
 
@@ -56,27 +56,27 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 )
 
 MAX_SHOWN = 5
-"""Differing tensors that an error names."""
+"""The maximum number of mismatched tensors that an error lists."""
 FINAL_RETRY = Backoff(first_s=1.0, limit_s=10.0)
 FINAL_WAIT_S = STORE_WAIT_S + 600.0
 """How long a rank retries its final shard. The coordinator ends the job before that, with a reason."""
 COMMIT_WAIT_S, COMMIT_POLL_S = 30.0, 0.01
 BUFFER_SHARE = 1 / 6
-"""Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
+"""The fraction of a worker's memory that the checkpoint buffer may add. The rest of the copy is spilled to disk."""
 SPARE_SHARE = 1 / 8
-"""Of the free memory: if the copies of all ranks need no more, a state that is not sharded stays off the disk, which is slower."""
+"""The fraction of free memory that all ranks' copies of an unsharded state may use to avoid the slower disk."""
 
 
 class Checkpointer:
     """Saves this rank's share of the state in the background.
 
-    ``blob`` is what all ranks have, and is divided among them by bytes. ``pieces`` are those that this rank owns; only their
-    tensors are saved.
+    In its methods, ``blob`` is the state common to all ranks, which is divided among them by size. ``pieces`` are the
+    pieces that this rank owns; only their tensors are saved.
 
-    It lives as long as the process, as its memory does; ``join`` gives it its rank in each generation.
+    The checkpointer and its buffers live as long as the process. ``join`` sets its rank in each generation.
 
     Args:
-        constants: further values for each checkpoint, which are no part of the state.
+        constants: extra values to store in every checkpoint, which are not part of the state.
     """
 
     def __init__(
@@ -110,15 +110,16 @@ class Checkpointer:
         self.shard_bytes = 0
         """The size of the latest shard that was written."""
         self.is_audited = False
-        """For ``ShardFact.audited``; the step loop knows."""
+        """The value to report as ``ShardFact.audited``, set by the training loop."""
         self._room_bytes: int | None = None
-        """What the buffer may take; found out once it is needed."""
+        """The size limit of the buffer, computed on first use."""
 
     def join(self, join: Join) -> None:
-        """Save for this rank of this generation from now on; a save in progress is finished as it was begun."""
+        """Adopt the rank and generation of ``join`` for future saves. A save in progress is not affected."""
         spec = self._plan.spec
         if self._identity is not None and self._identity.world_size != join.world_size:
-            # Its share and its memory are others now. Pinned blocks stay in use: torch would keep them anyway.
+            # This rank's share and memory use have changed. Pinned blocks stay in use, since torch would cache them
+            # anyway.
             self._writer.drop_buffer()
             self._room_bytes = None
         self._identity = ShardIdentity(
@@ -157,7 +158,7 @@ class Checkpointer:
     def _split(
         self, me: ShardIdentity, tensors: dict[str, Tensor], *, is_sharded: bool
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Those that are copied into the buffer, and those that do not fit."""
+        """Split ``tensors`` into those that are copied into the buffer and those that must be spilled to disk."""
         size_bytes = buffer_bytes(tensors)
         if size_bytes <= IN_MEMORY_BYTES:
             return tensors, {}
@@ -196,7 +197,7 @@ class Checkpointer:
         in_memory, others = self._split(me, shard.tensors, is_sharded=bool(pieces))
         on_disk = spilled(others)
         buffered = copies_to_write(in_memory, self._writer.buffer, self._pinned)
-        by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
+        by_name = {copy.name: copy for copy in (*buffered, *on_disk.tensors)}
         copies = [by_name[name] for name in shard.tensors]
         values = _frozen(blob) | self._constants if me.rank == 0 else None
         regions = shard.regions if pieces else None
@@ -225,10 +226,10 @@ class Checkpointer:
         is_finite: Callable[[TensorBytes], bool] | None = None,
         retry_check: Callable[[], None] | None = None,
     ) -> int | None:
-        """Save like ``save`` and wait. Returns the step if this rank's shard of it is durable, else None.
+        """Save a checkpoint and wait for the write. Return ``step`` if this rank's shard is durable, else None.
 
         Args:
-            retry_check: if given, a store that fails is tried again, until this raises or ``FINAL_WAIT_S`` are over.
+            retry_check: if given, store failures are retried until this callback raises or ``FINAL_WAIT_S`` has passed.
         """
         ends_s = time.monotonic() + FINAL_WAIT_S
         self._writer.wait()
@@ -262,14 +263,14 @@ class Checkpointer:
         return checkpoint.directory.startswith(f"{self._plan.job_id}/")
 
     def wait_for_commit(self, step: int, check: Callable[[], None]) -> None:
-        """Until the log has the checkpoint of ``step``, ``check`` raises, or ``COMMIT_WAIT_S`` are over."""
+        """Block until the checkpoint of ``step`` is committed, ``check`` raises, or ``COMMIT_WAIT_S`` has passed."""
         deadline_s = time.monotonic() + COMMIT_WAIT_S
         while not self.is_committed(step) and time.monotonic() < deadline_s:
             check()
             time.sleep(COMMIT_POLL_S)
 
     def _base(self, me: ShardIdentity, step: int) -> Base:
-        """What a shard may refer to: the tensors of the newest checkpoint known to be committed."""
+        """Return the tensors that a delta shard may reference: those of the latest checkpoint known to be committed."""
         checkpoint = self._known()
         if checkpoint is None:
             return {}
@@ -285,7 +286,7 @@ class Checkpointer:
 
     def _durable(self, identity: ShardIdentity, shard: ShardFact) -> None:
         self.shard_bytes = shard.size_bytes
-        # The next shard is begun only when this one's writer has ended, so the request is still that of this one.
+        # The next shard starts only after this writer has finished, so ``_save_request`` still belongs to this shard.
         durable = msgspec.structs.replace(
             shard, save_request=self._save_request, audited=self.is_audited
         )
@@ -296,15 +297,15 @@ class Checkpointer:
 
 
 def _free_bytes() -> int:
-    """Of the host, or below this process's limit if that leaves less; 0 where the system does not report it."""
+    """Return the memory available on the host and within this process's limit, or 0 if the system does not report it."""
     allowed = capacity()
     return min(allowed.memory_bytes - memory_in_use(allowed), meminfo().get("MemAvailable", 0))
 
 
 def share_of(blob: StateBlob, rank: int, world_size: int) -> dict[str, Tensor]:
-    """The tensors that ``rank`` saves of those that all ranks have, in the order of its file.
+    """Return the common tensors that ``rank`` saves, in file order.
 
-    Tensors that are inside of values are rank 0's, as the values are: other ranks may have others.
+    Rank 0 saves the values and the tensors nested in them, since those may differ between ranks.
     """
     inside = [name for name in blob.tensors if name.startswith(VALUES_PREFIX)]
     sizes = {name: tensor.nbytes for name, tensor in blob.tensors.items()}
@@ -323,18 +324,18 @@ def _shard_of(me: ShardIdentity, common: StateBlob, pieces: Sequence[StateBlob])
 
 
 def _in_file_order(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Those with the largest elements first: so each is aligned in its file."""
+    """Sort tensors by decreasing element size, so that each is aligned in the shard file."""
     return dict(sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0])))
 
 
 def _frozen(blob: StateBlob) -> dict[str, Any]:
-    """A copy of the blob's values, which training keeps changing."""
+    """Return a deep copy of the blob's values in stored form, since training continues to change them."""
     values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(to_store(blob)))
     return values
 
 
 def read_checkpoint(store: CheckpointStore, checkpoint: Checkpoint) -> tuple[Manifest, StateBlob]:
-    """The manifest and the whole verified state of a committed checkpoint.
+    """Read and verify a committed checkpoint, and return its manifest and its full state.
 
     Raises:
         CorruptCheckpoint: bytes are missing or differ from what was committed.
@@ -350,16 +351,17 @@ def read_regions(
     manifest: Manifest,
     region_of: Callable[[str, tuple[int, ...]], Region | None],
 ) -> StateBlob:
-    """Some regions of a checkpoint and all its values, however it was cut when it was saved.
+    """Read selected tensor regions and all values of a checkpoint, regardless of how it was sharded.
 
-    At most one stored tensor is in memory beside them. Whole tensors are not listed in the blob's ``regions``.
+    At most one stored tensor is in memory in addition to the result. Whole tensors are not listed in the blob's
+    ``regions``.
 
     Args:
-        region_of: what is wanted of the tensor of this name and shape; None: nothing.
+        region_of: maps a tensor's name and shape to the region to read, or to None to skip the tensor.
 
     Raises:
-        CorruptCheckpoint, StoreError: as ``read_checkpoint``.
-        DistroMLError: a region is not of the tensor that the checkpoint has.
+        CorruptCheckpoint, StoreError: see ``read_checkpoint``.
+        DistroMLError: a region does not fit the stored tensor.
     """
     blob = StateBlob({}, from_store(manifest.values))
     direct: dict[str, memoryview] = {}
@@ -395,7 +397,7 @@ def _allocate(whole: WholeTensor, region: Region) -> Tensor:
 
 
 def shapes_of(manifest: Manifest) -> dict[str, Tensor]:
-    """All tensors of a checkpoint, whole, on the device ``meta``: shapes and types without bytes."""
+    """Return a ``meta`` tensor with the full shape and the dtype of each tensor in a checkpoint."""
     return {
         whole.name: torch.empty(whole.shape, dtype=dtype_of(whole.dtype), device="meta")
         for whole in manifest.whole_tensors()
@@ -403,7 +405,7 @@ def shapes_of(manifest: Manifest) -> dict[str, Tensor]:
 
 
 def model_of(blob: StateBlob) -> dict[str, Tensor]:
-    """The tensors of the model, without those of the optimizer."""
+    """Return the model's tensors in ``blob``, without the optimizer state."""
     return {name: t for name, t in blob.tensors.items() if name.startswith(MODEL_PREFIX)}
 
 

@@ -16,15 +16,15 @@ BLOCK_BYTES = 64 * 1024 * 1024
 
 
 def state_digest(blob: StateBlob) -> str:
-    """SHA-256, as hex, over the tensors in name order: name, dtype, shape and bytes of each.
+    """Return the hexadecimal SHA-256 of each tensor's name, dtype, shape and bytes, in name order.
 
-    Values do not count, and neither do the tensors in them: ranks may have counters and sums of their own there.
+    Values and the tensors nested in them are excluded, since they may hold per-rank counters and sums.
     """
     return digest_of(blob.tensors, blob.tensors.__getitem__)
 
 
 def digest_of(names: Iterable[str], tensor_of: Callable[[str], Tensor]) -> str:
-    """``state_digest`` of tensors that are asked for one at a time."""
+    """Compute ``state_digest`` while loading only one tensor at a time through ``tensor_of``."""
     digest = hashlib.sha256()
     for name in hashed_names(names):
         tensor = tensor_of(name)
@@ -35,7 +35,7 @@ def digest_of(names: Iterable[str], tensor_of: Callable[[str], Tensor]) -> str:
 
 
 def heading(name: str, dtype: str, shape: Iterable[int]) -> bytes:
-    """Return what a digest covers ahead of a tensor's bytes."""
+    """Return the header that is hashed before a tensor's bytes."""
     return f"{name}\n{dtype}\n{','.join(map(str, shape))}\n".encode()
 
 
@@ -49,4 +49,4 @@ def feed(update: Callable[[memoryview], object], tensor: Tensor) -> None:
 
 def hashed_names(names: Iterable[str]) -> list[str]:
     """Return the names of the tensors that a digest covers, in its order."""
-    return sorted(one for one in names if not one.startswith(VALUES_PREFIX))
+    return sorted(name for name in names if not name.startswith(VALUES_PREFIX))

@@ -1,6 +1,6 @@
-"""Opens checkpoints of earlier versions, which kept what wrappers put into names, for a job that begins with one.
+"""Strips wrapper prefixes from the names in checkpoints of earlier versions, for a job that starts from one.
 
-The names within the user's own values stay: they are whatever the user's code made them.
+Names inside the user's own values are left unchanged, since the user's code chose them.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from distroml.runtime.training.state.modules.module_names import unwrapped
 from distroml.runtime.training.state.train_state import StateBlob
 
 _BY_PARAMETER = (MODEL_PREFIX, OPTIMIZER_PREFIX, f"{VALUES_PREFIX}gradients/", STRATEGY_PREFIX)
-"""Tensors that are found by their names."""
+"""The prefixes of tensors that are looked up by parameter name."""
 _PRIVATE = f"{STRATEGY_PREFIX}worker."
-"""These are found by what an outline calls them, as are the tensors within values."""
+"""The prefix of per-worker tensors. Like tensors nested in values, they are looked up through an outline."""
 
 
 def present_name(name: str) -> str:
-    """What a checkpoint's tensor is called now."""
+    """Return the current name of a tensor that an earlier version stored as ``name``."""
     is_ours = name.startswith(_BY_PARAMETER) and not name.startswith(_PRIVATE)
     return unwrapped(name) if is_ours and arithmetic_flags.strips_wrapper_names() else name
 
 
 def renamed(blob: StateBlob) -> StateBlob:
-    """``blob`` under the present names. ``optimizer_state`` reads both kinds in an optimizer's values."""
+    """Return ``blob`` with current names. Optimizer values stay, since ``optimizer_state`` accepts both forms."""
     values = dict(blob.values)
     if "model" in values:
         values["model"] = _of_model(values["model"])
     if "dtypes" in values:
-        values["dtypes"] = {present_name(name): one for name, one in values["dtypes"].items()}
+        values["dtypes"] = {present_name(name): dtype for name, dtype in values["dtypes"].items()}
     if "carried" in values:
-        values["carried"] = {name: _of_carried(one) for name, one in values["carried"].items()}
+        values["carried"] = {name: _of_carried(saved) for name, saved in values["carried"].items()}
     return StateBlob(
-        {present_name(name): one for name, one in blob.tensors.items()},
+        {present_name(name): tensor for name, tensor in blob.tensors.items()},
         values,
-        {present_name(name): one for name, one in blob.regions.items()},
+        {present_name(name): region for name, region in blob.regions.items()},
     )
 
 
@@ -51,13 +51,13 @@ def _of_carried(saved: Any) -> Any:
 
 
 def _of_model(values: dict[str, Any]) -> dict[str, Any]:
-    found = dict(values)
-    if "changed" in found:
-        found["changed"] = {what: _rekeyed(one) for what, one in found["changed"].items()}
-    if "unlisted" in found:
-        found["unlisted"] = _rekeyed(found["unlisted"])
-    return found
+    result = dict(values)
+    if "changed" in result:
+        result["changed"] = {what: _rekeyed(by_name) for what, by_name in result["changed"].items()}
+    if "unlisted" in result:
+        result["unlisted"] = _rekeyed(result["unlisted"])
+    return result
 
 
 def _rekeyed(by_name: dict[str, Any]) -> dict[str, Any]:
-    return {unwrapped(name): one for name, one in by_name.items()}
+    return {unwrapped(name): value for name, value in by_name.items()}

@@ -1,11 +1,11 @@
-"""``CheckpointManager``: the checkpoints of this package in any training script, without its nodes.
+"""``CheckpointManager``: DistroML's checkpoint format for any training script, without a cluster.
 
-The same files, written in the same way; only the commit differs, since there is no log: a
-checkpoint exists once its manifest does, which rank 0 creates after all ranks have reported that
-their shares are durable. The ranks are those of ``torch.distributed``, if that is initialised; each
-holds the whole state, as data parallel ones do, and writes a share.
+The files are the same as a job's. Only the commit differs, since there is no Raft log: a checkpoint exists once its
+manifest does, and rank 0 creates the manifest after all ranks have reported their shards durable. The ranks are those
+of ``torch.distributed``, if it is initialized. Each holds the whole state, as in data parallel training, and writes a
+share of it.
 
-Bytes are saved apart from that, by each rank for itself (``checkpoint.byte_files``).
+Raw bytes are saved separately, by each rank on its own (``checkpoint.byte_files``).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 RUN = "run"
 STATE_VALUE, DTYPES_VALUE = "state", "dtypes"
 MAX_CANDIDATES = 64
-"""Checkpoints that a restore without a step tries, newest first."""
+"""The maximum number of checkpoints, newest first, that a distributed restore tries."""
 REPORT_BYTES = 4096
 """The size of a rank's report on its shard; its reason is truncated to fit."""
 _MANIFEST = re.compile(r"ckpt_step_(\d{8,12})/manifest(?:\.g(\d{1,12}))?\.json\Z")
@@ -59,7 +59,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 
 
 DAMAGE = (CorruptCheckpoint, NotFound)
-"""Why ``restore`` takes an older checkpoint; a store that fails, or another version's format, is no reason."""
+"""The errors after which ``restore`` tries an older checkpoint. Store failures and unknown formats are raised."""
 
 
 class _Report(msgspec.Struct, frozen=True):
@@ -68,29 +68,30 @@ class _Report(msgspec.Struct, frozen=True):
 
 
 class _ReadFailure(msgspec.Struct, frozen=True):
-    """Why a rank cannot read a checkpoint. An empty text: it can."""
+    """The reason why a rank cannot read a checkpoint. ``text`` is empty if the read succeeded."""
 
     text: str
     damaged: bool
-    """One of ``DAMAGE``."""
+    """Whether the error is one of ``DAMAGE``."""
 
 
 _failure_decoder = msgspec.json.Decoder(_ReadFailure)
 
 
 class CheckpointManager:
-    """Saves and restores nested dicts of tensors and plain values, or bytes.
+    """Saves and restores checkpoints in any training script: nested dicts of tensors and plain values, or raw bytes.
 
-    With ``torch.distributed`` initialised every rank makes one, and calls ``save_async``, ``wait`` and ``restore`` alike.
+    If ``torch.distributed`` is initialized, every rank must create a manager and make the same calls to ``save_async``,
+    ``wait`` and ``restore``.
 
     Args:
-        place: a directory, which all ranks see and which is made where it is missing, or the URL of a store:
-            ``file:///directory`` (which is there), ``s3://bucket/prefix``, ``gs://…`` or ``az://…``.
-        name: of what is trained; each name has checkpoints of its own.
-        keep_last: how many saves of bytes stay; default 5. Saves of dicts all stay.
+        place: a directory shared by all ranks, which is created if it is missing, or the URL of a store:
+            ``file:///directory`` (which must exist), ``s3://bucket/prefix``, ``gs://…`` or ``az://…``.
+        name: the name of the training run. Each name has its own checkpoints.
+        keep_last: how many checkpoints of raw bytes to retain (default 5). Omit it for dicts, which are never deleted.
 
     Raises:
-        StoreError: there is no such kind of store.
+        StoreError: the type of store is unknown.
         DistroMLError: ``name`` is invalid.
     """
 
@@ -114,10 +115,10 @@ class CheckpointManager:
             self._group = dist.new_group(backend="gloo")
         (attempt, *_) = self._exchange(str(int(time.time())).encode())
         self._attempt = int(attempt)
-        """Names what this attempt writes where an earlier one left other bytes under the plain name."""
+        """A number added to file names if an earlier run of the script left different contents under the plain name."""
         self._keep_last = keep_last
-        kept = KEEP_LAST if keep_last is None else keep_last
-        self._byte_files = ByteFiles(self._store, f"{name}/bytes", self._rank, kept)
+        retained = KEEP_LAST if keep_last is None else keep_last
+        self._byte_files = ByteFiles(self._store, f"{name}/bytes", self._rank, retained)
         self._byte_save: ByteSave | None = None
 
     @overload
@@ -127,17 +128,21 @@ class CheckpointManager:
     def save_async(
         self, state: dict[str, Any] | Buffer, step: int
     ) -> Coroutine[Any, Any, SavedBytes] | None:
-        """Copy ``state`` and save it in the background; returns once it may be changed again.
+        """Copy ``state`` and save it in the background. The caller may modify ``state`` once this returns.
 
-        A save still in progress is awaited first. If it failed, this only warns; ``wait`` raises.
+        This first waits for any save in progress. If that save failed, it only warns; call ``wait`` to get an
+        exception.
 
         Args:
-            state: dicts, lists and tuples of tensors and plain values, as ``state_dict()`` gives them. Or bytes:
-                then await the result, which ends when they are durable or raises ``StoreError``.
-            step: 0 to 999,999,999,999; names the checkpoint.
+            state: nested dicts, lists and tuples of tensors and plain values, as ``state_dict()`` returns them, or
+                bytes.
+            step: the number that identifies the checkpoint, from 0 to 999,999,999,999.
+
+        Returns:
+            None for a dict. For bytes, a coroutine that finishes when they are durable, or raises ``StoreError``.
 
         Raises:
-            DistroMLError: there is something in ``state`` that cannot be saved; names it.
+            DistroMLError: a value in ``state`` cannot be saved. The message names it.
         """
         try:
             self.wait()
@@ -176,7 +181,7 @@ class CheckpointManager:
         )
 
     def wait(self) -> None:
-        """Return when nothing is being saved any more, on any rank.
+        """Block until the save in progress has finished. For a dict, this includes the shards of all ranks.
 
         Raises:
             StoreError: the last save failed; raised once, with the reason.
@@ -189,44 +194,48 @@ class CheckpointManager:
             raise StoreError(failure)
 
     def steps(self) -> list[int]:
-        """Steps of all complete checkpoints, oldest first; of the saves of bytes where no dict was saved."""
-        return sorted(self._manifests() or {one.step for one in self._byte_files.saves()})
+        """Return the steps of all complete checkpoints, oldest first.
+
+        Checkpoints of raw bytes are listed only if no dict has been saved.
+        """
+        return sorted(self._manifests() or {save.step for save in self._byte_files.saves()})
 
     def latest(self) -> int | None:
-        """The newest step that can be restored; None if there is none yet."""
+        """Return the step of the latest complete checkpoint, or None if there is none."""
         return max(self.steps(), default=None)
 
     def load(self, step: int | None = None) -> LoadedBytes | None:
-        """Step and verified bytes that this rank gave to ``save_async``; None if it has saved none.
+        """Return the step and the verified bytes that this rank passed to ``save_async``, or None if it saved none.
 
-        Takes ``step`` and raises as ``restore`` does.
+        ``step`` and the exceptions have the same meaning as in ``restore``.
         """
         self.wait()
         return self._byte_files.load(step)
 
     def restore(self, step: int | None = None) -> dict[str, Any]:
-        """The state as it was given to ``save_async``, verified, with tensors on the CPU.
+        """Read and verify a dict that ``save_async`` saved, and return it with its tensors on the CPU.
 
         Args:
-            step: None: the newest; if that is damaged for any rank, warn and fall back to the one
-                before.
+            step: the checkpoint to read. The default is the latest; if that is damaged on any rank, the manager warns
+                and falls back to the previous one.
 
         Raises:
             NotFound: there is no such checkpoint.
-            CorruptCheckpoint: it, or without ``step`` every one, is damaged; names file, place and hashes.
-            StoreError: the store failed, or another version wrote it; an older one is not taken for that.
+            CorruptCheckpoint: the checkpoint is damaged, or without ``step``, all are. The message names the file, the
+                position and the hashes.
+            StoreError: the store failed, or an incompatible version wrote the checkpoint. Neither causes a fallback.
         """
         self.wait()
         manifests = self._manifests()
         wanted = sorted(manifests, reverse=True) if step is None else [step]
         if (
             self._group is not None
-        ):  # what rank 0 sees counts: another may have been written meanwhile
+        ):  # use rank 0's list, since another checkpoint may have appeared meanwhile
             (gathered, *_) = self._exchange(msgspec.json.encode(wanted[:MAX_CANDIDATES]))
             wanted = msgspec.json.decode(gathered, type=list[int])
         damage: StoreError | NotFound | None = None
-        for one in wanted:
-            state, error = self._try(one, manifests)
+        for candidate in wanted:
+            state, error = self._try(candidate, manifests)
             if error is None:
                 return state
             if step is not None or not isinstance(error, DAMAGE):
@@ -238,7 +247,7 @@ class CheckpointManager:
         raise damage or NotFound(f"There is no checkpoint of '{self._name}' yet.")
 
     def close(self) -> None:
-        """Wait for what is being saved."""
+        """Wait for the save in progress, and raise ``StoreError`` if it failed."""
         self.wait()
 
     def __enter__(self) -> CheckpointManager:
@@ -264,20 +273,24 @@ class CheckpointManager:
         self._settle(_Report(reason=reason[: REPORT_BYTES // 8]))
 
     @inside_torch()
-    def _settle(self, mine: _Report) -> None:
-        """All ranks have written, or given up; in the writing thread."""
+    def _settle(self, own_report: _Report) -> None:
+        """Gather all ranks' reports, commit on rank 0 if all succeeded, and share the outcome. Runs in the writer
+        thread.
+        """
         try:
             gathered = [
-                msgspec.json.decode(one, type=_Report)
-                for one in self._exchange(msgspec.json.encode(mine))
+                msgspec.json.decode(message, type=_Report)
+                for message in self._exchange(msgspec.json.encode(own_report))
             ]
-            reason = "; ".join(one.reason for one in gathered if one.shard is None)
+            reason = "; ".join(report.reason for report in gathered if report.shard is None)
             if not reason and self._rank == 0:
-                reason = self._commit([one.shard for one in gathered if one.shard is not None])
-            # Only now is it listed, or known not to be, for all ranks alike.
+                reason = self._commit(
+                    [report.shard for report in gathered if report.shard is not None]
+                )
+            # After this exchange, all ranks agree on whether the checkpoint exists.
             (outcome, *_) = self._exchange(reason[: REPORT_BYTES // 8].encode())
             self._failure = outcome.decode(errors="replace")
-        except Exception as error:  # of the group: another rank is gone
+        except Exception as error:  # the collective failed because another rank is gone
             self._failure = f"rank {self._rank}: the other ranks cannot be notified: {error}"
 
     def _commit(self, shards: list[ShardFact]) -> str:
@@ -296,27 +309,27 @@ class CheckpointManager:
             return error.detail
         return ""
 
-    def _exchange(self, mine: bytes) -> list[bytes]:
+    def _exchange(self, message: bytes) -> list[bytes]:
         """Gather one message of each rank, in rank order."""
         if self._group is None:
-            return [mine]
-        if len(mine) > REPORT_BYTES:
-            raise DistroMLError(f"{len(mine)} bytes are more than {REPORT_BYTES}")
-        length = len(mine).to_bytes(4, "big")
-        padded = bytearray(length + mine + bytes(REPORT_BYTES - len(mine)))
+            return [message]
+        if len(message) > REPORT_BYTES:
+            raise DistroMLError(f"{len(message)} bytes are more than {REPORT_BYTES}")
+        length = len(message).to_bytes(4, "big")
+        padded = bytearray(length + message + bytes(REPORT_BYTES - len(message)))
         rows = [torch.empty(len(padded), dtype=torch.uint8) for _ in range(self._world_size)]
         dist.all_gather(rows, torch.frombuffer(padded, dtype=torch.uint8), group=self._group)
         gathered = [bytes(row.numpy()) for row in rows]
-        return [one[4 : 4 + int.from_bytes(one[:4], "big")] for one in gathered]
+        return [frame[4 : 4 + int.from_bytes(frame[:4], "big")] for frame in gathered]
 
     # --- reading -----------------------------------------------------------------------------------------------
 
     def _manifests(self) -> dict[int, str]:
-        """File name of the manifest of each step: of the latest attempt that trained it."""
-        found: dict[int, tuple[int, str]] = {}
+        """Return the manifest's file name for each step, taken from the latest attempt that saved the step."""
+        latest: dict[int, tuple[int, str]] = {}
         for step, attempt, file in self._listed():
-            found[step] = max(found.get(step, (-1, "")), (attempt, file))
-        return {step: file for step, (_, file) in found.items()}
+            latest[step] = max(latest.get(step, (-1, "")), (attempt, file))
+        return {step: file for step, (_, file) in latest.items()}
 
     def _listed(self) -> Iterator[tuple[int, int, str]]:
         parent = checkpoints_directory(self._name, RUN)
@@ -328,22 +341,27 @@ class CheckpointManager:
     def _try(
         self, step: int, manifests: dict[int, str]
     ) -> tuple[dict[str, Any], StoreError | NotFound | None]:
-        """The state of ``step`` if every rank can read it, else why not: one of ``DAMAGE`` on all ranks, or on none."""
+        """Read ``step`` on all ranks, and return the state and an error if any rank failed.
+
+        All ranks agree on whether the error is one of ``DAMAGE``.
+        """
         state: dict[str, Any] = {}
         failure: StoreError | NotFound | None = None
         try:
             state = self._read(step, manifests)
         except (StoreError, NotFound) as error:
             failure = error
-        mine = _ReadFailure(
+        own_report = _ReadFailure(
             (str(failure) if failure else "")[: REPORT_BYTES // 8],
             isinstance(failure, DAMAGE),
         )
-        gathered = map(_failure_decoder.decode, self._exchange(msgspec.json.encode(mine)))
+        gathered = map(_failure_decoder.decode, self._exchange(msgspec.json.encode(own_report)))
         worst = min(
-            (one for one in gathered if one.text), key=lambda one: one.damaged, default=mine
+            (report for report in gathered if report.text),
+            key=lambda report: report.damaged,
+            default=own_report,
         )
-        if worst.text and (failure is None or (mine.damaged and not worst.damaged)):
+        if worst.text and (failure is None or (own_report.damaged and not worst.damaged)):
             kind = CorruptCheckpoint if worst.damaged else StoreError
             failure = kind(f"Another rank cannot read step {step}: {worst.text}")
         return state, failure

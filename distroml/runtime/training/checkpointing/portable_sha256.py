@@ -28,7 +28,7 @@ class _Context(ctypes.Structure):
 
 
 class PortableSha256:
-    """Like ``hashlib.sha256()``, with a state that can be saved and restored. Ask ``is_available`` first."""
+    """A SHA-256 hash whose state can be saved and restored. Check ``is_available`` before using it."""
 
     def __init__(self) -> None:
         self._context = _Context()
@@ -60,7 +60,7 @@ class PortableSha256:
 
 @cache
 def is_available() -> bool:
-    """Whether this Python's OpenSSL has the functions, and a hash that is handed over comes out as that of ``hashlib``."""
+    """Return whether this Python's OpenSSL exports the functions, and a restored hash matches ``hashlib``."""
     data = bytes(range(256))
     try:
         first, second = PortableSha256(), PortableSha256()
@@ -74,5 +74,5 @@ def is_available() -> bool:
 
 @cache
 def _openssl() -> ctypes.CDLL:
-    """Symbols are also found in the libraries that a module links to, or in the interpreter if the module is built in."""
+    """Load OpenSSL's symbols through the ``_hashlib`` module, or through the interpreter if the module is built in."""
     return ctypes.CDLL(getattr(importlib.import_module("_hashlib"), "__file__", None))

@@ -1,4 +1,4 @@
-"""The pieces of one rank as a checkpoint stores them: each region once, under a name of its own."""
+"""Converts a rank's pieces to their stored form, in which each region appears once under a unique name."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 def stored_pieces(pieces: Sequence[StateBlob]) -> StateBlob:
-    """The live tensors of all ``pieces`` by their stored names, without empty regions and without values.
+    """Return the tensors of all ``pieces`` by stored name, uncopied, without empty regions and without values.
 
     Raises:
         DistroMLError: a tensor does not fit its region, or two pieces have it with different bytes.

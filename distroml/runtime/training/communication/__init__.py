@@ -1,1 +1,1 @@
-"""The ranks of a run as one group: how they find each other and exchange tensors, whatever the tensors mean."""
+"""Rendezvous, process groups and collectives between the ranks of a run, independent of what the tensors mean."""

@@ -1,4 +1,4 @@
-"""What every group of ranks can do, made of messages between two ranks.
+"""The ``Group`` interface, with collectives built from point-to-point messages.
 
 A transport (Gloo, NCCL, MPI) only has to carry messages, and may replace collectives with its own. A subgroup has no
 connections of its own: making one needs no other rank, and it ends with the generation.
@@ -18,9 +18,9 @@ from torch import Tensor
 from distroml.model.nodes.locations import Location
 
 TAGS = 2**20
-"""Tags of messages are below this. Collectives use this number itself."""
+"""The exclusive upper bound of message tags. Collectives use this value as their tag."""
 SMALL_BYTES = 64 * 1024
-"""Up to this size an all-reduce gives every rank everything, in one exchange instead of two."""
+"""The size up to which an all-reduce is one all-gather, instead of a reduce-scatter and an all-gather."""
 REDUCTIONS: dict[str, Callable[..., Tensor]] = {
     "sum": torch.add,
     "mean": torch.add,
@@ -34,27 +34,27 @@ Messages = Sequence[tuple[Tensor, int]]
 
 
 class Route(NamedTuple):
-    """Messages between two ranks keep their order on one route, and never mix with those of another."""
+    """A logical channel for messages. Messages between two ranks stay in order on a route, and routes never mix."""
 
     group: int
     tag: int
     in_turn: bool
-    """Whether both ends come to it in the order of all their exchanges, as NCCL demands."""
+    """Whether both ranks post the messages in the same order relative to all other exchanges, as NCCL requires."""
 
     @property
     def number(self) -> int:
-        """As one tag of c10d."""
+        """The route encoded as a single c10d tag."""
         return (self.group + self.tag) % 2**31
 
 
 class Request(Protocol):
-    """Messages under way. Their tensors must be left alone until ``wait`` has returned."""
+    """A handle for pending messages. Their tensors must not be touched until ``wait`` has returned."""
 
     def wait(self) -> None: ...
 
 
 class Group(ABC):
-    """Ranks that exchange contiguous tensors. Whatever waits raises ``CollectiveBroken`` when a rank is gone.
+    """A set of ranks that exchange contiguous tensors. Blocking calls raise ``CollectiveBroken`` if a rank is lost.
 
     All ranks call collectives in the same order, and both ends of a message agree on its size.
     """
@@ -64,13 +64,13 @@ class Group(ABC):
     host = ""
     """The address at which this rank listens."""
     locations: Sequence[Location] = ()
-    """Of each rank; empty if they do not differ."""
+    """The location of each rank, or empty if all are the same."""
     _number = 0
     _channel = ""
 
     @property
     def ranks(self) -> Sequence[int]:
-        """The numbers that its ranks have in the generation."""
+        """The members' ranks in the whole generation."""
         return range(self.world_size)
 
     @abstractmethod
@@ -83,11 +83,11 @@ class Group(ABC):
 
     @abstractmethod
     def on(self, device: torch.device) -> Group:
-        """The same ranks, for tensors on ``device``."""
+        """Return the group of the same ranks that exchanges tensors on ``device``."""
 
     @abstractmethod
     def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
-        """Start messages to and from other ranks; each is a row of bytes, not empty."""
+        """Start sending to and receiving from other ranks. Each message is a non-empty 1-d tensor of bytes."""
 
     def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
         """Wait on the host for an event, or for what is queued on a stream. None stands for work on the CPU, which is done.
@@ -99,11 +99,14 @@ class Group(ABC):
         self.check()
 
     def confirm_with(self, others: Sequence[int]) -> None:
-        """``RankGroup.confirm`` with those ranks that took part in an exchange. Only groups that can be aborted need it."""
+        """Confirm with ``others`` that a GPU exchange was not aborted (see ``RankGroup.confirm``).
+
+        Only groups that can be aborted need to communicate for this.
+        """
         self.check()
 
     def sub(self, ranks: Sequence[int], channel: str = "") -> Group:
-        """The group of ``ranks``, numbered in that order. Only they call this, and none of them waits.
+        """Return the subgroup of ``ranks``, numbered in that order. Only its members call this, and it does not block.
 
         Args:
             channel: groups on different channels may be used at the same time, by different threads.
@@ -112,13 +115,13 @@ class Group(ABC):
 
     @property
     def duplex(self) -> Group:
-        """The same ranks, for large exchanges, which should use both directions of a link at once."""
+        """A group of the same ranks that uses both directions of a link at once, for large exchanges."""
         return self
 
     # --- messages ----------------------------------------------------------------------------------------------
 
     def send(self, values: Tensor, to: int, tag: int = 0) -> None:
-        """May wait until rank ``to`` receives them."""
+        """Send ``values`` to rank ``to``. This may block until that rank receives them."""
         self.send_async(values, to, tag).wait()
 
     def recv(self, values: Tensor, source: int, tag: int = 0) -> None:
@@ -136,15 +139,15 @@ class Group(ABC):
         self._start_transfer(sends, receives, tag).wait()
 
     def enqueue(self, sends: Messages = (), receives: Messages = (), tag: int = 0) -> None:
-        """As ``transfer``, but for tensors on a GPU only the current stream waits, so an abort leaves garbage unnoticed."""
+        """Queue a ``transfer``. For GPU tensors only the current stream waits, so an abort can leave garbage unnoticed."""
         request = self._start_transfer(sends, receives, tag)
         if self._channel or any(values.is_cpu for values, _ in (*sends, *receives)):
             request.wait()
 
     def _start_transfer(self, sends: Messages, receives: Messages, tag: int) -> Request:
         request = self.post(
-            self._outside([one for one in sends if one[1] != self.rank]),
-            self._outside([one for one in receives if one[1] != self.rank]),
+            self._outside([message for message in sends if message[1] != self.rank]),
+            self._outside([message for message in receives if message[1] != self.rank]),
             Route(self._number, tag, not self._channel),
         )
         sources = [_bytes(values) for values, rank in sends if rank == self.rank]
@@ -154,6 +157,7 @@ class Group(ABC):
         return request
 
     def _outside(self, messages: Messages) -> Messages:
+        """Validate the peer ranks, and return the non-empty messages as byte views."""
         for _, rank in messages:
             if rank == self.rank or not 0 <= rank < self.world_size:
                 raise ValueError(f"rank {self.rank} of {self.world_size} has no other rank {rank}")
@@ -162,7 +166,7 @@ class Group(ABC):
     # --- collectives -------------------------------------------------------------------------------------------
 
     def all_gather(self, values: Tensor) -> Tensor:
-        """Tensor of shape [world_size, *values.shape], in rank order."""
+        """Gather ``values`` from all ranks into a tensor [world_size, *values.shape], in rank order."""
         output = values.new_empty((self.world_size, *values.shape))
         self.all_gather_parts(output.unbind(), values.contiguous())
         return output
@@ -172,10 +176,10 @@ class Group(ABC):
         self._swap([values] * self.world_size, parts)
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """Fill ``output`` with what each rank has, one after the other in rank order.
+        """Fill ``output`` with the data of all ranks, concatenated in rank order.
 
         Args:
-            copies: what this rank has, once for each rank, as many elements as ``output``.
+            copies: this rank's data repeated once per rank, so that it has the size of ``output``.
         """
         self._swap(self._parts(copies), self._parts(output))
 
@@ -207,14 +211,14 @@ class Group(ABC):
             self.all_gather_parts(parts, self.reduce_scatter(parts, op))
 
     def reduce_scatter(self, parts: Sequence[Tensor], op: str = "sum") -> Tensor:
-        """For rank i, ``parts[i]`` of all ranks, reduced from the first rank to the last."""
+        """Return on rank i the reduction of all ranks' ``parts[i]``, computed in rank order."""
         own = parts[self.rank]
         rows = own.new_empty((self.world_size, *own.shape))
         self._swap(parts, rows.unbind())
         return reduced(rows, op)
 
     def barrier(self) -> None:
-        """Return when each rank has come here."""
+        """Block until every rank has reached the barrier."""
         token = torch.zeros(1, device="cpu")
         self.on(token.device).all_gather(token)
 
@@ -229,7 +233,7 @@ class Group(ABC):
 
 
 class SubGroup(Group):
-    """Some ranks of ``parent``, which carries their messages."""
+    """A subset of the ranks of ``parent`` that communicates over the parent's connections."""
 
     def __init__(self, parent: Group, members: Sequence[int], channel: str) -> None:
         known = {rank for rank in members if 0 <= rank < parent.world_size}
@@ -271,12 +275,12 @@ class SubGroup(Group):
 
 
 def summing_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Half precision is added up in single precision and rounded once, at the end."""
+    """Return the dtype in which to sum ``dtype``: float32 for half precision, so that the sum is rounded only once."""
     return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
 
 
 def reduced(rows: Tensor, op: str) -> Tensor:
-    """((row 0 op row 1) op row 2) and so on."""
+    """Reduce ``rows`` strictly from first to last: ((row 0 op row 1) op row 2), and so on."""
     total = rows[0].to(summing_dtype(rows.dtype), copy=True)
     for row in rows[1:]:
         REDUCTIONS[op](total, row, out=total)
@@ -286,7 +290,7 @@ def reduced(rows: Tensor, op: str) -> Tensor:
 
 
 def _bytes(values: Tensor) -> Tensor:
-    """The same memory, so that transports need not know its type."""
+    """Return a flat uint8 view of a contiguous tensor, so that transports need not know its dtype."""
     if not values.is_contiguous():
         raise ValueError("only contiguous tensors can be sent and received")
     return values.detach().as_strided((values.numel(),), (1,)).view(torch.uint8)

@@ -1,7 +1,7 @@
-"""``Communicator``: collectives and messages as users call them, the same on each backend.
+"""``Communicator``: the public API for collectives and messages, which behaves the same on every backend.
 
-Backends answer calls that do not match with wrong numbers, a hang or the end of the process. So the ranks first tell each
-other what they were called with, which costs one small message.
+Mismatched calls make a backend return wrong numbers, hang or kill the process. So the ranks first compare descriptions
+of their calls, which costs one small message.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.torch_compat import current_backward_id
 
 CALL_BYTES = 256
-"""Size of the text that describes a call: a checksum, then as much as fits. One more byte says whether it is within backward."""
+"""The size of a call's description: a checksum, then as much text as fits. An extra byte flags a backward pass."""
 
 
 class Communicator:
-    """Some ranks and what they can exchange. Each call returns when this rank's part is done.
+    """Blocking collectives and point-to-point messages among a set of ranks.
 
-    Reductions go from the first rank to the last, so each rank gets bitwise identical results, on each backend. A call raises
-    ``CollectiveBroken`` if a rank is gone and ``DistroMLError`` if it is wrong; its tensor is then as it was.
+    Each call returns when this rank's part is done. Reductions run in rank order, so results are bitwise identical on
+    every rank and backend. A call raises ``CollectiveBroken`` if a rank is lost, and ``DistroMLError`` if its arguments
+    are invalid or do not match those of the other ranks. In both cases its tensor is left unchanged.
     """
 
     def __init__(self, group: Group, device: torch.device, backend: str) -> None:
@@ -36,9 +37,9 @@ class Communicator:
         self.device, self.backend = device, backend
 
     def subgroup(self, ranks: Iterable[int]) -> Communicator | None:
-        """The same calls among ``ranks``, which are numbered from 0 in that order; None on all other ranks.
+        """Return a communicator for ``ranks``, renumbered from 0 in that order, or None if this rank is not a member.
 
-        It waits for nobody, and other ranks need not call it.
+        The call does not block, and ranks outside the subgroup need not make it.
         """
         members = [self._rank("subgroup", rank) for rank in ranks]
         if not members or len(set(members)) < len(members):
@@ -56,17 +57,20 @@ class Communicator:
         return _overwrite(values, own)
 
     def all_gather(self, values: Sequence[float]) -> list[list[float]]:
-        """The numbers (as many on each rank) of all ranks, in rank order, as float64."""
+        """Gather a list of numbers from every rank, and return the lists in rank order.
+
+        All ranks must pass the same number of values, which are converted to float64.
+        """
         return self._gather_numbers(torch.as_tensor(values, dtype=torch.float64).detach()).tolist()
 
     def all_gather_tensor(self, values: Tensor) -> Tensor:
-        """The ``values`` of all ranks, in one tensor of shape [world_size, *values.shape]."""
+        """Gather ``values`` from every rank into one tensor of shape ``[world_size, *values.shape]``."""
         own = self._copy("all_gather_tensor", values)
         with self._collective(f"all_gather_tensor({_describe(own)})", own) as group:
             return group.all_gather(own).to(values.device)
 
     def reduce_scatter(self, values: Tensor, op: str = "sum") -> Tensor:
-        """This rank's rows of what ``all_reduce`` would give, cut as by ``tensor_split(world_size)``."""
+        """Reduce ``values`` over all ranks, and return this rank's rows, split as by ``tensor_split(world_size)``."""
         own = self._copy("reduce_scatter", values)
         _check_op("reduce_scatter", op, own)
         if own.dim() == 0:
@@ -84,7 +88,7 @@ class Communicator:
     # --- messages ----------------------------------------------------------------------------------------------
 
     def send(self, values: Tensor, to: int, tag: int = 0) -> None:
-        """Hand ``values`` to rank ``to``. Waits for its ``recv``, which must have the same shape, type and tag."""
+        """Send ``values`` to rank ``to``, and wait for its ``recv``, which must have the same shape, dtype and tag."""
         own, to = self._copy("send", values), self._other_rank("send", to)
         self._pass([(self.rank, to)], own, own, tag)
 
@@ -95,16 +99,19 @@ class Communicator:
         return _overwrite(values, own)
 
     def send_recv(self, values: Tensor, to: int, source: int, tag: int = 0) -> Tensor:
-        """Send ``values`` and return as many from ``source``. In a ring, ``send`` would have all wait for each other."""
+        """Send ``values`` to rank ``to``, and return a tensor of the same shape and dtype received from ``source``.
+
+        Use this in a ring, where ``send`` would deadlock.
+        """
         own = self._copy("send_recv", values)
         if to == source == self.rank:
             return own.to(values.device)
         to, source = self._other_rank("send_recv", to), self._other_rank("send_recv", source)
-        came = torch.empty_like(own)
-        self._pass(sorted([(self.rank, to), (source, self.rank)]), own, came, tag)
-        return came.to(values.device)
+        received = torch.empty_like(own)
+        self._pass(sorted([(self.rank, to), (source, self.rank)]), own, received, tag)
+        return received.to(values.device)
 
-    def _pass(self, pairs: list[tuple[int, int]], sent: Tensor, came: Tensor, tag: int) -> None:
+    def _pass(self, pairs: list[tuple[int, int]], sent: Tensor, received: Tensor, tag: int) -> None:
         calls: dict[int, str] = {}
         for source, to in pairs:
             other = to if source == self.rank else source
@@ -115,7 +122,7 @@ class Communicator:
             others = {rank for rank in calls if in_backward[rank] == kind}
             self._line(sent, in_backward=kind).transfer(
                 [(sent, to) for _, to in pairs if to in others],
-                [(came, source) for source, _ in pairs if source in others],
+                [(received, source) for source, _ in pairs if source in others],
                 TAGS,
             )
         self._confirm(calls, sent)
@@ -123,13 +130,13 @@ class Communicator:
     # --- checks ------------------------------------------------------------------------------------------------
 
     def _begin(self, call: str) -> None:
-        """Raise if this is no time to wait for other ranks."""
+        """Raise an error if ``call`` is not allowed right now. Subclasses override this."""
 
     def _gather_numbers(self, numbers: Tensor) -> Tensor:
         return self.all_gather_tensor(numbers)
 
     def _copy(self, call: str, values: object) -> Tensor:
-        """Begin a call. Returns its tensor in contiguous memory of its own that the backend can reach."""
+        """Validate a call's tensor, and return a contiguous copy on a device that the backend supports."""
         self._begin(call)
         if not isinstance(values, Tensor):
             raise DistroMLError(
@@ -160,15 +167,16 @@ class Communicator:
 
     @contextmanager
     def _collective(self, call: str, values: Tensor) -> Iterator[Group]:
-        """The group for ``values``, once all ranks are known to be in the same collective; its result is confirmed."""
+        """Check that all ranks make the same call, yield the group for ``values``, and then confirm the result."""
         calls = {rank: call for rank in range(self.world_size) if rank != self.rank}
         yield self._line(values, in_backward=any(self._compare(calls).values()))
         self._confirm(calls, values)
 
     def _line(self, values: Tensor, *, in_backward: bool) -> Group:
-        """During backward another thread exchanges gradients, and the ranks would not agree on who is first.
+        """Return the group that carries ``values``, on a separate channel during a backward pass.
 
-        A channel needs no such order; for GPUs it goes through the host.
+        Another thread exchanges gradients then, and the ranks would not agree on which thread goes first. A channel
+        needs no such order; for GPUs it goes through the host.
         """
         group = self._group.sub(range(self.world_size), "backward") if in_backward else self._group
         return group.on(values.device)
@@ -187,20 +195,20 @@ class Communicator:
         in_backward = current_backward_id() != -1
         ranks, world = self._group.ranks, self._world
         among = "" if self._group is world else f" in subgroup {list(ranks)}"
-        told = [(_encode(call + among, in_backward), ranks[rank]) for rank, call in calls.items()]
-        heard = [(torch.empty_like(text), rank) for text, rank in told]
-        world.sub(world.ranks, "calls").transfer(told, heard)
-        for (own, rank), (theirs, _) in zip(told, heard, strict=True):
-            if not torch.equal(own[:CALL_BYTES], theirs[:CALL_BYTES]):
+        sends = [(_encode(call + among, in_backward), ranks[rank]) for rank, call in calls.items()]
+        receives = [(torch.empty_like(text), rank) for text, rank in sends]
+        world.sub(world.ranks, "calls").transfer(sends, receives)
+        for (own, rank), (remote, _) in zip(sends, receives, strict=True):
+            if not torch.equal(own[:CALL_BYTES], remote[:CALL_BYTES]):
                 # In rank order: the error is then the same whichever of the two reports it.
-                both = sorted([(world.rank, _decode(own)), (rank, _decode(theirs))])
+                both = sorted([(world.rank, _decode(own)), (rank, _decode(remote))])
                 raise DistroMLError(
                     f"The calls do not match: {', but '.join(f'rank {r} is at {at}' for r, at in both)}. Make "
                     "the same collectives in the same order, and answer send with recv, or use send_recv."
                 )
         return {
-            rank: in_backward or bool(theirs[CALL_BYTES])
-            for rank, (theirs, _) in zip(calls, heard, strict=True)
+            rank: in_backward or bool(remote[CALL_BYTES])
+            for rank, (remote, _) in zip(calls, receives, strict=True)
         }
 
 

@@ -1,4 +1,4 @@
-"""Where a worker computes: on the host's processor, or with ``backend: nccl`` on a GPU that nobody else has.
+"""Selects a worker's device, the CPU or an exclusive GPU under ``backend: nccl``, and moves batches to it.
 
 The agent names that GPU. Where the cluster does not know a node's GPUs, a worker claims the first that is unlocked. Nothing here
 runs before the worker was forked: CUDA does not survive a fork.
@@ -30,11 +30,11 @@ FINISH_POLL_S = 0.0001
 
 @cache  # a worker that prepares again would find its own lock taken
 def prepare_device(backend: str, gpu: str = "", visible: tuple[str, ...] = ()) -> torch.device:
-    """The device of this process from now on: ``gpu`` among those that are ``visible``, if it was given one.
+    """Claim, configure and return this process's device: the CPU, ``gpu`` among ``visible``, or the first free GPU.
 
     Raises:
-        InvalidSpec: the node is not made for GPUs, so that trying again cannot help.
-        DistroMLError: its GPUs do not respond, or none is free.
+        InvalidSpec: the node has no GPU support, so a retry cannot help.
+        DistroMLError: the node's GPUs do not respond, or none is free.
     """
     if backend != NCCL:
         return CPU
@@ -65,7 +65,7 @@ def prepare_device(backend: str, gpu: str = "", visible: tuple[str, ...] = ()) -
 
 
 def usable_gpus() -> int:
-    """How many devices this process sees; 0 if torch has no collectives for them."""
+    """Return the number of visible GPUs, or 0 if torch has no collective backend for them."""
     kind = torch.accelerator.current_accelerator(check_available=True)
     backend = None if kind is None else c10d.Backend.default_device_backend_map.get(kind.type)
     if backend in (None, "gloo") or not c10d.is_backend_available(backend):
@@ -74,18 +74,18 @@ def usable_gpus() -> int:
 
 
 def vendor(device: torch.device) -> Vendor:
-    """Of a device that is not the CPU."""
+    """Return the vendor of a GPU device."""
     return vendor_of(device.type, is_rocm=torch.version.hip is not None)
 
 
 @cache
 def gpu_uuid(device: torch.device) -> str:
-    """As ``nvidia-smi -L`` prints it; empty for the CPU."""
+    """Return a GPU's UUID as ``nvidia-smi -L`` prints it, or an empty string for the CPU."""
     return "" if device == CPU else f"GPU-{_uuid(device)}"
 
 
 def gpu_model(device: torch.device) -> str:
-    """Empty for the CPU."""
+    """Return a GPU's model name, or an empty string for the CPU."""
     return "" if device == CPU else torch.get_device_module(device).get_device_name(device)
 
 
@@ -94,7 +94,7 @@ def _uuid(device: torch.device) -> str:
 
 
 def has_room(device: torch.device, size_bytes: int) -> bool:
-    """Whether a device could hold this much beside the most that this process has held. True where that is not known."""
+    """Return whether ``size_bytes`` fit on a device on top of this process's peak usage; True if that is unknown."""
     if device == CPU:
         return True
     is_generic = hasattr(torch.accelerator, "get_memory_info")  # not in torch 2.8
@@ -108,7 +108,7 @@ def has_room(device: torch.device, size_bytes: int) -> bool:
 
 
 def allocate(empty: torch.UntypedStorage, size_bytes: int) -> None:
-    """Give memory to a storage that has none.
+    """Allocate memory for an empty storage, without holding the GIL while the allocator waits.
 
     ``resize_`` holds the GIL. A GPU's allocator that is short of memory waits for the device, so behind the exchange with a
     lost rank it would keep the abort from running.
@@ -137,7 +137,7 @@ def moved(batch: Any, device: torch.device) -> Any:
 
 
 class _Uploads(TorchFunctionMode):
-    """Takes over ``tensor.to(device)``, also where a batch's own ``to`` calls it."""
+    """A torch function mode that makes ``tensor.to(device)`` asynchronous, even inside a batch's own ``to`` method."""
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
@@ -146,9 +146,9 @@ class _Uploads(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is torch.Tensor.to and _can_be_pinned(args[0]):
-            options = {name: one for name, one in kwargs.items() if name != "non_blocking"}
-            given = [*args[1:], *options.values()]
-            if len(given) == 1 and given[0] is self._device:
+            options = {name: value for name, value in kwargs.items() if name != "non_blocking"}
+            arguments = [*args[1:], *options.values()]
+            if len(arguments) == 1 and arguments[0] is self._device:
                 return self._upload(args[0])
         return func(*args, **kwargs)
 
@@ -157,10 +157,10 @@ class _Uploads(TorchFunctionMode):
         pinned = torch.empty_like(values, pin_memory=True).copy_(values)
         computing, side = torch.accelerator.current_stream(), _stream_of(self._device, "batches")
         with _current(side):
-            there = pinned.to(self._device, non_blocking=True)
+            on_device = pinned.to(self._device, non_blocking=True)
         computing.wait_stream(side)
-        there.record_stream(computing)  # or the next upload could get its memory too early
-        return there
+        on_device.record_stream(computing)  # or the next upload could get its memory too early
+        return on_device
 
 
 def _can_be_pinned(values: torch.Tensor) -> bool:
@@ -172,11 +172,11 @@ def _moved(batch: Any, device: torch.device) -> Any:
     if callable(getattr(batch, "to", None)):  # tensors, packed sequences, graphs, encodings
         return batch.to(device)
     if isinstance(batch, Mapping):
-        there = {key: _moved(value, device) for key, value in batch.items()}
+        on_device = {key: _moved(value, device) for key, value in batch.items()}
         if not isinstance(batch, MutableMapping):
-            return there
+            return on_device
         like = copy.copy(batch)
-        for key, value in there.items():  # ``update`` may mean something else
+        for key, value in on_device.items():  # ``update`` may mean something else
             like[key] = value
         return like
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
@@ -187,9 +187,9 @@ def _moved(batch: Any, device: torch.device) -> Any:
 
 
 class Stream:
-    """Where exchanges run beside backward: a stream of its own; on the host they just run.
+    """The GPU stream on which exchanges overlap with the backward pass. On the CPU, work runs inline.
 
-    A process has one for good: torch keeps the memory that was used on a stream for that stream.
+    A process always reuses the same stream, because torch caches freed memory per stream.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -197,7 +197,7 @@ class Stream:
         self._stream = None if device == CPU else _stream_of(device, "exchanges")
 
     def enter_thread(self) -> None:
-        """To be called first in each thread that uses it: each has its own current device."""
+        """Set the calling thread's current device. Every thread must call this before it uses the stream."""
         if self._stream is not None:
             torch.accelerator.set_device_index(self._device)
 
@@ -237,7 +237,10 @@ def has_finished(stream: torch.Stream, timeout_s: float) -> bool:
 
 @contextmanager
 def _current(stream: torch.Stream) -> Iterator[None]:
-    """Not ``with stream``: that keeps the former stream in the object, which threads share."""
+    """Make ``stream`` current for the block.
+
+    ``with stream`` is not thread-safe, since it stores the previous stream in the shared object.
+    """
     former = torch.accelerator.current_stream()
     torch.accelerator.set_stream(stream)
     try:

@@ -1,4 +1,4 @@
-"""What adapters may exchange among the ranks of a generation beside gradients."""
+"""The collectives and barriers that adapters may use in addition to the gradient exchange."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ MAX_BARRIER_NAME_CHARS = 100
 
 
 class Exchanges(Communicator):
-    """The part of ``Dist`` that waits for other ranks.
+    """The communication methods of ``Dist``: collectives, messages and barriers among the ranks of a generation.
 
     Args:
-        meetings: the way through the control plane; None: there is no agent.
+        meetings: the client for barriers through the control plane, or None if the process has no agent.
     """
 
     _group: RankGroup
@@ -43,7 +43,7 @@ class Exchanges(Communicator):
         self.has_exchanged = False
         """Whether ``train_step`` has used a collective."""
         self.collective_calls: Counter[str] = Counter()
-        """How often it has used each."""
+        """The number of calls that ``train_step`` has made to each collective."""
         self._met = 0
         """Barriers that this rank has passed in this generation."""
 
@@ -54,12 +54,12 @@ class Exchanges(Communicator):
 
     @property
     def is_concluded(self) -> bool:
-        """Whether the present step needs no other rank any more, and its parameters may have moved."""
+        """Whether the current step has exchanged its gradients, so that its parameters may have changed."""
         return False
 
     @property
     def group(self) -> RankGroup:
-        """For collectives of the adapter's own."""
+        """The underlying group of ranks, for an adapter's own collectives. Accessing it counts as an exchange."""
         self._may_exchange("group")
         return self._group
 
@@ -82,7 +82,10 @@ class Exchanges(Communicator):
         self._group.check()
 
     def weighted_mean(self, means: Sequence[float], weight: float) -> list[float]:
-        """Means over all ranks of per-rank ``means``, each weighing ``weight``; summed in rank order."""
+        """Return the weighted average of each of ``means`` over all ranks, where this rank has ``weight``.
+
+        The sums run in rank order. If all weights are 0, the averages are 0.
+        """
         self._may_exchange("weighted_mean")
         rows = self.all_gather([weight, *(0.0 if weight == 0 else m * weight for m in means)])
         total = sum(row[0] for row in rows)
@@ -91,27 +94,26 @@ class Exchanges(Communicator):
         ]
 
     def barrier(self, name: str, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
-        """Return once each rank has called this; ``agree`` without a value."""
+        """Block until every rank has reached the barrier ``name``. This is ``agree`` without a value."""
         self._may_exchange("barrier")
         self.agree(name, 0, timeout_s)
 
     def agree(self, name: str, value: int, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> int:
-        """The largest ``value`` of all ranks, once each of them has called this.
+        """Block until every rank has made this call, and return the largest ``value`` that any rank passed.
 
-        It goes through the control plane and needs no collective, so it costs milliseconds and may last for minutes.
-        All ranks call the same ones in the same order. After a timeout it may be called again: the first value then
-        counts.
+        The call goes through the control plane instead of a collective, so it costs milliseconds and may wait for
+        minutes. All ranks must make the same calls in the same order. A call may be retried after a timeout; the value
+        of the first try then counts.
 
         Args:
-            name: says in errors what is waited for, 1 to ``MAX_BARRIER_NAME_CHARS``.
-            value: of 64 bits, with sign.
+            name: a label for error messages, of 1 to 100 characters.
+            value: a signed 64-bit integer.
 
         Raises:
-            CollectiveBroken: another rank is gone, or the agent ended the generation.
-            BarrierTimeout: some rank did not come in ``timeout_s``; says which, where that is
-                known.
+            CollectiveBroken: another rank was lost, or the agent ended the generation.
+            BarrierTimeout: a rank did not arrive within ``timeout_s``. The message names it if it is known.
             ValueError, TypeError: the name or the value is invalid.
-            DistroMLError: called in ``train_step`` at a point where it is not allowed.
+            DistroMLError: ``train_step`` made the call at a point where it is not allowed.
         """
         self._may_exchange("agree")
         value = operator.index(value)
@@ -135,7 +137,7 @@ class Exchanges(Communicator):
         return agreed
 
     def _gather_numbers(self, numbers: torch.Tensor) -> torch.Tensor:
-        """In one exchange: the step loop gathers numbers too."""
+        """Gather numbers in one exchange, without comparing calls, since the training loop uses this too."""
         self._may_exchange("all_gather")
         return self._group.all_gather(numbers)
 

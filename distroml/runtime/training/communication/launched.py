@@ -1,7 +1,7 @@
-"""``communicator()``: the calls of ``dist`` for a program that mpirun, torchrun or a script's job has started.
+"""``communicator()``: the collectives of ``dist`` for a program started by mpirun, torchrun or a script job.
 
-This is the only way to MPI. Its ranks are fixed when its own launcher starts them, and all end when one dies; so it cannot
-connect workers that agents fork and replace.
+This is the only way to use MPI. MPI's launcher fixes the ranks, and all exit when one dies, so it cannot connect
+workers that agents fork and replace.
 """
 
 from __future__ import annotations
@@ -24,22 +24,25 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 BACKENDS = ("auto", "gloo", "nccl", "mpi")
 MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "PMIX_RANK")
-"""Set by the launchers of Open MPI, of MPICH and its kin, and by srun."""
+"""Environment variables set by the launchers of Open MPI, of MPICH and its derivatives, and by srun."""
 MPI_TAGS = 2**15
-"""As many as each MPI must have."""
+"""The number of tags that every MPI implementation must support."""
 
 is_adapter = threading.Event()
-"""Set in the process of an adapter's worker, which no launcher has told of the others."""
+"""An event that is set in an adapter's worker, where no launcher's environment describes the other ranks."""
 
 
 def communicator(backend: str = "auto") -> Communicator:
-    """Connect the processes of this program. Each of them calls it; adapters have ``dist`` instead.
+    """Connect the processes of this program, and return their ``Communicator``.
+
+    Every process must call this function. Adapters use ``dist`` instead.
 
     Args:
-        backend: ``gloo``, ``nccl`` or ``mpi``. ``auto`` is MPI under mpirun, else NCCL where each process has a GPU, else Gloo.
+        backend: ``gloo``, ``nccl``, ``mpi`` or ``auto``. ``auto`` selects MPI under mpirun, otherwise NCCL if each
+            process has a GPU, and otherwise Gloo.
 
     Raises:
-        DistroMLError: that backend cannot be had here.
+        DistroMLError: the backend is not available, or the caller is an adapter.
     """
     if is_adapter.is_set():
         raise DistroMLError(
@@ -64,11 +67,7 @@ def communicator(backend: str = "auto") -> Communicator:
 
 
 def choose_backend(wanted: str, environ: Mapping[str, str], *, gpus: int, has_mpi: bool) -> str:
-    """The backend for a process with this environment.
-
-    Raises:
-        DistroMLError: there is none, or not the wanted one.
-    """
+    """Resolve ``wanted`` to a backend for this environment; raise ``DistroMLError`` if it is unknown or unusable."""
     if wanted not in BACKENDS:
         raise DistroMLError(f"There is no backend {wanted!r}; use one of: {', '.join(BACKENDS)}.")
     # torchrun may itself have been started by mpirun or srun, whose variables its processes inherit.
@@ -111,14 +110,17 @@ def _initialize(backend: str) -> None:
 
 
 class _LaunchedGroup(Group):
-    """Groups of torch's own, by type of device. Nothing aborts them: the launcher ends all processes when one fails."""
+    """A ``Group`` over torch's own process groups, one per device type.
+
+    It is never aborted, since the launcher stops all processes when one fails.
+    """
 
     def __init__(self, handles: Mapping[str, c10d.ProcessGroup]) -> None:
         self._handles = handles
         self.rank, self.world_size = c10d.get_rank(), c10d.get_world_size()
 
     def check(self) -> None:
-        """It has no generations."""
+        """Do nothing, since this group cannot be aborted."""
 
     def waiting(self) -> AbstractContextManager[None]:
         return nullcontext()
@@ -137,7 +139,7 @@ class _LaunchedGroup(Group):
         if operations and not operations[0].tensor.is_cpu:
             # Torch batches only for its own backends. One after the other, both ends must take messages in the same order.
             operations.sort(
-                key=lambda one: (one.peer, (one.op is c10d.isend) == (one.peer < self.rank))
+                key=lambda op: (op.peer, (op.op is c10d.isend) == (op.peer < self.rank))
             )
         with _as_broken():
             return _Works(c10d.batch_isend_irecv(operations) if operations else [])

@@ -16,13 +16,13 @@ from distroml.model.jobs.owners import owners_in_order, owners_problem, shards_b
 
 @dataclass(frozen=True)
 class LogicalShards:
-    """``count`` shards, and the ranks that compute them. A rank's shards need not be consecutive."""
+    """The assignment of ``count`` logical shards to ranks. A rank's shards need not be consecutive."""
 
     count: int
     rank: int
     world_size: int
     owners: tuple[int, ...] = ()
-    """The rank of each shard; empty: rank r has a contiguous range of them, the first ranks one more."""
+    """The rank of each shard. If empty, the ranks get contiguous ranges, and the first ranks take the remainder."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.world_size <= self.count:
@@ -33,46 +33,47 @@ class LogicalShards:
             raise ValueError(problem)
 
     def of_rank(self, rank: int) -> tuple[int, ...]:
-        """The shards of a rank, in ascending order; never empty."""
+        """Return the shards of a rank in ascending order. Every rank has at least one."""
         return self._by_rank[rank]
 
     def owner_of(self, shard: int) -> int:
-        """The rank that computes a shard."""
+        """Return the rank that computes a shard."""
         return self._owners[shard]
 
     @property
     def mine(self) -> tuple[int, ...]:
+        """This rank's shards, in ascending order."""
         return self.of_rank(self.rank)
 
     @property
     def most(self) -> int:
-        """Shards of the ranks that have most."""
+        """The largest number of shards that any rank has."""
         return -(-self.count // self.world_size)
 
     @property
     def sizes(self) -> list[int]:
-        """Shards of each rank."""
+        """The number of shards of each rank."""
         return [len(shards) for shards in self._by_rank]
 
     @cached_property
     def is_one_to_one(self) -> bool:
-        """Whether rank r has shard r and no other, so that what is in the order of ranks is in that of shards."""
+        """Whether rank r has exactly shard r, so that rank order equals shard order."""
         return self._owners == tuple(range(self.count))
 
     @cached_property
     def ranks_in_order(self) -> list[int]:
-        """The ranks by their first shards."""
+        """The ranks, sorted by their first shard."""
         return list(dict.fromkeys(self._owners))
 
     @cached_property
     def packed_rows(self) -> list[int]:
-        """Where, in rows gathered from all ranks with one for each of their shards, the shards are; in shard order."""
+        """The row index of each shard in a gather to which every rank contributes one row per shard."""
         arrived = [shard for shards in self._by_rank for shard in shards]
         return sorted(range(self.count), key=arrived.__getitem__)
 
     @cached_property
     def padded_rows(self) -> list[int]:
-        """Where, in rows gathered from all ranks with ``most`` from each, the shards are; in shard order."""
+        """The row index of each shard in a gather to which every rank contributes ``most`` rows."""
         rows = {
             shard: rank * self.most + place
             for rank, shards in enumerate(self._by_rank)

@@ -1,4 +1,4 @@
-"""Where the ranks of a generation find each other's addresses: a store that needs no server.
+"""A serverless key-value store through which the ranks of a generation exchange their addresses.
 
 Gloo wants a key-value store to exchange addresses through. Here ``set`` publishes to the agent, which passes keys
 on to the other ranks' agents with its reports, and their keys come back through ``feed``. So there is no TCP store,
@@ -20,9 +20,9 @@ RENDEZVOUS_TIMEOUT_S = 120.0
 
 
 class CollectiveBroken(RuntimeError):
-    """A collective or the rendezvous failed: another rank is gone, or the agent called this one away.
+    """A collective or the rendezvous failed, because another rank was lost or the agent ended the generation.
 
-    Never the fault of this rank's code, and never the end of its process.
+    This is not a fault of this rank's code, and the worker process survives it.
     """
 
 
@@ -31,7 +31,7 @@ class NoStateHolder(CollectiveBroken):
 
 
 class RendezvousStore(c10d.Store):
-    """What Gloo needs of a store, carried by the control link; keys live under the generation's prefix.
+    """A c10d store that relays keys over the control link, under a prefix for the generation.
 
     Args:
         generation: keys of any other generation are never seen.
@@ -46,7 +46,7 @@ class RendezvousStore(c10d.Store):
         self._changed = threading.Condition()
         self._aborted = False
         self.patience_s = 0.0
-        """Added to the timeout of each wait."""
+        """Extra time added to the timeout of each wait."""
 
     def feed(self, keys: dict[str, bytes]) -> None:
         """Take keys that other ranks published; those of other generations are ignored."""
@@ -55,7 +55,7 @@ class RendezvousStore(c10d.Store):
             self._changed.notify_all()
 
     def publish_with(self, publish: Callable[[str, bytes], None]) -> None:
-        """Hand further keys to ``publish`` instead of the agent."""
+        """Publish future keys through ``publish`` instead of the agent."""
         self._publish = publish
 
     def abort(self) -> None:
@@ -98,4 +98,4 @@ class RendezvousStore(c10d.Store):
             return all(self._prefix + key in self._values for key in keys)
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Waits carry their own timeout."""
+        """Do nothing, since each wait has its own timeout."""

@@ -1,4 +1,4 @@
-"""Small tensors between host and accelerator, through pinned memory, so that the host does not wait for each of them.
+"""Copies small tensors between host and accelerator through pinned memory, without a host wait for each.
 
 A host that waits lets the device's queue run empty. Torch's allocator of pinned memory reuses a block only once the copies that
 were queued for it have ended, so nothing here has to be kept alive.
@@ -17,12 +17,13 @@ from distroml.runtime.training.communication.device import CPU
 
 
 class Readback:
-    """Values that the host needs of its device, and what it will do with them: all after one wait.
+    """Batches device-to-host copies, and callbacks that use their results, behind a single wait.
 
-    On the CPU there is nothing to wait for, and everything is done at once.
+    On the CPU there is nothing to wait for, so callbacks run immediately.
 
     Args:
-        wait_for: a group's, where exchanges may be queued before the copies. None: the event's own wait.
+        wait_for: a group's ``wait_for``, if exchanges may be queued before the copies. The default synchronizes the
+            event.
     """
 
     def __init__(
@@ -34,12 +35,13 @@ class Readback:
         self._copied: torch.Event | None = None
 
     def request(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """The present values of ``tensors`` in host memory, to be read after ``wait`` or in ``then``.
+        """Start copying ``tensors`` to the host, and return copies that are valid after ``wait`` or in a ``then``
+        callback.
 
         Only the newest request is waited for, so its stream must have waited for those of earlier ones.
         """
-        if all(one.is_cpu for one in tensors):
-            return [one.detach().clone() for one in tensors] if self.defers else list(tensors)
+        if all(tensor.is_cpu for tensor in tensors):
+            return [tensor.detach().clone() for tensor in tensors] if self.defers else list(tensors)
         copies = _copies(tensors, _to_host)
         if self.defers:
             self._copied = torch.accelerator.current_stream().record_event()
@@ -48,11 +50,13 @@ class Readback:
         return copies
 
     def request_numbers(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        """``values``, with the tensors that are one number replaced as by ``request``."""
+        """Return ``values`` with each single-element tensor replaced by its host copy from ``request``."""
         tensors = {
-            name: one
-            for name, one in values.items()
-            if isinstance(one, Tensor) and (self.defers or not one.is_cpu) and _is_one_number(one)
+            name: value
+            for name, value in values.items()
+            if isinstance(value, Tensor)
+            and (self.defers or not value.is_cpu)
+            and _is_one_number(value)
         }
         if not tensors:
             return values
@@ -79,25 +83,25 @@ class Readback:
             self._actions.popleft()()
 
     def discard(self) -> None:
-        """Forget the actions: their step was cut short."""
+        """Drop the pending callbacks of an interrupted step."""
         self._actions.clear()
         self._copied = None
 
 
 def on_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """``tensors`` in host memory, after at most one wait."""
+    """Return ``tensors`` in host memory, waiting for the device at most once."""
     return Readback().request(tensors)
 
 
 def on_device(tensors: Sequence[Tensor], device: torch.device) -> list[Tensor]:
-    """Copies of the host's ``tensors`` for work on the current stream; the host does not wait."""
+    """Copy host tensors to ``device`` on the current stream, without blocking the host."""
     return _copies(tensors, lambda packed: packed.pin_memory().to(device, non_blocking=True))
 
 
 def clones(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Copies where ``tensors`` are, with one kernel for all those of an accelerator."""
-    if all(one.is_cpu for one in tensors):
-        return [one.clone() for one in tensors]
+    """Clone ``tensors`` on their own devices, with one kernel per dtype on an accelerator."""
+    if all(tensor.is_cpu for tensor in tensors):
+        return [tensor.clone() for tensor in tensors]
     return _copies(tensors, lambda packed: packed)
 
 
@@ -113,16 +117,18 @@ def _to_host(packed: Tensor) -> Tensor:
 
 
 def _copies(tensors: Sequence[Tensor], move: Callable[[Tensor], Tensor]) -> list[Tensor]:
-    """Views of what ``move`` makes of one flat copy for each device and type."""
+    """Concatenate ``tensors`` by device and dtype, apply ``move`` to each result, and return views in the original
+    shapes.
+    """
     kinds: dict[tuple[torch.device, torch.dtype], list[int]] = defaultdict(list)
-    for index, one in enumerate(tensors):
-        kinds[one.device, one.dtype].append(index)
+    for index, tensor in enumerate(tensors):
+        kinds[tensor.device, tensor.dtype].append(index)
     copies = list(tensors)
     for indices in kinds.values():
         flat = [tensors[index].detach().reshape(-1) for index in indices]
         # Under autocast, torch.cat refuses the other type of half precision.
         with torch.autocast(flat[0].device.type, enabled=False):
-            parts = move(torch.cat(flat)).split([len(one) for one in flat])
+            parts = move(torch.cat(flat)).split([len(tensor) for tensor in flat])
         for index, part in zip(indices, parts, strict=True):
             copies[index] = part.view(tensors[index].shape)
     return copies

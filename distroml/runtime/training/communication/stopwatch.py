@@ -1,4 +1,4 @@
-"""``Stopwatch``: for how long a rank computes, apart from its waits for other ranks.
+"""Measures how long a rank computes, excluding its waits for other ranks.
 
 On a GPU it reads events on the computing stream, since the host only launches work there. Whatever makes that stream or the
 training thread wait for another rank does so within ``paused``, which costs nothing while no stopwatch runs.
@@ -15,16 +15,16 @@ from typing import Any
 import torch
 
 Clock = Callable[[], float]
-"""Seconds, for work on the CPU."""
+"""A clock in seconds, used for work on the CPU."""
 Mark = int
-"""A moment, by its number among those of one stopwatch."""
+"""The index of a point in time that a stopwatch has recorded."""
 
 _running: list[Stopwatch] = []
 _NOTHING = nullcontext()
 
 
 class Stopwatch:
-    """Runs for the thread that made it, until ``close``."""
+    """A timer for the compute time of the thread that created it. It runs until ``close``."""
 
     def __init__(self, device: torch.device, clock: Clock = time.perf_counter) -> None:
         self._clock = clock
@@ -36,7 +36,7 @@ class Stopwatch:
         _running.append(self)
 
     def mark(self) -> Mark:
-        """Now; on a GPU, when it has done all that was launched so far. The host does not wait."""
+        """Record the current time or, on a GPU, when the work queued so far finishes. This does not block."""
         if self._stream is None:
             self._moments.append(self._clock())
         else:
@@ -47,12 +47,12 @@ class Stopwatch:
         return len(self._moments) - 1
 
     def wait(self, wait_for: Callable[[torch.Event], None]) -> None:
-        """Until a GPU has got to the last mark."""
+        """Block until the GPU has reached the last mark."""
         if self._moments and isinstance(last := self._moments[-1], torch.Event):
             wait_for(last)
 
     def seconds(self, begin: Mark, end: Mark) -> float:
-        """Without the pauses. After ``wait``."""
+        """Return the time between two marks, excluding pauses. Call ``wait`` first."""
         moments = self._moments
         running = (at for at in range(begin, end) if self._runs_after[at])
         return sum((_between(moments[at], moments[at + 1]) for at in running), 0.0)
@@ -63,7 +63,10 @@ class Stopwatch:
 
     @property
     def times_this_thread(self) -> bool:
-        """On a GPU backward passes run in threads of autograd, which Python has not started; helpers are plain threads."""
+        """Whether the calling thread is the one being timed, or an autograd thread that works for it.
+
+        On a GPU, backward passes run in threads that Python did not start, unlike other background work.
+        """
         thread = threading.current_thread()
         is_autograds = self._stream is not None and type(thread) is not threading.Thread
         return thread is self._thread or is_autograds
@@ -80,16 +83,16 @@ class Stopwatch:
 
 
 def paused() -> AbstractContextManager[object]:
-    """Meanwhile this thread, or its stream, waits for other ranks."""
+    """Return a context that pauses the calling thread's stopwatches while it, or its stream, waits for other ranks."""
     if not _running:
         return _NOTHING
     pauses = ExitStack()
-    for one in tuple(_running):
-        if one.times_this_thread:
-            pauses.enter_context(one.pause())
+    for stopwatch in tuple(_running):
+        if stopwatch.times_this_thread:
+            pauses.enter_context(stopwatch.pause())
     return pauses
 
 
 def _between(earlier: Any, later: Any) -> float:
-    """Two times of the host, or two events."""
+    """Return the seconds between two host times or two GPU events."""
     return later - earlier if isinstance(earlier, float) else earlier.elapsed_time(later) / 1000

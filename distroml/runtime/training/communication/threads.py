@@ -43,12 +43,12 @@ class GroupThreads:
         _stops[self] = WeakMethod(stop)
 
     def begin_grace(self) -> None:
-        """Note that the threads should end now, so that one that stays blocked does not delay a later exit."""
+        """Start the grace period for the threads to exit, so that a blocked one does not delay a later process exit."""
         self._deadline_s = min(self._deadline_s, time.monotonic() + GRACE_S)
 
     def join(self) -> None:
-        """Wait until the threads have ended, or the period that ``begin_grace`` began."""
-        _wait_while(lambda: any(one.is_alive() for one in self._threads), self._deadline_s)
+        """Wait until the threads have exited or the grace period is over."""
+        _wait_while(lambda: any(thread.is_alive() for thread in self._threads), self._deadline_s)
 
     def _run(self, work: Callable[[], None]) -> None:
         work()  # as a method, so that this object stays registered while a thread outlives its group
@@ -56,7 +56,7 @@ class GroupThreads:
 
 @contextmanager
 def inside_torch() -> Iterator[None]:
-    """Make the exit of the process wait for this block of a daemon thread. Once it exits, the block never begins."""
+    """Delay process exit while a daemon thread runs the block. If the exit has already started, block forever instead."""
     entry = object()
     _inside.add(entry)  # first, so that it is either seen or sees the exit
     if _exiting.is_set():

@@ -1,4 +1,4 @@
-"""``Topology``: which ranks are on one host or in one rack, and the way that a sum takes over the hosts. Pure."""
+"""Computes which ranks share a host or rack, and the route of a hierarchical sum across the hosts."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from distroml.runtime.training.communication.logical_shards import LogicalShards
 
 
 class Stop(NamedTuple):
-    """A host on the way of a sum."""
+    """One host on the route of a hierarchical sum."""
 
     ranks: list[int]
     shards: list[int]
-    """Those that are added there; none once the sum is complete and only handed on."""
+    """The logical shards added at this host; empty if the finished sum is only forwarded."""
 
 
 class Topology:
-    """The hosts of one group.
+    """The placement of a group's ranks on hosts, with the route and the traffic of sums across them.
 
     Args:
-        hosts: of each rank.
-        locations: of each rank; empty if they do not differ.
+        hosts: the host of each rank.
+        locations: the location of each rank, or empty if all are the same.
     """
 
     def __init__(
@@ -35,19 +35,22 @@ class Topology:
         for rank, host in enumerate(hosts):
             ranks_of.setdefault(host, []).append(rank)
         self.hosts = list(ranks_of.values())
-        """The ranks of each."""
+        """The ranks of each host."""
         self.neighbours = ranks_of[hosts[shards.rank]]
         """The ranks of this rank's host."""
-        host_of = {one: host for rank, host in enumerate(hosts) for one in shards.of_rank(rank)}
+        host_of = {shard: host for rank, host in enumerate(hosts) for shard in shards.of_rank(rank)}
         runs = groupby(range(shards.count), host_of.__getitem__)
         self.way = [Stop(ranks_of[host], list(run)) for host, run in runs]
-        """In shard order, so a host whose shards are not consecutive comes several times; then back to all others."""
+        """The route of a sum: through the hosts in shard order, and then back to all others with the result.
+
+        A host whose shards are not consecutive is visited several times.
+        """
         self.last_adding = len(self.way) - 1
         """Index of the stop at which the sum is complete."""
         last = self.way[-1].ranks
         back = [ranks for ranks in reversed(self.hosts) if ranks is not last]
         self.tiers = dividing_tiers(locations[ranks[0]] for ranks in self.hosts if locations)
-        """Those at which the hosts are in several domains, the outermost first."""
+        """The tiers at which the hosts span several domains, outermost first."""
         if self.tiers:
             # The finished sum may take any way, so it serves its own domain and then enters each other one once.
             paths = paths_of(locations)
@@ -56,21 +59,26 @@ class Topology:
         self.way += [Stop(ranks, []) for ranks in back]
 
     def flat_bytes(self, size_bytes: int, tier: str | None = None) -> int:
-        """Bytes between hosts, or the domains of a tier, where each rank gets its part of each shard, and sends all ranks the sum of that."""
+        """Return the bytes that a reduce-scatter and all-gather send between hosts, or between the domains of ``tier``."""
         world, sizes, domains = self.shards.world_size, self.shards.sizes, self._domains(tier)
         within = Counter(domains)
-        parts = sum((sizes[rank] + 1) * (world - within[one]) for rank, one in enumerate(domains))
+        parts = sum(
+            (sizes[rank] + 1) * (world - within[domain]) for rank, domain in enumerate(domains)
+        )
         return parts * size_bytes // world
 
     def ring_bytes(self, size_bytes: int) -> int:
-        """Bytes between hosts of an all-reduce along a ring that enters each host once; it promises no order."""
+        """Return the bytes between hosts of a ring all-reduce that enters each host once and guarantees no order."""
         world, hosts = self.shards.world_size, len(self.hosts)
         return 0 if hosts == 1 else hosts * 2 * (world - 1) * size_bytes // world
 
     def hierarchical_bytes(
         self, size_bytes: int, running_bytes: int, tier: str | None = None
     ) -> int:
-        """As ``flat_bytes``, along ``way``. The running sum may have a wider type than the result."""
+        """Return the bytes that a sum along ``way`` sends between hosts, or between the domains of ``tier``.
+
+        ``running_bytes`` is the size of the running sum, which may have a wider dtype than the result.
+        """
         domains = self._domains(tier)
         hops = enumerate(pairwise(domains[stop.ranks[0]] for stop in self.way))
         return sum(
@@ -80,7 +88,9 @@ class Topology:
         )
 
     def _domains(self, tier: str | None) -> Sequence[Hashable]:
-        return self._hosts if tier is None else [one.domain(tier) for one in self._locations]
+        return (
+            self._hosts if tier is None else [location.domain(tier) for location in self._locations]
+        )
 
 
 def _away(path: Sequence[str], here: Sequence[str]) -> list[tuple[bool, str]]:

@@ -12,7 +12,7 @@ class _Ratio(threading.local):
 
 
 class Traffic:
-    """The counters of one generation; any thread may add to them."""
+    """Thread-safe counters of the bytes that a rank sends in one generation, with and without compression."""
 
     def __init__(self) -> None:
         self.sent_bytes = 0
@@ -30,7 +30,7 @@ class Traffic:
 
     @contextmanager
     def compressed(self, ratio: float) -> Iterator[None]:
-        """Each byte that this thread sends meanwhile stands for ``ratio`` bytes."""
+        """Count each byte that this thread sends in the block as ``ratio`` uncompressed bytes."""
         before, self._ratio.value = self._ratio.value, ratio
         try:
             yield
@@ -39,7 +39,7 @@ class Traffic:
 
     @contextmanager
     def instead_of(self, size_bytes: int) -> Iterator[None]:
-        """All that this thread sends meanwhile stands for ``size_bytes``."""
+        """Count everything that this thread sends in the block as ``size_bytes`` uncompressed bytes in total."""
         with self._lock:
             self.uncompressed_bytes += size_bytes
         with self.compressed(0):

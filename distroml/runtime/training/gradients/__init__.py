@@ -1,4 +1,4 @@
-"""One sum of gradients for all ranks, bitwise identical: buckets, their order, and how they travel.
+"""Sums gradients across ranks with bitwise identical results: buckets, summation order and algorithms.
 
-How bytes reach another rank belongs to ``training.communication``, what an optimizer makes of the sum to the step.
+The transports are in ``training.communication``, and the optimizer update belongs to ``training.step``.
 """

@@ -1,4 +1,4 @@
-"""Gradients in a few flat pieces of memory, the unit of exchange between ranks.
+"""Gradient buckets: the flat buffers in which ranks exchange gradients.
 
 A parameter's place is fixed by the model alone. Each bucket has one row per logical shard of this rank, since
 gradients of different shards must not be added before those of lower shards on other ranks have been.
@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from distroml.runtime.training.torch_compat import storage_id, storage_use_count
 
 BUCKET_BYTES = 25 * 1024 * 1024
-"""all_to_all is as fast as all-reduce up to this size and falls behind above it."""
+"""The target size of a bucket. Up to this size, all_to_all is as fast as all-reduce."""
 FIRST_BUCKET_BYTES = 1024 * 1024
-"""The first one is small, so that the exchange begins while most of backward is still ahead."""
+"""The size of the first bucket, which is small so that the exchange starts early in the backward pass."""
 ALIGNMENT_BYTES = 16
 """NCCL copies a message byte by byte unless it begins at a multiple of this."""
 KERNEL_ALIGNMENT_BYTES = 256
@@ -27,17 +27,17 @@ KERNEL_ALIGNMENT_BYTES = 256
 
 
 class Bucket:
-    """Some parameters of one dtype and their gradients, and one element more, which is added up like them.
+    """A flat buffer for the gradients of several parameters of one dtype, plus one marker element summed with them.
 
     Args:
-        rows: logical shards of this rank.
-        slack: into how many equal and aligned parts a row may be cut, for which it has elements beyond that.
+        rows: the number of logical shards of this rank.
+        slack: the maximum number of equal, aligned parts that a row is split into. Rows are padded to allow that.
     """
 
     rows: Tensor
-    """The first row receives the sum over all shards, which becomes the parameters' gradients."""
+    """One row per local shard. The first receives the sum over all shards, which becomes the parameters' gradients."""
     arrived: Tensor
-    """Where the shards' own gradients are: in ``rows``, or in memory that other ranks see."""
+    """The memory that holds each shard's own gradients: ``rows``, or memory shared with other ranks."""
 
     def __init__(self, parameters: list[nn.Parameter], rows: int, slack: int) -> None:
         self.parameters = parameters
@@ -48,7 +48,7 @@ class Bucket:
             self._spans.append((at, at + size))
             at += size
         self.count = at + 1
-        """Elements of one row that are exchanged."""
+        """The number of elements of a row that are exchanged."""
         like = parameters[0]
         self._dtype = like.dtype.to_real() if like.is_complex() else like.dtype
         width = aligned(self.count + slack * aligned(1, self._dtype), self._dtype)
@@ -80,7 +80,7 @@ class Bucket:
             self._take_memory()
 
     def _count_references(self) -> list[int]:
-        """Number of references to the tensors that became gradients, and to their memory."""
+        """Return the reference counts of the bucket's storage and of the views handed out as gradients."""
         storage = self.rows.untyped_storage()
         uses = storage_use_count(storage_id(storage))
         return [uses, *map(sys.getrefcount, self._sums)]
@@ -91,24 +91,24 @@ class Bucket:
         return self.count * self.rows.element_size()
 
     def target(self, row: int, place: int) -> Tensor:
-        """Where the gradient of the parameter at ``place`` arrives for the shard at ``row``, as autograd would lay it out."""
+        """Return the view that receives the gradient of parameter ``place`` for shard ``row``, with autograd's strides."""
         return self._targets[row][place]
 
     def gradient(self, place: int) -> Tensor:
-        """The sum over all shards of the gradient of the parameter at ``place``."""
+        """Return the gradient of parameter ``place``, summed over all shards."""
         return self._sums[place]
 
     def mark(self, value: float) -> None:
-        """Set the element beyond the gradients, whose sum is ``marked``."""
+        """Set the marker element of every row. Its sum becomes ``marked``."""
         self.arrived[:, self.count - 1].fill_(value)
 
     @property
     def marked(self) -> Tensor:
-        """Sum over all shards of the element after the gradients."""
+        """The marker element, summed over all shards."""
         return self.rows[0, self.count - 1]
 
     def largest(self) -> Tensor:
-        """The largest magnitude in the sum; NaN if it has one."""
+        """Return the largest magnitude in the sum, or NaN if the sum contains one."""
         largest: Tensor = torch.linalg.vector_norm(self.rows[0, : self.count], math.inf)
         return largest
 

@@ -18,10 +18,10 @@ from distroml.runtime.training.gradients.buckets import Bucket, aligned
 
 BLOCK_BYTES = 512 * 1024
 DEVICE_BLOCK_BYTES = 8 * 1024 * 1024
-"""Between two hosts. Each block costs a launch of NCCL; with more hosts, smaller ones keep the links of a longer way busy."""
+"""The GPU block size for two hosts. Each block costs an NCCL launch; longer routes use smaller ones to stay busy."""
 MAX_BLOCKS = 32
 TAG = TAGS - 1
-"""Its own, since it runs in a thread beside the backward pass."""
+"""A dedicated message tag, since this sum runs in a thread concurrently with the backward pass."""
 
 
 @dataclass
@@ -35,7 +35,7 @@ class _Stripe:
 
 
 class HierarchicalSum:
-    """Reduces buckets, one at a time.
+    """A bucket sum that passes a running sum from host to host in shard order, one bucket at a time.
 
     Args:
         for_devices: stripes and blocks are aligned, and blocks are large.
@@ -56,7 +56,7 @@ class HierarchicalSum:
         self._scratch: dict[tuple[int, int | None, torch.dtype], Tensor] = {}
 
     def reduce(self, bucket: Bucket) -> None:
-        """Leave the sum in the first row of ``bucket``.
+        """Sum ``bucket`` over all logical shards into its first row.
 
         Raises:
             CollectiveBroken: a rank is gone.
@@ -64,9 +64,9 @@ class HierarchicalSum:
         self.reduce_rows(bucket.rows[: len(self._topology.shards.mine), : bucket.count])
 
     def reduce_rows(self, rows: Tensor, max_blocks: int = MAX_BLOCKS) -> None:
-        """Leave the sum in the first of ``rows``, of which this rank has one for each of its shards."""
+        """Sum ``rows``, one per shard of this rank, over all ranks into the first row."""
         cut = rows.split(self._sizes(rows[0], self._stripes), dim=1)
-        totals = tuple(one[0] for one in cut)
+        totals = tuple(stripe[0] for stripe in cut)
         blocks = min(max_blocks, -(-totals[0].nbytes // self._block_bytes))
         stripes = []
         for number, shards in self._collect(cut).items():
@@ -87,22 +87,31 @@ class HierarchicalSum:
         return [min(most, max(0, len(row) - at * most)) for at in range(count)]
 
     def _collect(self, cut: tuple[Tensor, ...]) -> dict[int, dict[int, Tensor]]:
-        """For each stripe of this rank, that stripe of each shard of its host."""
+        """Exchange stripes within the host, and return those that this rank sums, by stripe and shard."""
         shards = self._topology.shards
-        owners = {one: rank for rank in self._topology.neighbours for one in shards.of_rank(rank)}
-        came = {
+        owners = {
+            shard: rank for rank in self._topology.neighbours for shard in shards.of_rank(rank)
+        }
+        received = {
             stripe: {shard: self._memory(stripe, shard, cut[stripe][0]) for shard in owners}
             for stripe in self._mine
         }
         self._group.enqueue(
             [(row, rank) for stripe, rank in enumerate(self._adders) for row in cut[stripe]],
-            [(came[stripe][shard], rank) for stripe in came for shard, rank in owners.items()],
+            [
+                (received[stripe][shard], rank)
+                for stripe in received
+                for shard, rank in owners.items()
+            ],
             TAG,
         )
-        return came
+        return received
 
     def _take_turn(self, turn: int, stripes: list[_Stripe], blocks: range) -> None:
-        """Block b is at stop s in turn b + s: add to the blocks that are here, hand them on, and take the next ones."""
+        """Run one pipeline turn: add to the blocks at this host, forward them, and receive the next ones.
+
+        Block b is at stop s in turn b + s.
+        """
         way = self._topology.way
         sends, receives = [], []
         for stop in self._stops:
@@ -140,7 +149,7 @@ class HierarchicalSum:
         )
 
     def _memory(self, stripe: int, shard: int | None, like: Tensor) -> Tensor:
-        """For a stripe of a shard, or (None) of the running sum. All buckets use the same."""
+        """Return scratch memory for a stripe of a shard, or of the running sum if ``shard`` is None. Buckets share it."""
         dtype = summing_dtype(like.dtype) if shard is None and self._widens else like.dtype
         key = (stripe, shard, dtype)
         if key not in self._scratch or len(self._scratch[key]) < len(like):
@@ -149,5 +158,5 @@ class HierarchicalSum:
 
 
 def _adder(ranks: list[int], stripe: int) -> int:
-    """The one among the ranks of a host that adds up a stripe."""
+    """Return the rank, among those of one host, that sums ``stripe``."""
     return ranks[stripe % len(ranks)]

@@ -23,10 +23,10 @@ BLOCK_ELEMENTS = 65_536
 
 
 class HostSum:
-    """The shared memory of one bucket.
+    """Sums one bucket through shared memory, when all ranks are on one host.
 
     Args:
-        pieces: of each rank: its shards' gradients, then its part of the sum.
+        pieces: each rank's shared segment, which holds its shards' gradients and then its part of the sum.
     """
 
     def __init__(
@@ -49,14 +49,15 @@ class HostSum:
         self._rows = [by_rank[row] for row in shards.packed_rows]
         """The gradients of all shards, in order."""
         self._in_place = len(bucket.rows) == len(self._own)
-        """Whether gradients arrive there; else the bucket has their sum over this rank's shards in its first row."""
+        """Whether gradients arrive directly in shared memory. If not, the bucket's first row has this rank's local sum.
+        """
         if self._in_place:
             bucket.arrive_in(self._own)
 
     @classmethod
     def of(cls, group: RankGroup, shards: LogicalShards, bucket: Bucket) -> HostSum | None:
-        """The sum for ``bucket``, whose gradients have arrived; None where the ranks share no memory. All ranks call it
-        together.
+        """Create the sum for a filled ``bucket``, or return None if the ranks share no memory. This is a collective
+        call.
         """
         part = -(-bucket.count // shards.world_size)
         size_bytes = (shards.most * even(bucket.count) + part) * bucket.rows.element_size()
@@ -64,7 +65,7 @@ class HostSum:
         return None if pieces is None else cls(group, shards, bucket, pieces)
 
     def reduce(self, bucket: Bucket) -> None:
-        """Leave the sum in the first row of ``bucket``.
+        """Sum ``bucket`` over all logical shards into its first row.
 
         Raises:
             CollectiveBroken: a rank is gone.

@@ -1,4 +1,4 @@
-"""Where the gradients of a certain set of parameters lie, and how they are added up over the ranks."""
+"""Assigns a set of parameters to gradient buckets, and holds the algorithm that sums those across ranks."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ Arrival = Callable[["GradientLayout", int, nn.Parameter], None]
 
 
 class BucketSum(Protocol):
-    """Leaves the sum over all logical shards in the first row of a bucket."""
+    """An algorithm that sums a bucket over all logical shards into its first row."""
 
     def reduce(self, bucket: Bucket) -> None: ...
 
 
 class Compressing(Protocol):
-    """What an exchange needs of ``compression.sums.Compressor``."""
+    """The members of ``compression.sums.Compressor`` that a gradient exchange uses."""
 
     def wrap(self, exact: BucketSum, names: Mapping[nn.Parameter, str]) -> BucketSum: ...
 
@@ -60,8 +60,9 @@ class GradientLayout:
         small = [bucket for bucket in self.buckets if bucket.size_bytes <= SMALL_BYTES]
         carries = carries and shards.world_size > 1 and not self.stream.is_beside
         self.carrier = small[0] if small and carries else None
-        """The bucket that carries a step's notes; none of an accelerator, which the host would have to wait for."""
-        self.parameters = [one for bucket in self.buckets for one in bucket.parameters]
+        """The bucket that also carries a step's notes. Never one on an accelerator, since the host would have to wait.
+        """
+        self.parameters = [parameter for bucket in self.buckets for parameter in bucket.parameters]
         self.places = [
             (number, place)
             for number, bucket in enumerate(self.buckets)
@@ -69,14 +70,17 @@ class GradientLayout:
         ]
         """Each parameter's bucket, and its index there."""
         self.usual: list[int] | None = None
-        """How often each gradient comes. Not known before the first exchange, which therefore begins when all have come."""
+        """How many times each gradient arrives in a backward pass.
+
+        This is unknown before the first exchange, which therefore starts only after the pass.
+        """
         self._hooks = [
-            one.register_post_accumulate_grad_hook(partial(arrived, self, number))
-            for number, one in enumerate(self.parameters)
+            parameter.register_post_accumulate_grad_hook(partial(arrived, self, number))
+            for number, parameter in enumerate(self.parameters)
         ]
 
     def expected(self) -> list[int]:
-        """Gradients expected per bucket; an unreachably high number while that is unknown."""
+        """Return the number of gradient arrivals expected per bucket, or unreachably high numbers if that is unknown."""
         if self.usual is None:
             return [2**62] * len(self.buckets)
         expected = [0] * len(self.buckets)
@@ -85,6 +89,6 @@ class GradientLayout:
         return expected
 
     def close(self) -> None:
-        """Let go of the parameters."""
+        """Remove the hooks from the parameters."""
         for hook in self._hooks:
             hook.remove()

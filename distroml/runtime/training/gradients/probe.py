@@ -17,21 +17,24 @@ from distroml.runtime.training.communication.staging import Readback, on_host
 
 
 class GradientProbe:
-    """For one exchange of gradients at a time. A place is the index of a shard among those of this rank."""
+    """Detects which of this rank's logical shards have non-finite gradients, for one exchange at a time.
+
+    A ``place`` is the index of a shard among those of this rank.
+    """
 
     def __init__(self) -> None:
         self.is_on = False
         self.all_are_finite = True
-        """Of all ranks; the exchange sets it."""
+        """Whether the gradients of all ranks are finite. The exchange sets this."""
         self._not_finite: set[int] = set()
         self._queued: list[tuple[int, Tensor]] = []
-        """Places, each with a number on an accelerator that is finite if its gradients are."""
+        """Pairs of a shard's place and a scalar on the accelerator that is finite if the shard's gradients are."""
 
     def begin(self) -> None:
         self.all_are_finite, self._not_finite, self._queued = True, set(), []
 
     def add(self, place: int, gradients: Iterable[Tensor]) -> None:
-        """Read them once. The host does not wait for an accelerator."""
+        """Check gradients of the shard at ``place`` in one pass, without waiting for an accelerator."""
         if not self.is_on:
             return
         queued = []
@@ -45,28 +48,28 @@ class GradientProbe:
             self._queued.append((place, nn.utils.get_total_norm(queued, math.inf)))
 
     def look_alone(self, parameters: Iterable[nn.Parameter], readback: Readback) -> None:
-        """Where there is no exchange. ``all_are_finite`` holds after the next wait of ``readback``."""
+        """Check the gradients of a step that has no exchange. ``all_are_finite`` is valid after ``readback.wait``."""
         self.begin()
-        self.add(0, (one.grad for one in parameters if one.grad is not None))
+        self.add(0, (parameter.grad for parameter in parameters if parameter.grad is not None))
         poison = self.poison()
         if isinstance(poison, Tensor):
             (poison,) = readback.request([poison])
         readback.then(lambda: setattr(self, "all_are_finite", not poison))
 
     def poison(self) -> Tensor | float:
-        """NaN if one of this rank's gradients is not finite, else 0; a tensor where only the accelerator knows."""
+        """Return NaN if any of this rank's gradients is not finite, else 0; as a tensor if only the accelerator knows."""
         if self._not_finite or not self._queued:
             return math.nan if self._not_finite else 0.0
         return torch.stack([largest.float() for _, largest in self._queued]).mul(0).sum()
 
     def not_finite(self) -> set[int]:
-        """The places with such gradients. It may wait for the accelerator."""
+        """Return the places of the shards with non-finite gradients. This may wait for the accelerator."""
         if self.all_are_finite:
             return set()
         read = zip(self._queued, on_host([largest for _, largest in self._queued]), strict=True)
-        return self._not_finite | {place for (place, _), one in read if not one.isfinite()}
+        return self._not_finite | {place for (place, _), norm in read if not norm.isfinite()}
 
 
 def _total(values: Tensor) -> Tensor:
-    """On the host a sum is the fastest way to read a tensor."""
+    """Return the sum of a tensor, which is the fastest way to scan it on the CPU."""
     return values.sum(dtype=torch.float32) if values.dtype == torch.float16 else values.sum()

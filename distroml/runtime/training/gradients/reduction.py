@@ -25,7 +25,7 @@ from distroml.runtime.training.gradients.sum_choice import DeviceSumChoice, SumC
 from distroml.runtime.training.state import arithmetic_flags
 
 SMALL_BYTES = 256 * 1024
-"""For buckets up to this size latency matters, not bandwidth."""
+"""The bucket size up to which latency matters more than bandwidth."""
 ALIGNMENT = 8
 
 
@@ -34,11 +34,11 @@ Line = Group
 
 
 class OrderedSum:
-    """Reduces buckets over the shards of one generation; keeps the memory that it needs between steps.
+    """Sums buckets over all logical shards in shard order, reusing its scratch memory across steps.
 
     Args:
-        aligns: whether an accelerator's buckets go in few aligned messages, which all ranks must agree on. By default the job's
-            version of the arithmetic decides; a script has none.
+        aligns: whether an accelerator's buckets are sent in few, aligned messages. All ranks must agree on this. The
+            default follows the job's arithmetic version, which scripts do not have.
     """
 
     def __init__(self, line: Line, shards: LogicalShards, *, aligns: bool | None = None) -> None:
@@ -46,7 +46,7 @@ class OrderedSum:
         self._cuts_for_devices = arithmetic_flags.cuts_for_devices() if aligns is None else aligns
         self._short_line = HostLine.of(line) if isinstance(line, RankGroup) else line
         self._scratch: dict[tuple[int | torch.dtype, str], Tensor] = {}
-        """By small bucket or, for all large ones, by type; and by use."""
+        """Scratch buffers, keyed by (bucket id, use) for small buckets and by (dtype, use) for large ones."""
         self._on_host: dict[int, HostSum] = {}
         """The sums of the buckets that go through shared memory."""
         self._is_apart = not isinstance(line, RankGroup)
@@ -55,7 +55,7 @@ class OrderedSum:
         self._between_devices = DeviceSumChoice(line, shards, for_devices=self._cuts_for_devices)
 
     def reduce(self, bucket: Bucket) -> None:
-        """Leave the sum in the first row of ``bucket``.
+        """Sum ``bucket`` over all logical shards into its first row.
 
         Raises:
             CollectiveBroken: a rank is gone.
@@ -72,22 +72,22 @@ class OrderedSum:
             self._between_hosts.reduce(bucket, self._reduce_large)
 
     def reduce_on_host(self, bucket: Bucket) -> bool:
-        """Add up in memory that all ranks share; False where there is none."""
+        """Sum ``bucket`` through shared memory, and return False if the ranks share none."""
         if self._is_apart:
             return False
-        found = self._on_host.get(id(bucket))
-        if found is None:
+        host_sum = self._on_host.get(id(bucket))
+        if host_sum is None:
             assert isinstance(self._line, RankGroup)  # else they are apart
-            found = HostSum.of(self._line, self._shards, bucket)
-            if found is None:
+            host_sum = HostSum.of(self._line, self._shards, bucket)
+            if host_sum is None:
                 self._is_apart = True
                 return False
-            self._on_host[id(bucket)] = found
-        found.reduce(bucket)
+            self._on_host[id(bucket)] = host_sum
+        host_sum.reduce(bucket)
         return True
 
     def reduce_with_note(self, bucket: Bucket, notes: Tensor) -> Tensor:
-        """``reduce`` for a small bucket, with a few bytes of each shard in the same exchange.
+        """Sum a small bucket, and gather a few bytes of notes from each shard in the same exchange.
 
         Args:
             notes: uint8 of shape [shards of this rank, note size], a multiple of ``ALIGNMENT``.
@@ -145,14 +145,14 @@ class OrderedSum:
         line.all_gather_into(bucket.rows[0, : part * world], _first_for_all(parts[:world]))
 
     def _memory(self, bucket: Bucket, use: str, size: int, dtype: torch.dtype) -> Tensor:
-        """Touched once, then reused: fresh memory costs more than the copy into it."""
+        """Return a cached scratch buffer for ``bucket``, since fresh memory costs more than the copy into it."""
         key = (id(bucket), use)
         if key not in self._scratch or self._scratch[key].numel() != size:
             self._scratch[key] = torch.zeros(size, dtype=dtype, device=bucket.rows.device)
         return self._scratch[key]
 
     def _common_memory(self, bucket: Bucket, use: str, size: int) -> Tensor:
-        """Buckets are reduced one after the other, on one stream, so the largest one's is enough for all."""
+        """Return a scratch buffer shared by all large buckets, which are reduced one at a time on one stream."""
         key = (bucket.rows.dtype, use)
         if key not in self._scratch or len(self._scratch[key]) < size:
             self._scratch.pop(key, None)  # before the larger one is allocated
@@ -161,7 +161,7 @@ class OrderedSum:
 
 
 class FastSum:
-    """As ``OrderedSum``, but the sum depends on the number of ranks."""
+    """A faster alternative to ``OrderedSum`` whose rounding depends on the number of ranks."""
 
     def __init__(self, line: Line, shards: LogicalShards) -> None:
         self._line = line
@@ -169,7 +169,7 @@ class FastSum:
         self._of_ranks = OrderedSum(line, LogicalShards(world, shards.rank, world))
 
     def reduce(self, bucket: Bucket) -> None:
-        """See ``OrderedSum.reduce``."""
+        """Sum ``bucket`` into its first row: first over this rank's shards, and then across ranks."""
         own = _add_in_order(bucket.arrived[:, : bucket.count])
         if not own.is_cpu and self._line.world_size > 1 and arithmetic_flags.cuts_for_devices():
             self._line.all_reduce(own)
@@ -180,7 +180,7 @@ class FastSum:
 
 
 def _picked(rows: Tensor, indices: list[int]) -> Tensor:
-    """An accelerator would have the host wait while it gets the indices."""
+    """Return ``rows[indices]``, without the host wait that uploading indices to an accelerator would cause."""
     return rows[indices] if rows.is_cpu else torch.stack([rows[index] for index in indices])
 
 
@@ -191,7 +191,7 @@ def _first_for_all(rows: Tensor) -> Tensor:
 
 
 def _add_in_order(rows: Tensor | list[Tensor]) -> Tensor:
-    """The sum of the rows, from the first to the last, in place of the first."""
+    """Sum the rows from first to last into the first row, and return it."""
     total = rows[0]
     if len(rows) > 1 and summing_dtype(total.dtype) != total.dtype:
         exact = total.float()

@@ -10,10 +10,10 @@ import torch
 
 
 class ReductionThread:
-    """A thread that reduces buckets in the order in which they come.
+    """A background thread that reduces buckets in submission order.
 
     Args:
-        enter: called in it first.
+        enter: a callback that the thread runs before its first reduction.
     """
 
     def __init__(self, enter: Callable[[], None]) -> None:

@@ -25,17 +25,17 @@ from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 
 MEASURE_AFTER = 3
-"""Sums of a bucket that are flat and not timed, so that measuring is no part of a recovery."""
+"""The number of flat, untimed sums of a bucket before measuring starts, so that it does not slow down a recovery."""
 TRIALS = 3
-"""Of each kind; the fastest one counts."""
+"""The number of timed sums per algorithm, of which the fastest counts."""
 TOLERANCE = 1.1
-"""The hierarchical sum may take this much longer: it leaves more of the network to others."""
+"""The factor by which the hierarchical sum may be slower and still win, since it uses less of the network."""
 
 Reduce = Callable[[Bucket], None]
 
 
 class Cost(NamedTuple):
-    """Of one sum of a bucket."""
+    """The time and network traffic of summing one bucket."""
 
     time_s: float
     between_hosts_bytes: int
@@ -55,7 +55,7 @@ class Cost(NamedTuple):
 
 
 def costs_of(topology: Topology, size_bytes: int, running_bytes: int) -> tuple[Cost, Cost]:
-    """The bytes of a flat sum and of a hierarchical one."""
+    """Return the traffic of a flat sum and of a hierarchical sum, with their times left at 0."""
 
     def cost(count: Callable[[str | None], int]) -> Cost:
         return Cost(0.0, count(None), tuple((tier, count(tier)) for tier in topology.tiers))
@@ -67,22 +67,22 @@ def costs_of(topology: Topology, size_bytes: int, running_bytes: int) -> tuple[C
 
 
 def choose(flat: Cost, hierarchical: Cost) -> tuple[bool, str]:
-    """Whether to sum hierarchically, and why."""
+    """Return whether the measured times favor the hierarchical sum, and an explanation for the log."""
     if hierarchical.time_s <= TOLERANCE * flat.time_s:
         return True, f"the largest bucket takes {hierarchical}; flat, it takes {flat}"
     return False, f"the largest bucket takes {flat}; hierarchically, it takes {hierarchical}"
 
 
 def choose_by_bytes(topology: Topology, dtype: torch.dtype) -> tuple[bool, str]:
-    """Whether to sum gradients of ``dtype`` hierarchically, and why."""
+    """Return whether a hierarchical sum of ``dtype`` gradients sends fewer bytes, and an explanation for the log."""
     elements = topology.shards.world_size  # so that all parts are whole
     size_bytes = elements * dtype.itemsize
     costs = costs_of(topology, size_bytes, elements * summing_dtype(dtype).itemsize)
-    flat, hierarchical = (one.sizes_bytes for one in costs)
+    flat, hierarchical = (cost.sizes_bytes for cost in costs)
     ring = topology.ring_bytes(size_bytes)
     between = (
-        f"; between {PLURALS[tier]} they send {one / size_bytes:.2f} and {other / size_bytes:.2f} times the gradients"
-        for tier, one, other in zip(topology.tiers, hierarchical, flat, strict=False)
+        f"; between {PLURALS[tier]} they send {routed / size_bytes:.2f} and {direct / size_bytes:.2f} times the gradients"
+        for tier, routed, direct in zip(topology.tiers, hierarchical, flat, strict=False)
     )
     return hierarchical < flat, (
         f"for {str(dtype).removeprefix('torch.')}, hierarchical ones send {hierarchical[-1] / ring:.2f} times the bytes of a ring, "
@@ -110,11 +110,11 @@ class DeviceSumChoice:
 
     @property
     def spans_hosts(self) -> bool:
-        """All ranks first ask this at the same bucket."""
+        """Whether the ranks are on several hosts. The first access is a collective, made by all ranks at one bucket."""
         return len(self._topology.hosts) > 1
 
     def reduce(self, bucket: Bucket, flat: Reduce) -> None:
-        """Leave the sum in the first row of ``bucket``, as ``flat`` does."""
+        """Sum ``bucket`` into its first row, hierarchically or with ``flat``, whichever sends fewer bytes."""
         dtype = bucket.rows.dtype
         if dtype not in self._is_hierarchical:
             self._is_hierarchical[dtype], reason = choose_by_bytes(self._topology, dtype)
@@ -128,21 +128,24 @@ def _tell(group: Group, is_hierarchical: bool, reason: str) -> None:
 
 
 class SumChoice:
-    """Reduces large buckets of the CPU in the better way. All ranks see the same buckets and measurements, and so choose alike."""
+    """Times the flat and the hierarchical sum on large CPU buckets, and then uses the better one.
+
+    All ranks see the same buckets and measurements, so they make the same choice.
+    """
 
     def __init__(self, group: Group, shards: LogicalShards) -> None:
         self._group, self._shards = group, shards
         self._largest: Bucket | None = None
         self._sums = 0
-        """Of the largest bucket."""
+        """The number of times that the largest bucket has been summed."""
         self._hierarchical: HierarchicalSum | None = None
         self._costs = (Cost(0.0, 0), Cost(0.0, 0))
         self._times_s: list[float] = []
-        """Flat and hierarchical in turn."""
+        """The measured times, alternating between flat and hierarchical."""
         self._is_made = False
 
     def reduce(self, bucket: Bucket, flat: Reduce) -> None:
-        """Leave the sum in the first row of ``bucket``, as ``flat`` does."""
+        """Sum ``bucket`` into its first row, hierarchically or with ``flat``, timing both until one is chosen."""
         is_due = not self._is_made and self._count(bucket) > MEASURE_AFTER
         if is_due and self._hierarchical is None:
             self._find_hosts(bucket)
@@ -156,7 +159,7 @@ class SumChoice:
             flat(bucket)
 
     def _count(self, bucket: Bucket) -> int:
-        """How often this bucket has come, if it is the largest."""
+        """Count a sum of ``bucket``, and return the count if it is the largest bucket so far, else 0."""
         if self._largest is None or bucket.size_bytes > self._largest.size_bytes:
             self._largest, self._sums, self._hierarchical, self._times_s = bucket, 0, None, []
         if bucket is not self._largest:

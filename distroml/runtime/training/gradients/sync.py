@@ -35,15 +35,15 @@ from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.torch_compat import accumulation_hooks
 
 MAX_LAYOUTS = 4
-"""Most layouts that are kept. Two competing networks freeze each other in turn, several times per step."""
+"""The maximum number of cached layouts. Adversarial networks freeze each other in turn, several times per step."""
 
 
 @dataclass
 class Magnitude:
-    """What the host knows of the newest summed gradients without asking their device."""
+    """A bound on the norm of the latest summed gradients, which the host can read without waiting for the device."""
 
     bound: float | None = None
-    """No smaller than their norm; not finite exactly if one of them is not. None: not measured."""
+    """An upper bound of the norm, non-finite exactly if a gradient is; None if it was not measured."""
 
 
 class GradientSync:
@@ -51,8 +51,8 @@ class GradientSync:
 
     Args:
         reduction: ``deterministic`` or ``fast``.
-        line: exchanges the buckets; None: the group does, as everything else.
-        magnitude: gets that of the sums on an accelerator, with the wait for them.
+        line: the group that carries the buckets. The default is ``group``.
+        magnitude: receives a bound on the summed gradients on an accelerator, without an extra wait.
     """
 
     def __init__(
@@ -74,34 +74,33 @@ class GradientSync:
         self._confirm: Callable[[], object] = group.confirm
         self._fast = reduction == "fast"
         self.waited_s = 0.0
-        """For how long the step loop has waited for others in all."""
+        """The total time that the training loop has waited for other ranks' gradients."""
         self.in_step = False
-        """Whether ``train_step`` is running: its gradients are those of all ranks."""
+        """Whether ``train_step`` is running, in which case gradients must come from ``dist.backward``."""
         self._thread: ReductionThread | None = None
         self._row: int | None = None
         """Local index of the logical shard whose gradients are arriving; None outside
         ``Dist.backward``."""
         self._silent = self._adding = self._last = self._has_samples = False
         self._arrived: list[int] = []
-        """How often the gradient of each parameter has come in this backward pass: more than once under reentrant
-        checkpointing."""
+        """How often each parameter's gradient has arrived in this pass. Reentrant checkpointing can exceed once."""
         self._missing: list[int] = []
         """Gradients still to come, by bucket."""
         self._used: list[bool] = []
         """Which parameters had a gradient in any shard of this rank in this exchange."""
         self._sparse: set[int] = set()
-        """Those whose gradients are sparse tensors."""
+        """The indices of the parameters with sparse gradients."""
         self._next = 0
-        """The first bucket that is not yet on its way."""
+        """The index of the first bucket that has not been submitted."""
         self._notes: Tensor | None = None
         self._gathered: Tensor | None = None
         self._layouts: dict[tuple[int, ...], GradientLayout] = {}
-        """By the parameters in them, the one that was used last at the end."""
+        """Cached layouts, keyed by the ids of their parameters, with the most recently used last."""
         self._followed = trained.names
         self._layout = self._layout_of_now()
 
     def share_wait(self, readback: Readback, exchange_notes: Callable[[], object]) -> None:
-        """On an accelerator, let the wait for the sums serve ``readback`` too, and the step's notes confirm them.
+        """Share the accelerator's wait for the sums with ``readback``, and confirm the sums through the step's notes.
 
         Args:
             exchange_notes: returns once all ranks have called it, as ``RankGroup.confirm``.
@@ -109,7 +108,10 @@ class GradientSync:
         self._readback, self._confirm = readback, exchange_notes
 
     def follow_the_model(self) -> None:
-        """To be called after ``trained`` was refreshed, before a step's notes and gradients are exchanged."""
+        """Switch to the bucket layout of the currently trainable parameters.
+
+        Call this after refreshing ``trained``, and before a step's notes and gradients are exchanged.
+        """
         if self._followed is not self._trained.names:
             self._followed = self._trained.names
             self._layout = self._layout_of_now()
@@ -144,12 +146,12 @@ class GradientSync:
         return self._layout.carrier is not None
 
     def close(self) -> None:
-        """Let go of the model."""
+        """Remove the hooks from the model, stop the reduction thread, and wait for queued exchanges."""
         if self._thread is not None:
             self._thread.end()
         for layout in self._layouts.values():
             layout.close()
-            # What still runs would write into memory that has gone to others.
+            # A running exchange would write to memory that has been reused.
             layout.stream.finish(COLLECTIVE_TIMEOUT_S)
 
     # --- a backward pass ---------------------------------------------------------------------------------------
@@ -164,19 +166,22 @@ class GradientSync:
         last: bool,
         notes: Tensor | None = None,
     ) -> Tensor | None:
-        """Backward pass of the shard at ``place``, or of a part of it; with the rank's last one, the exchange.
+        """Run the backward pass for a part of the shard at ``place``, and exchange gradients if it is the ``last``
+        part.
 
         Args:
-            loss: already divided by the samples of the global batch: gradients are summed. None: this part has none.
-            silent: the part holds no sample or target of the batch; its gradients count as zeros.
-            adding: an earlier part of the same shard was here.
-            notes: of all shards of this rank, to ride along with the last one (see ``OrderedSum``).
+            loss: the loss, already divided by the global batch size since gradients are summed, or None if the part has
+                none.
+            silent: whether the part has no samples or targets, so that its gradients count as zeros.
+            adding: whether to add to the gradients of an earlier part of the same shard.
+            notes: the notes of this rank's shards, to send along with the gradients (see ``OrderedSum``).
 
         Returns:
-            The notes of all shards, where some were given.
+            The notes of all shards, if ``notes`` were passed.
 
         Raises:
-            CollectiveBroken: a rank is gone. DistroMLError: the model does not do what an exchange needs.
+            CollectiveBroken: a rank was lost.
+            DistroMLError: the model produces its gradients in an unsupported way.
         """
         layout = self._layout
         self._row, self._silent, self._adding, self._last = place, silent, adding, last
@@ -213,12 +218,12 @@ class GradientSync:
             bucket.leave_to_holders()
 
     def _on_gradient(self, layout: GradientLayout, index: int, parameter: nn.Parameter) -> None:
-        """Autograd's hook: a gradient of ``parameter`` has been added up."""
+        """Move a gradient that autograd has just accumulated into its bucket."""
         if layout is not self._layout:
             return
         row = self._row
         if row is None and not self.in_step:
-            return  # such as an evaluation's own
+            return  # a backward pass outside training, such as in an evaluation
         gradient = checked_gradient(parameter, expected=row is not None)
         if gradient is None:
             return
@@ -256,10 +261,11 @@ class GradientSync:
             self._next += 1
 
     def _fill_gaps(self) -> None:
-        """Parameters that this part did not use have gradient zero."""
+        """Record which parameters this part used, and fill in zero gradients for the others."""
         if not self._silent:
             self._used = [
-                used or came > 0 for used, came in zip(self._used, self._arrived, strict=True)
+                used or arrivals > 0
+                for used, arrivals in zip(self._used, self._arrived, strict=True)
             ]
         if all(self._arrived):
             return
@@ -275,7 +281,7 @@ class GradientSync:
     # --- the exchange ------------------------------------------------------------------------------------------
 
     def _finish(self) -> None:
-        """Exchange what is not on its way yet, and give each parameter the sum of its gradients."""
+        """Exchange the remaining buckets, and set each parameter's ``grad`` to its sum."""
         layout = self._layout
         if layout.usual is None and self._has_samples:
             layout.usual = [max(1, times) for times in self._arrived]
@@ -298,7 +304,10 @@ class GradientSync:
                 layout.parameters[index].grad = gradient.to_sparse(1)
 
     def _exchange_the_rest(self) -> float:
-        """Returns 0, unless some rank has parameters without a gradient; NaN if one has gradients that are not finite."""
+        """Finish the exchange on the CPU, and return the summed marker.
+
+        The marker is NaN if a rank has non-finite gradients, positive if a rank has unused parameters, and otherwise 0.
+        """
         began_s = time.monotonic()
         self._drain()
         last = self._layout.buckets[-1]
@@ -307,7 +316,7 @@ class GradientSync:
         return float(last.marked)
 
     def _wait_for_device(self) -> float:
-        """As ``_exchange_the_rest``, where all buckets were submitted: one wait for the sums and what the host needs of them."""
+        """Wait once for all submitted GPU buckets and readbacks, and return the marker as ``_exchange_the_rest`` does."""
         buckets, stream = self._layout.buckets, self._layout.stream
         device = buckets[-1].rows.device
         readback = self._readback or Readback(device, self._group.wait_for)
@@ -315,7 +324,7 @@ class GradientSync:
         self._drain()
         with stream.after(computed):
             summed = _timed_event(device)
-            largest = [one.largest() for one in buckets if self._magnitude is not None]
+            largest = [bucket.largest() for bucket in buckets if self._magnitude is not None]
             marked, *largest = readback.request([buckets[-1].marked, *largest])
         readback.wait(self._group.check)
         began_s = time.monotonic()
@@ -323,7 +332,9 @@ class GradientSync:
         self.waited_s += _seconds_between(computed, summed) + time.monotonic() - began_s
         if self._magnitude is not None:
             pairs = zip(largest, buckets, strict=True)
-            self._magnitude.bound = sum(float(most) * math.sqrt(one.count) for most, one in pairs)
+            self._magnitude.bound = sum(
+                float(most) * math.sqrt(bucket.count) for most, bucket in pairs
+            )
         return float(marked)
 
     def _drain(self) -> None:
@@ -349,7 +360,7 @@ class GradientSync:
                 layout.sum.reduce(bucket)
 
     def _look_at(self, bucket: Bucket) -> None:
-        """What the probe has found in all buckets rides in the mark of the last."""
+        """Probe a bucket for non-finite gradients. The last bucket's marker carries the result for all buckets."""
         for place in range(len(self._shards.mine)):
             self._probe.add(place, [bucket.arrived[place, : bucket.count - 1]])
         if bucket is self._layout.buckets[-1]:
@@ -358,7 +369,7 @@ class GradientSync:
                 bucket.arrived[:, bucket.count - 1].add_(poison)
 
     def _used_anywhere(self) -> list[bool]:
-        """Which parameters have a gradient on any rank: an optimizer treats none and a zero differently."""
+        """Return for each parameter whether any rank has a gradient, since optimizers treat None and zero differently."""
         gathered = self._group.all_gather(torch.tensor(self._used))
         anywhere: list[bool] = gathered.any(dim=0).tolist()
         return anywhere
@@ -371,7 +382,7 @@ def _timed_event(device: torch.device) -> torch.Event:
 
 
 def _seconds_between(earlier: torch.Event, later: torch.Event) -> float:
-    """Of events that have ended."""
+    """Return the seconds between two completed GPU events."""
     return earlier.elapsed_time(later) / 1000
 
 
@@ -400,7 +411,7 @@ def _has_user_hook(parameter: nn.Parameter) -> bool:
 
 
 def extra_gradient_error(name: str) -> DistroMLError:
-    """The error for an extra gradient whose bucket was already sent; the usual count decides when it is sent."""
+    """Return the error for a gradient that arrived more often than in the first pass, after its bucket was sent."""
     return DistroMLError(
         f"The gradients of '{name}' and its neighbours were computed more often in this backward pass than in the first one; use "
         "torch.utils.checkpoint with use_reentrant=False."

@@ -1,4 +1,4 @@
-"""Which parameters of a model get gradients now: users freeze, unfreeze and replace layers while they train."""
+"""Tracks which parameters of a model are trainable, since users freeze, unfreeze and replace layers mid-run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class TrainedParameters:
     def __init__(self, roots: Mapping[str, nn.Module]) -> None:
         self._roots = roots
         self._tables: list[dict[str, Any]] = []
-        """Where the modules keep their parameters and inner modules."""
+        """The dicts in which the modules store their parameters and submodules."""
         self._found: list[int] = []
         self._flags: list[bool] = []
         self.modules: dict[str, nn.Module] = {}
@@ -41,17 +41,16 @@ class TrainedParameters:
         """Names of the parameters that require gradients; replaced by a new dict when they
         change."""
         self.memory_moves = False
-        """Whether a strategy gives them other memory all the time, so that this is no sign of a change."""
+        """Whether a strategy routinely reallocates the parameters, so that a new address does not indicate a change."""
         self._read()
 
     def refresh(self) -> None:
-        """Rescan the modules. It costs a microsecond or so per ten parameters, so each step
-        does."""
+        """Rescan the modules for changes. At about a microsecond per ten parameters, this can run in every step."""
         if self._look() != self._found or list(map(_is_trained, self.all)) != self._flags:
             self._read()
 
     def versions(self) -> list[int]:
-        """Differs once any parameter was changed in place or given other memory; fused optimizers do not count."""
+        """Return values that change when a parameter is modified in place or reallocated, except by fused optimizers."""
         addresses = () if self.memory_moves else map(Tensor.data_ptr, self.all)
         return [*map(version_of, self.all), *addresses]
 
@@ -61,13 +60,13 @@ class TrainedParameters:
         return [now[at::count] != versions[at::count] for at in range(count)]
 
     def fingerprint(self) -> int:
-        """53 bits that are equal on ranks with the same values, and else hardly ever."""
+        """Return a 53-bit checksum of all parameter values, for comparing ranks."""
         sums = [int(_words_of(parameter).sum(dtype=torch.int64)) for parameter in self.all]
         digest = hashlib.blake2b(repr(sums).encode(), digest_size=8).digest()
         return int.from_bytes(digest, "big") >> 11
 
     def _look(self) -> list[int]:
-        """Which objects are where in the modules. They are alive, since ``all`` and ``modules`` have them: ids are unique."""
+        """Return the ids of all parameters and submodules. ``all`` and ``modules`` keep them alive, so none is reused."""
         return list(map(id, chain.from_iterable(table.values() for table in self._tables)))
 
     def _read(self) -> None:
@@ -75,7 +74,7 @@ class TrainedParameters:
         named: dict[nn.Parameter, str] = {}
         for root, module in self._roots.items():
             prefix = f"{root}." if root else ""
-            modules |= {prefix + path: one for path, one in module.named_modules()}
+            modules |= {prefix + path: submodule for path, submodule in module.named_modules()}
             # Checkpoints have gradients and error feedback under these names.
             own = (
                 parameters_by_name(module)
@@ -92,21 +91,21 @@ class TrainedParameters:
         self._flags = list(map(_is_trained, self.all))
         self._tables = [
             table
-            for one in self.modules.values()
-            for table in (parameter_table(one), module_table(one))
+            for submodule in self.modules.values()
+            for table in (parameter_table(submodule), module_table(submodule))
         ]
         self._found = self._look()
-        trained = {one: name for one, name in named.items() if one.requires_grad}
+        trained = {parameter: name for parameter, name in named.items() if parameter.requires_grad}
         if not _same(trained, self.names):
             self.names = trained
 
 
 def _same(first: Iterable[object], second: Iterable[object]) -> bool:
-    """Whether both are the same objects in the same order."""
+    """Return whether both iterables yield the same objects in the same order."""
     return list(map(id, first)) == list(map(id, second))
 
 
 def _words_of(parameter: nn.Parameter) -> Tensor:
-    """The bytes of its elements as integers, as many at a time as one element has."""
+    """Return a parameter's bits as flat integers: one per element for 2- and 4-byte dtypes, else one per byte."""
     flat = parameter.detach().contiguous().reshape(-1)
     return flat.view({2: torch.int16, 4: torch.int32}.get(flat.element_size(), torch.uint8))

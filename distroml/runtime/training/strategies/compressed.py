@@ -35,7 +35,7 @@ from distroml.runtime.training.strategies.data_parallel import DataParallel
 
 
 class Compressed(DataParallel):
-    """Enough for ``bf16`` and ``fp16``, whose feedback stays empty."""
+    """Data parallelism with compressed gradients, used directly for ``bf16`` and ``fp16``, which need no feedback."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)
@@ -54,7 +54,9 @@ class Compressed(DataParallel):
 
 
 class WithErrorFeedback(Compressed):
-    """For ``powersgd``, ``topk`` and ``onebit``."""
+    """Compressed data parallelism that saves and replicates the error feedback of ``powersgd``, ``topk`` and
+    ``onebit``.
+    """
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)
@@ -99,7 +101,10 @@ class WithErrorFeedback(Compressed):
         self._feedback.loss_scale = own * scale_of(loss)
 
     def commit(self, state: TrainState) -> None:
-        """Copies of every step are made before its update: once any rank has made that, all holders have its pieces."""
+        """Send the error feedback to the buddies before the update, if it is copied in every step.
+
+        Once any rank has made the update, all holders therefore have the step's pieces.
+        """
         if self._copy_every > 1:
             return
         group, layout, own = self.rank_context.group, self.rank_context.layout, self.give(state)

@@ -6,4 +6,7 @@ from distroml.runtime.training.loop.strategy import Strategy
 
 
 class DataParallel(Strategy):
-    """It has no pieces and needs no vote: whichever rank is furthest after a failure has everything."""
+    """The strategy in which every rank holds the whole state, and applies the same update.
+
+    It has no pieces and needs no vote, since after a failure the most advanced rank has everything.
+    """

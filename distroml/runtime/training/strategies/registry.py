@@ -1,4 +1,4 @@
-"""The strategy that a specification names."""
+"""Creates the strategy and the stepper that a job specification names."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CLASSES = {
     "diloco": "asynchronous.local_sgd.diloco.DiLoCo",
     "parameter_server": "asynchronous.parameter_server.strategy.ParameterServer",
 }
-"""By name, so that one which the installed torch cannot run does not stop the others."""
+"""The import path of each strategy. Imports are lazy, so that one which torch cannot run does not break the others."""
 _STEPPERS = {
     "local_sgd": "asynchronous.local_sgd.stepper.LocalStepper",
     "diloco": "asynchronous.local_sgd.stepper.LocalStepper",
@@ -38,7 +38,7 @@ _STEPPERS = {
 
 
 def strategy_of(adapter: FrameworkAdapter) -> Strategy:
-    """A new strategy for the adapter's job.
+    """Create the strategy for the adapter's job.
 
     Raises:
         DistroMLError: the installed torch is missing private names that the strategy needs.
@@ -56,7 +56,7 @@ def stepper_of(training: Training) -> Stepper:
 
 
 def preload_strategies() -> None:
-    """Import them all, so that a recovery does not wait for that."""
+    """Import all strategies and steppers, so that a recovery does not have to."""
     paths = *_CLASSES.values(), *_STEPPERS.values()
     for module in ("compressed", *(path.rpartition(".")[0] for path in paths)):
         with suppress(ImportError, AttributeError):  # a job that needs it gets the error

@@ -29,13 +29,13 @@ from distroml.runtime.training.strategies.sharding.reduce_scatter import BUCKET_
 from distroml.runtime.training.strategies.zero_cut import cut_of, sparse_parameters
 
 GPU_BUCKETS = 48
-"""On GPUs a large model travels in at most so many buckets. Each costs launches, and a few are in memory at a time."""
+"""The maximum number of buckets on GPUs. Each costs kernel launches, and a few are in memory at a time."""
 REUSED_BLOCK_BYTES = 30 * 1024 * 1024
-"""Just below the largest size from which glibc's allocator learns."""
+"""A size just below the largest freed block for which glibc's allocator raises its thresholds."""
 
 
 class Zero(ShardedStrategy):
-    """One piece for each logical shard."""
+    """The ZeRO strategy: every rank has the whole model, and optimizer state is split into one piece per logical shard."""
 
     keeps_whole_model = True
     offers_fast_sums = True
@@ -52,11 +52,11 @@ class Zero(ShardedStrategy):
 
     def _may_need_whole_gradients(self, state: TrainState) -> bool:
         also, _ = self.adapter.trained_beside(state)
-        trained = (one for one in state.model.parameters() if one.requires_grad)
-        is_all_sharded = not also and all(one in self.pieces.names for one in trained)
+        trained = (parameter for parameter in state.model.parameters() if parameter.requires_grad)
+        is_all_sharded = not also and all(parameter in self.pieces.names for parameter in trained)
         # One hook is the runtime's.
         hooked = filter(torch_compat.runs_hooks, optimizers_of(state).values())
-        has_hooks = any(len(torch_compat.step_pre_hooks(one)) > 1 for one in hooked)
+        has_hooks = any(len(torch_compat.step_pre_hooks(optimizer)) > 1 for optimizer in hooked)
         has_own_code = self.has_own_step or (
             has_hooks and arithmetic_flags.supports_optimizer_hooks()
         )
@@ -106,11 +106,11 @@ class Zero(ShardedStrategy):
             return attempt.run(restore_weights=self._keep(attempt.state))
 
     def _keep(self, state: TrainState) -> Callable[[], None]:
-        """Copy the state from which a step begins, and return what goes back to it."""
+        """Copy the state at the start of a step, and return a function that restores it."""
         self.rank_context.group.barrier()  # all have completed the step before, so none needs its copy
         self.kept.clear()
         common = copy_of(self.serialize_state(state))
-        self.kept[state.step] = {piece: copy_of(one) for piece, one in self.give(state).items()}
+        self.kept[state.step] = {piece: copy_of(blob) for piece, blob in self.give(state).items()}
 
         def undo() -> None:
             state.become(self.restore_state(state, common))

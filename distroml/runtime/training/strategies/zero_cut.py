@@ -14,15 +14,17 @@ from distroml.runtime.training.strategies.sharding.pieces import saved_names
 
 
 def cut_of(state: TrainState, pieces: int, whole: Collection[str]) -> Cut:
-    """Splits a parameter only where that is known not to change a bit of its updates."""
+    """Distribute a model's parameters over ``pieces``, splitting one only if its updates stay bitwise identical."""
     named = parameters_by_name(state.model)
     sparse = sparse_parameters(state.model)
-    unsplit = {name for name, one in named.items() if one in sparse}
+    unsplit = {name for name, parameter in named.items() if parameter in sparse}
     unsplit |= {*whole, *sensitive_to_splitting(optimizers_of(state), named)}
     return balanced({name: named[name] for name in saved_names(state.model)}, pieces, unsplit)
 
 
 def sparse_parameters(model: nn.Module) -> set[nn.Parameter]:
-    """The parameters whose gradients are sparse."""
-    tables = (one for one in model.modules() if isinstance(one, nn.Embedding | nn.EmbeddingBag))
-    return {parameter for one in tables if one.sparse for parameter in one.parameters()}
+    """Return the parameters of embeddings with sparse gradients."""
+    tables = (
+        module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)
+    )
+    return {parameter for table in tables if table.sparse for parameter in table.parameters()}

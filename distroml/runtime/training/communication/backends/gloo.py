@@ -45,15 +45,15 @@ from distroml.runtime.training.communication.threads import GroupThreads
 from distroml.runtime.training.communication.traffic import Traffic
 
 COLLECTIVE_TIMEOUT_S = 600.0
-"""A backstop only: agents end a generation much earlier when a rank is gone or makes no progress."""
+"""The timeout of a collective. It is a backstop: agents end a generation much earlier if a rank is lost or stalls."""
 SLOWEST_TIMEOUT_S = 7 * 24 * 3600.0
-"""The same for ranks that take many steps between two meetings."""
+"""The timeout of ``wait_for_slowest``, for ranks that take many steps between synchronizations."""
 DRAIN_TIMEOUT_S = 10.0
 """How long a device may take to end the exchanges of an aborted generation."""
 DEVICE_POLL_S = 0.0001
 GLOO_THREADS = 2
 OPEN_FILES_PER_RANK = 4
-"""A socket to each other rank, those of a generation that is still closing, and as many again for the job's own files."""
+"""File descriptors per rank: its socket, that of a generation still closing, and two for the job's own files."""
 GROUP_NAME = "distroml"
 
 
@@ -74,29 +74,29 @@ class RankGroup(Group):
         self.generation, self.rank, self.world_size = generation, rank, world_size
         self.store = RendezvousStore(generation, publish)
         self.broken: str | None = None
-        """What ended it: the first collective that failed, or the reason of the abort."""
+        """The reason why the group was aborted, such as its first failed collective, or None while it works."""
         self.broken_at: float | None = None
-        """Unix seconds."""
+        """The Unix time of the abort, in seconds."""
         self.is_closed = False
         self.traffic = Traffic()
         self.sent_to = [0] * world_size
-        """Bytes that this rank has handed to each other one, in whichever way; without the headers of protocols."""
+        """The payload bytes that this rank has sent to each rank, over any transport."""
         self.device_group: Group | None = None
-        """The same ranks' GPUs, once they are connected."""
+        """The group for GPU tensors among the same ranks, once it is connected."""
         self.on_abort: Callable[[str], None] = lambda reason: None
-        """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
+        """A callback that ``abort`` calls once with the reason, in the aborting thread."""
         self.host = host
         self.patience_s = 0.0
-        """Added to its timeouts, for ranks that may wait for data, and by a job's own hang limit. To be set before ``open``."""
+        """Extra time added to the timeouts, for data waits and a job's own hang limit. Set it before ``open``."""
         self.threads = GroupThreads()
         self._handle: c10d.ProcessGroup | None = None
         self._lock = threading.RLock()
         self._pending: set[Operation] = set()
         self._waiters = Waiters(self.threads)
         self._waits_s: list[float] = []
-        """When each wait began that is going on, in any thread."""
+        """The monotonic start time of each wait in progress, in any thread."""
         self._companions: list[Callable[[], None]] = []
-        """What is aborted with it."""
+        """The abort callbacks registered with ``accompany``."""
         self._before: frozenset[str] | None = None
         self._sockets: frozenset[str] | None = None
         self._built = threading.Event()
@@ -104,13 +104,13 @@ class RankGroup(Group):
 
     @property
     def timeout_s(self) -> float:
-        """For how long a collective waits for the other ranks."""
+        """The time that a collective waits for the other ranks."""
         return COLLECTIVE_TIMEOUT_S + self.patience_s
 
     # --- life --------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Meet the other ranks and connect to each of them.
+        """Exchange addresses with the other ranks, and connect to each of them.
 
         Raises:
             CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
@@ -158,8 +158,7 @@ class RankGroup(Group):
             raise CollectiveBroken(self.broken)
 
     def accompany(self, abort: Callable[[], None]) -> None:
-        """Have ``abort`` called, in a thread, when this group is aborted; at once if it already
-        was."""
+        """Register a callback to run in its own thread when the group is aborted. If it already was, call it now."""
         with self._lock:
             if self.broken is None:
                 self._companions.append(abort)
@@ -179,10 +178,10 @@ class RankGroup(Group):
             companions, self._companions = self._companions, []
             if self._before is not None:
                 shut_down(self._sockets, but_for=self._before)
-        for one in pending:
-            one.release(reason)
-        for also in companions:  # they may take a while
-            threading.Thread(target=also, name="group-abort", daemon=True).start()
+        for operation in pending:
+            operation.release(reason)
+        for callback in companions:  # they may take a while
+            threading.Thread(target=callback, name="group-abort", daemon=True).start()
         self.on_abort(reason)
 
     @contextmanager
@@ -197,7 +196,11 @@ class RankGroup(Group):
             self._waits_s.remove(since_s)
 
     def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
-        """It does not count as ``waiting``, since this rank's own device may be what hangs; ``DeviceGroup`` tells which."""
+        """Block until the queued GPU work has finished, and raise ``CollectiveBroken`` on a timeout or an abort.
+
+        This does not count as ``waiting``, since this rank's own device may be the one that hangs. ``DeviceGroup``
+        distinguishes the two cases.
+        """
         if queued is not None:
             event = queued.record_event() if isinstance(queued, torch.Stream) else queued
             ends_s = time.monotonic() + self.timeout_s
@@ -211,22 +214,22 @@ class RankGroup(Group):
         self.check()
 
     def confirm(self) -> None:
-        """After ``wait_for``, hear that it has returned on all ranks; they all call this before an update.
+        """Wait until ``wait_for`` has succeeded on all ranks. Every rank calls this before an update.
 
-        An aborted kernel skips its copies but still tells its partners to go on (NCCL's ``prims_simple.h``). So one rank's
-        abort can end another's exchange with garbage before that one knows of any failure.
+        An aborted kernel skips its copies but still signals its partners to continue (NCCL's ``prims_simple.h``). So
+        one rank's abort can complete another rank's exchange with garbage before that rank knows of any failure.
         """
         if self.device_group is not None:
             self.barrier()
 
     def confirm_with(self, others: Sequence[int]) -> None:
-        told = [(torch.zeros(1, device="cpu"), rank) for rank in others]
-        heard = [(torch.empty_like(token), rank) for token, rank in told]
-        self.sub(self.ranks, "confirmations").transfer(told, heard)
+        sends = [(torch.zeros(1, device="cpu"), rank) for rank in others]
+        receives = [(torch.empty_like(token), rank) for token, rank in sends]
+        self.sub(self.ranks, "confirmations").transfer(sends, receives)
 
     @property
     def blocked_since_s(self) -> float | None:
-        """Since when (monotonic) this rank waits for others, if it does."""
+        """The monotonic time at which this rank started waiting for others, or None if it is not waiting."""
         return min(self._waits_s, default=None)
 
     def on(self, device: torch.device) -> Group:
@@ -239,22 +242,25 @@ class RankGroup(Group):
 
     @property
     def duplex(self) -> Group:
-        """Gloo's all_to_all sends before it says that it is ready to receive. That notice queues behind the data, and so the two
-        directions take turns. A subgroup's collectives go through ``post``, which receives first."""
+        """A subgroup of all ranks whose collectives send and receive at the same time.
+
+        Gloo's all_to_all sends before it announces that it is ready to receive. That notice queues behind the data, so
+        the two directions take turns. A subgroup's collectives use ``post``, which posts the receives first.
+        """
         return self.sub(self.ranks, "duplex")
 
     def close(self) -> None:
-        """Give the group up, without waiting for Gloo's threads."""
+        """Abort the group and release it, without waiting for Gloo's threads."""
         self.abort(f"generation {self.generation} was left")
         self.is_closed, self.device_group = True, None
         self._handle = None
         self.threads.begin_grace()
 
     def _stop_threads(self) -> None:
-        """End the group's threads as the process exits.
+        """Stop the group's threads as the process exits.
 
-        Unlike ``abort`` it tells nobody. Threads that wait for a collective would run on into torch, and other ranks that
-        failed before this process has ended could be blamed in its place.
+        Unlike ``abort``, this notifies nobody. Woken threads would continue into torch, and other ranks that failed
+        before this process had exited could be blamed in its place.
         """
         with self._lock:
             sockets = self._sockets if self.broken is None else frozenset()
@@ -266,7 +272,7 @@ class RankGroup(Group):
             self.threads.join()
 
     def break_off(self, operation: str, error: str) -> CollectiveBroken:
-        """The exception to raise for a collective that failed; ends the generation for this rank."""
+        """Abort the group because ``operation`` failed, and return the exception to raise."""
         self.abort(f"{operation} of generation {self.generation} failed: {error}")
         return CollectiveBroken(self.broken)
 
@@ -274,7 +280,7 @@ class RankGroup(Group):
 
     @property
     def bytes_sent(self) -> int:
-        """By this rank in this generation."""
+        """The bytes that this rank has sent in this generation."""
         return self.traffic.sent_bytes
 
     def count_sent(self, rank: int, size_bytes: int) -> None:
@@ -284,21 +290,21 @@ class RankGroup(Group):
                 self.sent_to[rank] += size_bytes
 
     def count_parts(self, values: Tensor, sizes: Sequence[int] | None = None) -> None:
-        """Count that each rank gets a part of ``values``: so many elements, or equal parts."""
+        """Record the traffic of scattering ``values``: ``sizes[rank]`` elements to each rank, or equal parts."""
         element_bytes = values.element_size()
         sizes = sizes or [values.numel() // self.world_size] * self.world_size
         for rank, size in enumerate(sizes):
             self.count_sent(rank, size * element_bytes)
 
     def count_ring(self, values: Tensor) -> None:
-        """Count a backend's own all-reduce, as what a ring sends."""
+        """Record the traffic of a backend's native all-reduce, assuming a ring algorithm."""
         size = self.world_size
         self.count_sent((self.rank + 1) % size, 2 * values.nbytes * (size - 1) // size)
 
     # --- collectives under way (see Pending) -------------------------------------------------------------------
 
     def enter(self, pending: Operation) -> None:
-        """A collective begins; on an aborted group it is over at once."""
+        """Register an operation so that an abort releases it. If the group is already aborted, release it now."""
         with self._lock:
             if self.broken is None:
                 self._pending.add(pending)
@@ -306,7 +312,7 @@ class RankGroup(Group):
         pending.release(self.broken)
 
     def leave(self, pending: Operation, error: str | None) -> None:
-        """A collective ended by itself; called in Gloo's thread."""
+        """Release a finished operation, unless an abort already has. Called from a background thread."""
         with self._lock:
             if pending not in self._pending:
                 return
@@ -354,12 +360,14 @@ class RankGroup(Group):
         return self._exchange("all_gather", output, copies)
 
     def all_gather(self, values: Tensor) -> Tensor:
-        """Tensor of shape [world_size, *values.shape], in rank order."""
+        """Gather ``values`` from all ranks into a tensor [world_size, *values.shape], in rank order."""
         return self.all_gather_async(values).wait()
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """Gloo's own all_gather goes round a ring, one hop after the other, through memory that is new each time; sending
-        each rank a copy needs one hop."""
+        """Gather into ``output`` by sending one row of ``copies`` directly to each rank.
+
+        This takes one hop. Gloo's own all_gather passes data around a ring, and allocates memory on every call.
+        """
         self._exchange("all_gather", output, copies).wait()
 
     def broadcast(self, values: Tensor, source: int) -> None:
@@ -376,15 +384,15 @@ class RankGroup(Group):
             self._start("all_reduce", values, lambda: self._group.allreduce([values])).wait()
 
     def wait_for_slowest(self) -> None:
-        """A barrier for ranks that may come hours apart."""
+        """Wait at a barrier whose timeout allows ranks to arrive hours apart."""
         if self.world_size > 1:
             options = c10d.AllToAllOptions()
             options.timeout = timedelta(seconds=SLOWEST_TIMEOUT_S)
-            came, sent = torch.zeros(2, self.world_size, device="cpu")
+            received, sent = torch.zeros(2, self.world_size, device="cpu")
             self._start(
                 "barrier",
-                came,
-                lambda: renamed.all_to_all_single(self._group, came, sent, [], [], options),
+                received,
+                lambda: renamed.all_to_all_single(self._group, received, sent, [], [], options),
             ).wait()
 
     def all_to_all(

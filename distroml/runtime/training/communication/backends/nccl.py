@@ -1,12 +1,12 @@
-"""Connects the GPUs of one generation: NCCL, for tensors that are on them.
+"""Connects the GPUs of one generation through NCCL, for tensors in device memory.
 
-Everything else (who stands where, notes of steps, states for ranks behind) goes through the
-``RankGroup`` and so through host memory; this group is opened and aborted with it. The collectives
-of gradients and weights are put on the current stream and return at once; all others return when they are done.
+Everything else (rank statuses, step notes, state transfers) goes through the ``RankGroup`` and host memory. The device
+group is opened and aborted together with it. Collectives of gradients and weights are queued on the current stream and
+return immediately; all others block until they are done.
 
-A collective whose partner died, or whose link failed, never ends by itself. ``ncclCommAbort`` makes it end, with garbage in
-its output: ``wait_for`` and ``confirm`` come before anything that cannot be undone. The host can block behind such a
-collective anywhere, also in the user's ``loss.item()``, so a thread watches for errors on behalf of all.
+A collective whose partner died, or whose link failed, never finishes by itself. ``ncclCommAbort`` ends it, with garbage
+in its output, so ``wait_for`` and ``confirm`` must precede anything irreversible. The host can block behind such a
+collective anywhere, even in the user's ``loss.item()``, so a background thread watches for errors.
 """
 
 from __future__ import annotations
@@ -41,17 +41,20 @@ from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.communication.threads import inside_torch
 
 PREFIX = "nccl"
-"""Prefix of its keys in the generation's store."""
+"""The prefix of NCCL's keys in the generation's rendezvous store."""
 WATCH_S = 0.05
-"""Half the period in which torch's watchdog looks for NCCL's errors."""
+"""The interval of polling for errors: half that of torch's NCCL watchdog."""
 DRAIN_POLL_S = 0.001
 LATE_S = 0.25
-"""An exchange that was launched this long ago and has not ended is waiting for another rank, if it has begun."""
+"""The time after launch from which a running exchange counts as waiting for another rank."""
 MAX_UNDER_WAY = 64
-"""Exchanges that the host may be ahead of its GPU: enough to keep that busy, and with their events and sums fewer than the
-about 1,024 launches that CUDA queues. Torch records events with the GIL held, so a full queue would stop the abort too."""
+"""The maximum number of exchanges by which the host may run ahead of its GPU.
+
+This keeps the GPU busy and, with the events and sums, stays below the roughly 1,024 launches that CUDA queues. Torch
+records events with the GIL held, so a full queue would block the abort too.
+"""
 CALL_TIMEOUT_S = 1.0
-"""How long an abort lets a call into NCCL finish, whose communicator it is about to free."""
+"""How long an abort waits for a running NCCL call before it frees the communicator."""
 
 
 class _Exchange(NamedTuple):
@@ -71,7 +74,7 @@ class _Request:
 
 
 class DeviceGroup(Group):
-    """The exchange of device memory among the ranks of ``group``, of which there are at least two.
+    """The group that exchanges GPU tensors among the ranks of ``group``, of which there must be at least two.
 
     Args:
         on_stuck: ends this process, given the reason. Called in any thread if an abort leaves the GPU waiting for ever.
@@ -126,14 +129,14 @@ class DeviceGroup(Group):
         threading.Thread(target=self._watch, name="nccl-watch", daemon=True).start()
         self._is_watched = True
         # Two ranks connect at their first message, which would block the training thread if one of them had died.
-        sent, came = torch.zeros(2, self.world_size, 1, device=self._device)
+        sent, received = torch.zeros(2, self.world_size, 1, device=self._device)
         others = [rank for rank in range(self.world_size) if rank != self.rank]
-        sends, receives = ([(rows[rank], rank) for rank in others] for rows in (sent, came))
+        sends, receives = ([(rows[rank], rank) for rank in others] for rows in (sent, received))
         self._put_messages("connecting GPUs", sends, receives)
         self._finish()
 
     def drain(self) -> None:
-        """Once the group is closed, wait until the GPU is fit for another generation."""
+        """Wait, after the group was closed, until the GPU is ready for another generation."""
         if self._is_watched:
             self._drained.wait()
 
@@ -168,27 +171,33 @@ class DeviceGroup(Group):
     def _error(self) -> str:
         try:
             kind = torch_compat.backend_of(self._line, self._device).get_error().name
-        except (AttributeError, RuntimeError):  # only NCCL's backend tells
+        except (AttributeError, RuntimeError):  # only the NCCL backend reports errors
             return ""
         return "" if kind == "SUCCESS" else f"{kind}; the log of rank {self.rank} has the details"
 
     def _late_exchange(self) -> _Exchange | None:
-        """The one in which the GPU waits for other ranks. One that has not begun waits for this rank's own kernels."""
-        for one in self._under_way.copy():
-            if time.monotonic() - one.launched_s < LATE_S:
+        """Return the exchange in which the GPU is waiting for other ranks, if any.
+
+        An exchange that has not started does not count, since it waits for this rank's own kernels.
+        """
+        for exchange in self._under_way.copy():
+            if time.monotonic() - exchange.launched_s < LATE_S:
                 break
-            if not one.ended.query():
-                return one if one.began.query() else None
+            if not exchange.ended.query():
+                return exchange if exchange.began.query() else None
         return None
 
     def _abort(self) -> None:
-        """Some backends cannot abort, and NCCL's abort has been seen to hang: only the end of the process helps then."""
+        """Abort the backend and wait for queued exchanges to finish; call ``on_stuck`` if they do not.
+
+        Some backends cannot abort, and NCCL's abort has been seen to hang. Only exiting the process helps then.
+        """
         aborting = self._group.threads.start(self._abort_backend, "nccl-abort")
         ends_s = time.monotonic() + DRAIN_TIMEOUT_S
         if self._is_open:  # the next communicator needs its memory
             aborting.join(DRAIN_TIMEOUT_S)
         with suppress(RuntimeError):  # a broken GPU is reported by the thread that trains
-            while not all(one.ended.query() for one in self._under_way.copy()):
+            while not all(exchange.ended.query() for exchange in self._under_way.copy()):
                 if time.monotonic() >= ends_s:
                     self._on_stuck(
                         f"the GPU did not end its exchanges within {DRAIN_TIMEOUT_S:g} s of their abort, "
@@ -198,7 +207,7 @@ class DeviceGroup(Group):
                 time.sleep(DRAIN_POLL_S)
 
     def _abort_backend(self) -> None:
-        """The handle is dropped here too: its destructor waits for torch's watchdog."""
+        """Abort the process group, and drop it in this thread, since its destructor waits for torch's watchdog."""
         is_idle = self._calling.acquire(timeout=CALL_TIMEOUT_S)
         handle, self._handle = self._line, None
         if is_idle:
@@ -208,7 +217,7 @@ class DeviceGroup(Group):
 
     @contextmanager
     def _launching(self, operation: str) -> Iterator[None]:
-        """Around calls into NCCL, which is not made for two threads at once."""
+        """Serialize a call into NCCL, which is not thread-safe, and record events before and after its work."""
         self._make_room()  # not under the lock, which an abort wants
         with self._calling, paused():
             self.check()
@@ -221,7 +230,7 @@ class DeviceGroup(Group):
                 raise self._group.break_off(operation, str(error)) from error
 
     def _make_room(self) -> None:
-        """The next exchange takes the place of the oldest, which must have ended."""
+        """Wait for the oldest exchange to finish if ``MAX_UNDER_WAY`` are being tracked."""
         if len(self._under_way) == MAX_UNDER_WAY and not (end := self._under_way[0].ended).query():
             self.wait_for(end)
 
@@ -260,14 +269,16 @@ class DeviceGroup(Group):
                     work.wait()
 
     def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work | None]:
-        """As one kernel: one after the other, two ranks that send to each other would wait for ever."""
+        """Launch all messages as one kernel. Launched one by one, two ranks that send to each other would deadlock."""
         line = self._line
         coalesces = torch_compat.backend_of(line, self._device).supports_coalescing
         if coalesces:
             torch_compat.start_coalescing(line, self._device)
         try:
-            works: list[c10d.Work | None] = [line.recv([one], rank, 0) for one, rank in receives]
-            works += [line.send([one], rank, 0) for one, rank in sends]
+            works: list[c10d.Work | None] = [
+                line.recv([tensor], rank, 0) for tensor, rank in receives
+            ]
+            works += [line.send([tensor], rank, 0) for tensor, rank in sends]
         finally:
             # NCCL counts open batches by thread, and would launch no later call of this one, on any communicator.
             if coalesces:
@@ -278,7 +289,7 @@ class DeviceGroup(Group):
         self.wait_for(self._mark())
 
     def _through_the_host(self, sends: Messages, receives: Messages, route: Route) -> Request:
-        """NCCL knows no tags, and a message that waits for its other end holds up all behind it."""
+        """Exchange messages through host memory, since NCCL has no tags and an unmatched message blocks all later ones."""
         staged = [(torch.empty_like(values, device="cpu"), rank) for values, rank in receives]
         request = self._group.post([(values.cpu(), rank) for values, rank in sends], staged, route)
 
@@ -294,7 +305,7 @@ class DeviceGroup(Group):
     def all_to_all(
         self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
     ) -> None:
-        """As a batch of messages.
+        """Queue an all-to-all as one batch of point-to-point messages.
 
         On a nonblocking communicator torch's ``all_to_all_single`` polls NCCL without the lock that its watchdog takes for the same
         call, which frees the launch. A batch takes that lock (https://github.com/pytorch/pytorch/issues/169484).
@@ -306,7 +317,7 @@ class DeviceGroup(Group):
         self.enqueue(sends, receives, TAGS)
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """NCCL needs no copies."""
+        """Queue NCCL's native all-gather into ``output``, which needs only the first of ``copies``."""
         self._group.count_parts(copies)
         own = copies.view(self._group.world_size, -1)[0]
         self._put("all_gather", lambda: renamed.all_gather_single(self._line, output.view(-1), own))
@@ -340,16 +351,18 @@ class DeviceGroup(Group):
         return handle
 
     def _put(self, operation: str, begin: Callable[[], c10d.Work]) -> None:
-        """Have the present stream wait for a collective; this thread does not."""
+        """Launch a collective, and make the current stream wait for it without blocking this thread."""
         with self._launching(operation):
             begin().wait()
 
 
 def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
-    """The collectives of the device's vendor among the ranks of ``group``. The first call waits until they are connected.
+    """Create a process group for the ranks of ``group`` with the GPU vendor's collective library.
+
+    The first operation on it waits until the ranks are connected.
 
     Raises:
-        InvalidSpec: it has none.
+        InvalidSpec: the vendor has no such library.
     """
     maker = vendor(device)
     if maker.collectives is None:

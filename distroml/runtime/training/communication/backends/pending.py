@@ -1,4 +1,4 @@
-"""Waiting for Gloo in a way that an abort can end."""
+"""Handles for pending Gloo operations, whose waits an abort can interrupt."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class AbortableGroup(Protocol):
 
 
 class Operation:
-    """Something under way in a group: whichever comes first, its end or an abort, releases whoever waits."""
+    """A pending operation, whose waiters wake up when it finishes or its group is aborted."""
 
     def __init__(self, group: AbortableGroup, name: str) -> None:
         self._group, self._name = group, name
@@ -38,7 +38,7 @@ class Operation:
         self.error: str | None = None
 
     def release(self, error: str | None) -> None:
-        """Let ``wait`` go on; only for the group, which sees to it that it is called once."""
+        """Wake up the waiters. Only the group calls this, and it does so once."""
         self.error = error
         assert self._done is not None
         self._done.set_result(None)
@@ -57,7 +57,7 @@ class Operation:
 
 
 class Pending(Operation):
-    """A collective under way; ``wait`` returns its output."""
+    """A collective in progress, whose ``wait`` returns the output."""
 
     def __init__(self, group: AbortableGroup, name: str, output: Tensor) -> None:
         super().__init__(group, name)
@@ -69,7 +69,7 @@ class Pending(Operation):
         return self
 
     def wait(self) -> Tensor:
-        """Raises ``CollectiveBroken`` where it failed or the group was aborted."""
+        """Wait for the collective and return its output; raise ``CollectiveBroken`` on a failure or an abort."""
         self._wait()
         return self._output
 
@@ -83,10 +83,10 @@ class Pending(Operation):
 
 
 class PendingMessages(Operation):
-    """Messages under way.
+    """Point-to-point messages in progress.
 
-    Gloo has no future for them, and does not wake whoever waits for one that was cut off halfway. So another thread waits
-    for Gloo, and is left to its timeout if need be.
+    Gloo has no future for them, and does not wake a thread that waits for an interrupted message. So a background
+    thread waits for Gloo, and is abandoned until its timeout if necessary.
     """
 
     def __init__(self, group: AbortableGroup, works: list[c10d.Work], waiters: Waiters) -> None:
@@ -97,7 +97,7 @@ class PendingMessages(Operation):
             self._enter()
 
     def wait(self) -> None:
-        """Raises ``CollectiveBroken`` where one failed or the group was aborted."""
+        """Wait for all messages; raise ``CollectiveBroken`` on a failure or an abort."""
         if not self._is_watched:
             self._is_watched = True
             self._waiters.watch(self)
@@ -108,7 +108,7 @@ class PendingMessages(Operation):
         super().release(error)
 
     def block(self, timeout_s: float = 0.0) -> str | None:
-        """Wait for Gloo itself, and return what went wrong. A timeout of 0 stands for the group's."""
+        """Block in Gloo itself, and return the error message, if any. A timeout of 0 means the group's timeout."""
         try:
             for work in self._works:
                 work.wait(timedelta(seconds=timeout_s))
@@ -121,7 +121,7 @@ class PendingMessages(Operation):
 
 
 class Waiters:
-    """The threads that wait for the messages of one group: as many as have ever waited at the same time."""
+    """A pool of threads that wait for one group's messages. It grows whenever no thread is idle."""
 
     def __init__(self, threads: GroupThreads) -> None:
         self._threads = threads

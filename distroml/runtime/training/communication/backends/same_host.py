@@ -20,15 +20,15 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.shared_memory import share
 
 OPEN_AFTER = 16
-"""Exchanges that go through Gloo first, so that opening the line is no part of a recovery."""
+"""The number of exchanges after which shared memory is set up, so that the setup does not slow down a recovery."""
 SLOT_BYTES = 1024 * 1024
 HEADER_BYTES = 64
-"""Holds the size of what is in each of a rank's two slots."""
+"""The size of the header that stores the payload sizes of a rank's two slots."""
 _ARRIVED, _LEFT = b".", b"x"
 
 
 class HostLine:
-    """Two collectives of a ``RankGroup``, which it leaves to that group if the ranks are on several hosts.
+    """A fast barrier and all-gather for ranks on one host, which fall back to the ``RankGroup`` across hosts.
 
     All ranks make the same calls in the same order, one at a time. They raise ``CollectiveBroken`` as the group's do.
     """
@@ -42,16 +42,16 @@ class HostLine:
 
     @classmethod
     def of(cls, group: RankGroup) -> HostLine:
-        """The one line of a group."""
+        """Return the group's only ``HostLine``, creating it on first use."""
         return _lines.get(group) or _lines.setdefault(group, cls(group))
 
     @staticmethod
     def forget(group: RankGroup) -> None:
-        """Give up the memory of a closed group's line, whoever may still refer to the group."""
+        """Release the shared memory of a closed group, even if references to the group remain."""
         _lines.pop(group, None)
 
     def open_early(self) -> None:
-        """With the next exchange; for a strategy whose first step has more of them than opening takes."""
+        """Set up shared memory at the next exchange, for a strategy whose first step has enough exchanges to repay it."""
         self._calls = max(self._calls, OPEN_AFTER - 1)
 
     def barrier(self) -> None:
@@ -61,7 +61,7 @@ class HostLine:
             self._meet(pipes)
 
     def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
-        """As the group's, for tensors of bytes."""
+        """Perform ``Group.all_gather_into`` on uint8 tensors, through shared memory if they fit in a slot."""
         group, pipes = self._group, self._opened()
         size_bytes = output.numel() // group.world_size
         if pipes is None or size_bytes > SLOT_BYTES:
@@ -112,7 +112,10 @@ class _Pipes:
             self._events.register(other, select.POLLERR)  # its process has died
 
     def meet(self, timeout_s: float) -> None:
-        """Bytes need no sender: one that is meant for the next barrier proves that all have come to this one."""
+        """Run a barrier: write one byte to every other rank's pipe, and read as many.
+
+        The bytes need not name their sender, since a byte for the next barrier proves that all ranks reached this one.
+        """
         with self._in_use:
             if self._closed:
                 raise ConnectionAbortedError("this rank has left")
@@ -123,13 +126,13 @@ class _Pipes:
                 ready = dict(self._events.poll(1000 * timeout_s))
                 if not ready:
                     raise TimeoutError(f"not all ranks came within {timeout_s:g} s")
-                came = os.read(self._reading, missing) if self._reading in ready else _LEFT
-                if _LEFT in came:
+                received = os.read(self._reading, missing) if self._reading in ready else _LEFT
+                if _LEFT in received:
                     raise ConnectionResetError("connection closed by peer")
-                missing -= len(came)
+                missing -= len(received)
 
     def close(self) -> None:
-        """Wake whoever waits, here and in other ranks."""
+        """Wake up the waiters in all ranks, and close the pipes."""
         for pipe in (self._own, *self._others):
             with suppress(OSError):
                 os.write(pipe, _LEFT)
@@ -140,7 +143,7 @@ class _Pipes:
 
 
 def _connect(group: RankGroup) -> _Pipes | None:
-    """For ranks that see each other's processes; None if any of them cannot open a pipe."""
+    """Open the other ranks' pipes through ``/proc``. Return None on all ranks if any rank fails."""
     with ExitStack() as opened:
         reading, own = os.pipe()
         opened.callback(os.close, reading)

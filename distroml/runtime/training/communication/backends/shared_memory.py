@@ -22,13 +22,13 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 NAME = "distroml-gradients"
 TOKEN_BYTES = 16
 HEADER_BYTES = 4096
-"""Before the memory itself: the token by which a piece is known. A whole page, so that the rest is aligned."""
+"""The size of the header, whose token identifies a segment. It is a whole page so that the data is aligned."""
 
 _has_shared = threading.Event()
 
 
 def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
-    """``size_bytes`` of memory of each rank, as uint8 in rank order; None where they cannot share any.
+    """Allocate a shared segment on each rank, and return all as uint8 tensors in rank order, or None on failure.
 
     All ranks call it at the same time. Its pages are allocated at once.
 
@@ -42,23 +42,23 @@ def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
     try:
         if is_early and descriptor is not None:
             huge_pages.collapse_file(descriptor)
-        told = torch.zeros(2 + TOKEN_BYTES, dtype=torch.int64)
-        told[0], told[1] = os.getpid(), -1 if descriptor is None else descriptor
-        told[2:] = torch.tensor(list(token))
-        pieces = [_open(row.tolist(), size_bytes) for row in group.all_gather(told)]
-        found = [piece for piece in pieces if piece is not None]
-        # The descriptor stays open until all have looked.
-        is_shared = bool(group.all_gather(torch.tensor([len(found) == len(pieces)])).all())
+        address = torch.zeros(2 + TOKEN_BYTES, dtype=torch.int64)
+        address[0], address[1] = os.getpid(), -1 if descriptor is None else descriptor
+        address[2:] = torch.tensor(list(token))
+        pieces = [_open(row.tolist(), size_bytes) for row in group.all_gather(address)]
+        mapped = [piece for piece in pieces if piece is not None]
+        # The descriptor stays open until all ranks have tried to map it.
+        is_shared = bool(group.all_gather(torch.tensor([len(mapped) == len(pieces)])).all())
         if is_shared and descriptor is not None:
             _has_shared.set()
             if not is_early:
                 huge_pages.collapse_file(descriptor)
-            huge_pages.populate(found[group.rank].data_ptr(), size_bytes)
+            huge_pages.populate(mapped[group.rank].data_ptr(), size_bytes)
     finally:
         if descriptor is not None:
             os.close(descriptor)
     group.traffic.shares_memory = is_shared
-    return found if is_shared else None
+    return mapped if is_shared else None
 
 
 def _make(token: bytes, size_bytes: int) -> int | None:
@@ -75,10 +75,10 @@ def _make(token: bytes, size_bytes: int) -> int | None:
     return descriptor
 
 
-def _open(told: list[int], size_bytes: int) -> Tensor | None:
+def _open(address: list[int], size_bytes: int) -> Tensor | None:
     """Map the memory that a rank announced; None if this process cannot see it, or finds something
     else in its place."""
-    pid, number, *token = told
+    pid, number, *token = address
     path = f"/proc/{pid}/fd/{number}"
     with suppress(OSError, RuntimeError):
         if number < 0 or not os.readlink(path).startswith(f"/memfd:{NAME}"):

@@ -1,4 +1,4 @@
-"""The TCP sockets that a Gloo group opened, so that they can be shut down under it.
+"""Finds and shuts down the TCP sockets of a Gloo group, to unblock its threads.
 
 Nothing in torch's interface frees a thread that is blocked in a Gloo operation: ``abort``, ``shutdown`` and timeouts
 of the group do not reach it. ``shutdown(2)`` on the group's own connections does, at once and at both ends. They
@@ -17,14 +17,14 @@ _NO_LINGER = struct.pack("ii", 0, 0)
 
 
 def open_sockets() -> dict[str, int]:
-    """This process's sockets: kernel name (``socket:[inode]``, never reused while open) → descriptor."""
-    found: dict[str, int] = {}
+    """Map the kernel name of each of this process's sockets (``socket:[inode]``, unique while open) to its descriptor."""
+    descriptors: dict[str, int] = {}
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             link = os.readlink(f"/proc/self/fd/{name}")
             if link.startswith("socket:"):
-                found[link] = int(name)
-    return found
+                descriptors[link] = int(name)
+    return descriptors
 
 
 def shut_down(names: frozenset[str] | None, but_for: frozenset[str] = frozenset()) -> int:

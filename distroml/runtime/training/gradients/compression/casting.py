@@ -14,7 +14,7 @@ HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 def wire_dtype(compression: Compression, dtype: torch.dtype) -> torch.dtype:
-    """The type in which gradients of ``dtype`` travel."""
+    """Return the dtype in which gradients of ``dtype`` are sent."""
     if compression.codec and dtype in (torch.float32, torch.float64):
         return HALF_TYPES.get(compression.codec, dtype)
     return dtype

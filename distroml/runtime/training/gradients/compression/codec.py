@@ -1,4 +1,4 @@
-"""What a codec with error feedback has to offer, and the part that ``topk`` and ``onebit`` share."""
+"""The interface of codecs with error feedback, and the base class of ``topk`` and ``onebit``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from distroml.runtime.training.gradients.compression.wire import Wire
 
 MIN_ELEMENTS = 1024
-"""Smaller gradients travel exactly: they cost little, and most are biases and norms, which suffer most."""
+"""The smallest gradient that is compressed. Smaller ones are cheap, and mostly biases and norms, which suffer most."""
 
 
 @dataclass
@@ -22,37 +22,37 @@ class Summand:
     rows: list[Tensor]
     """Gradient plus error of each shard of this rank, contiguous float32. The codec subtracts what it has sent."""
     basis: Tensor | None = None
-    """What the codec has learnt of this parameter, equal on all ranks. It is replaced, never changed in place."""
+    """The codec's state for this parameter, equal on all ranks. It is replaced, never changed in place."""
 
 
 class Codec(ABC):
-    """An approximate sum over all logical shards."""
+    """A lossy compression method that computes approximate gradient sums over all logical shards."""
 
     def takes(self, shape: torch.Size) -> bool:
-        """Whether it compresses gradients of this shape."""
+        """Return whether the codec compresses gradients of this shape."""
         return shape.numel() >= MIN_ELEMENTS
 
     @abstractmethod
     def sum(self, wire: Wire, summands: Sequence[Summand]) -> list[Tensor]:
-        """The sums, equal on all ranks. A sum is not finite if one of its rows was not."""
+        """Return the approximate sum of each summand, equal on all ranks. A non-finite row makes its sum non-finite."""
 
 
 class GatheringCodec(Codec):
-    """Its messages cannot be added up on the way, so each rank gets those of all shards."""
+    """A codec whose messages cannot be summed in transit, so every rank gathers and decodes those of all shards."""
 
     @abstractmethod
     def encode(self, values: Tensor) -> Tensor:
-        """A message of int32 words for a flat tensor; its length depends on that of the tensor only."""
+        """Encode a flat tensor as an int32 message, whose length depends only on the tensor's length."""
 
     @abstractmethod
     def add(self, message: Tensor, total: Tensor, sign: int) -> None:
-        """Add what a message stands for to a flat tensor, or subtract it."""
+        """Decode ``message``, and add it to the flat tensor ``total`` (``sign`` 1) or subtract it (``sign`` -1)."""
 
     def sum(self, wire: Wire, summands: Sequence[Summand]) -> list[Tensor]:
-        by_shard = zip(*(one.rows for one in summands), strict=True)
+        by_shard = zip(*(summand.rows for summand in summands), strict=True)
         own = [[self._take(row.view(-1)) for row in rows] for rows in by_shard]
         lengths = [len(message) for message in own[0]]
-        totals = [torch.zeros_like(one.rows[0]) for one in summands]
+        totals = [torch.zeros_like(summand.rows[0]) for summand in summands]
         for messages in wire.gather(torch.stack([torch.cat(messages) for messages in own])):
             for message, total in zip(messages.split_with_sizes(lengths), totals, strict=True):
                 self.add(message, total.view(-1), 1)

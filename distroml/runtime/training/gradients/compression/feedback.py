@@ -20,19 +20,19 @@ BASIS_PREFIX = "strategy.basis."
 
 
 def error_prefix(shard: int) -> str:
-    """What the names of a logical shard's errors begin with."""
+    """Return the name prefix of a logical shard's error tensors."""
     return f"strategy.error.{shard}."
 
 
 class ErrorFeedback:
-    """That of the logical shards of one rank."""
+    """The compression errors of one rank's logical shards, which are added to their next gradients."""
 
     def __init__(self) -> None:
         self._tensors: dict[str, Tensor] = {}
         self._proposed: dict[str, dict[str, Tensor]] = {}
-        """What the present exchange makes of them, by parameter."""
+        """The new errors and bases from the current exchange, by parameter, pending ``accept``."""
         self.loss_scale = 1.0
-        """The factor in the gradients of the present exchange. Errors are kept without it, since it changes."""
+        """The loss scale of the current gradients. Errors are stored unscaled, since the scale changes."""
 
     # --- within a step -----------------------------------------------------------------------------------------
 
@@ -47,7 +47,7 @@ class ErrorFeedback:
             raise
 
     def corrected(self, name: str, gradients: Mapping[int, Tensor]) -> Summand:
-        """The gradients of a parameter, given by shard, with their errors added."""
+        """Return a parameter's per-shard gradients with their stored errors added."""
         rows = []
         for shard, gradient in gradients.items():
             row = gradient.to(torch.float32, memory_format=torch.contiguous_format, copy=True)
@@ -58,7 +58,7 @@ class ErrorFeedback:
         return Summand(rows, self._tensors.get(BASIS_PREFIX + name))
 
     def propose(self, name: str, shards: Sequence[int], rest: Summand) -> None:
-        """Note what the codec has left of a summand."""
+        """Record the residual that the codec left in ``rest`` as the next error, pending ``accept``."""
         self._proposed[name] = {
             error_prefix(shard) + name: row if self.loss_scale == 1 else row.div_(self.loss_scale)
             for shard, row in zip(shards, rest.rows, strict=True)
@@ -67,28 +67,30 @@ class ErrorFeedback:
             self._proposed[name][BASIS_PREFIX + name] = rest.basis
 
     def accept(self, sums: Mapping[str, Tensor | None]) -> None:
-        """End an exchange, given the gradient that each parameter got from it.
+        """Commit the proposed errors, given the summed gradient of each parameter.
 
-        If one is not finite, the update is presumably skipped, and all errors stay as they were. All ranks have the same sums,
-        so they decide alike.
+        If any sum is not finite, the update is presumably skipped, so all errors stay unchanged. All ranks have the
+        same sums and therefore make the same decision.
         """
         proposed, self._proposed = self._proposed, {}
         used = {name: total for name, total in sums.items() if total is not None}
-        if proposed and all(on_host([_is_finite(one) for one in used.values()])):
+        if proposed and all(on_host([_is_finite(total) for total in used.values()])):
             for name in used:
                 self._tensors |= proposed.get(name, {})
 
     # --- between steps -----------------------------------------------------------------------------------------
 
     def piece(self, shard: int) -> StateBlob:
-        """All that a rank needs to take over a logical shard."""
+        """Return the errors and bases that another rank needs to take over a logical shard."""
         prefixes = (error_prefix(shard), BASIS_PREFIX)
-        tensors = {name: one for name, one in self._tensors.items() if name.startswith(prefixes)}
+        tensors = {
+            name: tensor for name, tensor in self._tensors.items() if name.startswith(prefixes)
+        }
         return StateBlob(tensors, {})
 
     def load(self, pieces: Iterable[StateBlob]) -> None:
-        """Have these pieces, and no others."""
-        self._tensors = {name: one for piece in pieces for name, one in piece.tensors.items()}
+        """Replace all stored errors and bases with those in ``pieces``."""
+        self._tensors = {name: tensor for piece in pieces for name, tensor in piece.tensors.items()}
         self._proposed = {}
 
 

@@ -14,7 +14,7 @@ BLOCK_ELEMENTS = 256
 
 
 class OneBit(GatheringCodec):
-    """A message is a float32 for each block, and then the signs, eight to a byte."""
+    """The 1-bit codec, whose message is a float32 scale per block followed by the signs, eight per byte."""
 
     def encode(self, values: Tensor) -> Tensor:
         padding = -len(values) % BLOCK_ELEMENTS
@@ -31,7 +31,7 @@ class OneBit(GatheringCodec):
 
 
 def _packed(bits: Tensor) -> Tensor:
-    """Eight booleans are one int64, whose bytes are folded into its lowest one."""
+    """Pack booleans eight per byte, by viewing them as int64 and folding each word into its lowest byte."""
     words = bits.view(-1).view(torch.int64)
     for shift in (7, 14, 28):
         words |= words >> shift
@@ -40,6 +40,6 @@ def _packed(bits: Tensor) -> Tensor:
 
 @cache
 def _signs_of_bytes(device: torch.device) -> Tensor:
-    """The eight signs that each byte stands for, lowest bit first."""
+    """Return a table of the eight signs (-1 or 1) that each byte value encodes, lowest bit first."""
     bits = (torch.arange(256)[:, None] >> torch.arange(8)) & 1
     return (2 * bits - 1).to(device, torch.float32)

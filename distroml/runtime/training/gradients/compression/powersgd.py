@@ -15,11 +15,11 @@ from distroml.runtime.training.gradients.compression.codec import Codec, Summand
 from distroml.runtime.training.gradients.compression.wire import Wire
 
 MIN_RATIO = 2
-"""A matrix that would not become this much smaller travels exactly, as in torch's hook."""
+"""The minimum compression ratio. A matrix that would shrink less is sent uncompressed, as in torch's hook."""
 
 
 class PowerSGD(Codec):
-    """Approximates with matrices of ``rank`` columns."""
+    """The low-rank codec, which approximates each gradient by two factors of ``rank`` columns."""
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
@@ -30,18 +30,18 @@ class PowerSGD(Codec):
         return MIN_RATIO * self._rank * (shape[0] + shape[1:].numel()) <= shape.numel()
 
     def sum(self, wire: Wire, summands: Sequence[Summand]) -> list[Tensor]:
-        matrices = [[row.flatten(1) for row in one.rows] for one in summands]
-        bases = [self._basis_of(one) for one in summands]
+        matrices = [[row.flatten(1) for row in summand.rows] for summand in summands]
+        bases = [self._basis_of(summand) for summand in summands]
         sketches = [
             [matrix @ basis for matrix in rows] for rows, basis in zip(matrices, bases, strict=True)
         ]
-        lefts = [torch.linalg.qr(one).Q for one in wire.sum(sketches, torch.float32)]
+        lefts = [torch.linalg.qr(sketch).Q for sketch in wire.sum(sketches, torch.float32)]
         projections = [
             [_take_projection(matrix, left) for matrix in rows]
             for rows, left in zip(matrices, lefts, strict=True)
         ]
         # Cloned, because the rounding of a product can depend on where its factors lie in memory.
-        rights = [one.clone() for one in wire.sum(projections, torch.float32)]
+        rights = [projection.clone() for projection in wire.sum(projections, torch.float32)]
         totals = []
         for summand, basis, left, right in zip(summands, bases, lefts, rights, strict=True):
             norms = torch.linalg.vector_norm(right, dim=0)

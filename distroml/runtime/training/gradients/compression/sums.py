@@ -32,7 +32,7 @@ CODECS: dict[str, Callable[[Compression], Codec]] = {
 
 @dataclass(frozen=True)
 class Compressor:
-    """A job's compression in one generation."""
+    """A job's gradient compression for one generation: its settings, group and error feedback."""
 
     settings: Compression
     line: Line
@@ -41,20 +41,20 @@ class Compressor:
     feedback: ErrorFeedback
 
     def wrap(self, exact: BucketSum, names: Mapping[nn.Parameter, str]) -> BucketSum:
-        """The sum for buckets of these parameters."""
+        """Return a compressed replacement for ``exact``, for buckets of the parameters in ``names``."""
         wire = Wire(exact, self.line, self.shards)
         if make_codec := CODECS.get(self.settings.codec or ""):
             return FeedbackSum(make_codec(self.settings), wire, self.traffic, self.feedback, names)
         return CastSum(self.settings, wire, self.traffic)
 
     def accept(self, names: Mapping[nn.Parameter, str]) -> None:
-        """These parameters have got their gradients from an exchange that counts."""
+        """Commit the error feedback after an exchange whose gradients these parameters will use."""
         self.feedback.accept({name: parameter.grad for parameter, name in names.items()})
 
 
 @dataclass(frozen=True)
 class CastSum:
-    """Adds buckets up in half precision."""
+    """A bucket sum that sends gradients in half precision."""
 
     settings: Compression
     wire: Wire
@@ -70,7 +70,7 @@ class CastSum:
 
 @dataclass(frozen=True)
 class FeedbackSum:
-    """Adds up through a codec what that takes, and the rest of a bucket exactly."""
+    """A bucket sum that compresses eligible gradients with error feedback, and sums the rest exactly."""
 
     codec: Codec
     wire: Wire
@@ -101,18 +101,18 @@ class FeedbackSum:
         bucket.rows[0, bucket.count - 1] = marked
 
     def _add_compressed(self, bucket: Bucket, places: list[int]) -> None:
-        mine = self.wire.shards.mine
+        own_shards = self.wire.shards.mine
         names = [self.names[bucket.parameters[place]] for place in places]
         summands = [
             self.feedback.corrected(
-                name, {shard: bucket.target(row, place) for row, shard in enumerate(mine)}
+                name, {shard: bucket.target(row, place) for row, shard in enumerate(own_shards)}
             )
             for place, name in zip(places, names, strict=True)
         ]
         totals = self.codec.sum(self.wire, summands)
         for place, name, rest, total in zip(places, names, summands, totals, strict=True):
             bucket.gradient(place).copy_(total)
-            self.feedback.propose(name, mine, rest)
+            self.feedback.propose(name, own_shards, rest)
 
 
 def _real(tensor: Tensor) -> Tensor:
@@ -120,7 +120,7 @@ def _real(tensor: Tensor) -> Tensor:
 
 
 def _exact_bytes(size_bytes: int, shards: LogicalShards) -> int:
-    """What ``OrderedSum`` would have this rank send for a bucket."""
+    """Return the bytes that this rank would send for a bucket with the uncompressed ``OrderedSum``."""
     others = shards.world_size - 1
     if size_bytes <= SMALL_BYTES:
         return others * shards.most * size_bytes

@@ -10,11 +10,11 @@ from torch import Tensor
 from distroml.runtime.training.gradients.compression.codec import GatheringCodec
 
 MAX_ELEMENTS = 2**31
-"""Indexes travel as int32."""
+"""The size limit of a compressed gradient, since indexes are sent as int32."""
 
 
 class TopK(GatheringCodec):
-    """Sends the share ``ratio`` of the elements. NaN counts as the largest, so it is never held back."""
+    """The codec that sends the largest ``ratio`` of the elements. NaN counts as largest, so it is never held back."""
 
     def __init__(self, ratio: float) -> None:
         self._ratio = ratio

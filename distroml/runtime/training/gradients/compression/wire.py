@@ -14,7 +14,9 @@ from distroml.runtime.training.gradients.reduction import Line
 
 
 class Wire:
-    """All ranks make the same calls, one at a time. They raise ``CollectiveBroken`` if a rank is gone.
+    """The sum and gather over logical shards that codecs are built from.
+
+    All ranks must make the same calls, one at a time. The calls raise ``CollectiveBroken`` if a rank is lost.
 
     Args:
         exact: the sum that the job would use without compression.
@@ -25,11 +27,11 @@ class Wire:
         self._buckets: dict[tuple[torch.dtype, tuple[torch.Size, ...]], Bucket] = {}
 
     def sum(self, summands: Sequence[Sequence[Tensor]], dtype: torch.dtype) -> list[Tensor]:
-        """The sum of each summand over all shards, valid until the next call.
+        """Return the sum of each summand over all shards. The results are valid until the next call.
 
         Args:
-            summands: each has a tensor for every shard of this rank.
-            dtype: in which they travel.
+            summands: for each summand, one tensor per shard of this rank.
+            dtype: the dtype in which the tensors are sent.
         """
         key = (dtype, tuple(rows[0].shape for rows in summands))
         if key not in self._buckets:
@@ -43,7 +45,7 @@ class Wire:
         return [bucket.gradient(place) for place in range(len(summands))]
 
     def gather(self, rows: Tensor) -> list[Tensor]:
-        """The row of each shard, in shard order, given one for each shard of this rank."""
+        """Gather the rows of all shards in shard order, given one row per shard of this rank."""
         shards, width = self.shards, rows.shape[1]
         gathered = rows
         if shards.world_size > 1:
@@ -58,5 +60,5 @@ class Wire:
 
 
 def _placeholder(like: Tensor, dtype: torch.dtype) -> nn.Parameter:
-    """Gives a bucket a shape and a type, and takes no memory."""
+    """Return a parameter that defines a shape and dtype for a bucket, backed by a single element."""
     return nn.Parameter(like.new_empty((), dtype=dtype).expand(like.shape))

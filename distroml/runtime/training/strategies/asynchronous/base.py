@@ -1,4 +1,4 @@
-"""What the strategies of this folder have in common."""
+"""The base class of the asynchronous strategies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from distroml.runtime.training.state.train_state import TrainState, param_groups
 
 
 class DecoupledStrategy(Strategy):
-    """Its steps run on a ``SoloRunner``, and it restores earlier states while it trains."""
+    """The base class of strategies whose workers take steps without waiting for each other.
+
+    Steps run on a ``SoloRunner``, and earlier states are restored in place during training.
+    """
 
     def new_state(self) -> TrainState:
         if type(self.adapter).deserialize_state is not FrameworkAdapter.deserialize_state:
@@ -38,17 +41,20 @@ class DecoupledStrategy(Strategy):
         return False
 
     def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
-        """Each worker has its own."""
+        """Return no weights to compare between ranks, since each worker's differ."""
         return {}
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> None:
-        """The ``dist`` of all ranks sees no backward pass."""
+        """Create no gradient exchange, since backward passes do not run on the ``dist`` of all ranks."""
 
 
 def _always_save_small_buffers(state: TrainState) -> None:
-    """A state leaves out non-persistent buffers that are as they were built, so restoring it would not reset them."""
+    """Include small non-persistent buffers in every saved state, so that restoring a state resets them.
+
+    By default, a state omits those that still have their initial values.
+    """
     assert state.built is not None
     plain = plain_names(state.model)
     for name, buffer in state.model.named_buffers():
@@ -57,12 +63,12 @@ def _always_save_small_buffers(state: TrainState) -> None:
 
 
 def optimized_names(state: TrainState) -> dict[str, str]:
-    """From each name of a model's parameter that an optimizer has to its first name; tied ones have several."""
-    optimized = {id(one) for group in param_groups_of(state) for one in group["params"]}
+    """Map every name of an optimized parameter to its first name. Tied parameters have several names."""
+    optimized = {id(parameter) for group in param_groups_of(state) for parameter in group["params"]}
     plain = plain_names(state.model)
     first: dict[int, str] = {}
     return {
-        plain(name): first.setdefault(id(one), plain(name))
-        for name, one in state.model.named_parameters(remove_duplicate=False)
-        if id(one) in optimized
+        plain(name): first.setdefault(id(parameter), plain(name))
+        for name, parameter in state.model.named_parameters(remove_duplicate=False)
+        if id(parameter) in optimized
     }

@@ -1,8 +1,8 @@
-"""The checks of ranks that step by themselves.
+"""Health checks for ranks that take steps independently.
 
-No other rank has the weights of such a step, so a rank computes it again itself: before its update, if it is not finite or is due for
-an audit. That finds errors that come and go, and not one that a host makes in every pass. Slow ranks show in the steps' reports, and
-their shards are timed on other nodes at the next meeting.
+No other rank has the weights of such a step, so a rank recomputes it itself, before the update, if it is not finite or
+an audit is due. That finds transient errors, but not one that a host makes in every pass. Slow ranks show up in the
+step reports, and their shards are timed on other nodes at the next meeting (a point at which all ranks synchronize).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from distroml.runtime.training.strategies.asynchronous.spikes import TentativeSp
 
 @dataclass(frozen=True, kw_only=True)
 class _SoloContext(CheckContext):
-    """A world of one rank and one shard, whose findings are about a rank of the real one."""
+    """A check context of one rank and one shard, which attributes its findings to this rank in the real group."""
 
     world: CheckContext
 
@@ -41,14 +41,14 @@ class _SoloContext(CheckContext):
         return self.world.suspect(self.world.group.rank)
 
     def report(self, anomaly: Anomaly) -> None:
-        """No other rank knows of it."""
+        """Report an anomaly, and log it on this rank, since no other rank knows about it."""
         if self.world.group.rank:
             say(anomaly.reason)
         self.world.report(anomaly)
 
 
 class DecoupledChecks(Check):
-    """Has the hooks of ``DecoupledStepper``."""
+    """The audits, slow-rank detection and loss-spike detection of asynchronous strategies, run by ``DecoupledStepper``."""
 
     repeats_steps = False
     _solo: SoloRunner
@@ -57,7 +57,7 @@ class DecoupledChecks(Check):
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
         self._audits: dict[int, Audits] = {}
-        """By logical shard."""
+        """The audits of each of this rank's logical shards."""
         self._slow: _SlowWorkers | None = None
         spec = context.strategy.spec
         self.spikes = (
@@ -67,7 +67,7 @@ class DecoupledChecks(Check):
         )
 
     def attach(self, solo: SoloRunner) -> None:
-        """The rank's steps will run on ``solo``."""
+        """Set up the checks for steps that run on ``solo``."""
         world = self.context
         run = copy.copy(world.run)
         run.control = copy.copy(run.control)  # the run's must stay equal on all ranks
@@ -87,7 +87,7 @@ class DecoupledChecks(Check):
 
     @property
     def is_auditing(self) -> bool:
-        return any(one.is_auditing for one in self._audits.values())
+        return any(audits.is_auditing for audits in self._audits.values())
 
     def begin(self) -> None:
         for audits in self._audits.values():
@@ -112,15 +112,16 @@ class DecoupledChecks(Check):
         return [backups, self._audits[shard]] if shard in self._audits else []
 
     def go_back_to(self, step: int) -> None:
-        """The tentative steps after it were given up."""
+        """Rewind the audits after the tentative steps beyond ``step`` were discarded."""
         for audits in self._audits.values():
             audits.go_back_to(step)
 
     def pace(self, read_s: float, compute_s: float) -> Pace:
-        """Of the step that has just ended."""
+        """Return the timing of the step that has just finished, for slow-rank detection."""
         return self._slow.pace(read_s, compute_s) if self._slow else Pace()
 
     def _caught_up(self) -> _SoloContext:
+        """Return the solo context, updated to the run's current state."""
         run, own = self.context.run, self._alone.run
         own.state, own.control.schedules_itself = run.state, run.control.schedules_itself
         own.evaluated = run.evaluated
@@ -129,14 +130,14 @@ class DecoupledChecks(Check):
     # --- with the others ---------------------------------------------------------------------------------------
 
     def accept(self, step: int, shards: Sequence[ShardReport], *, any_busy: bool) -> None:
-        """A trained step has become part of the run, on all ranks in the same order."""
+        """Pass an accepted step to the spike and slow-rank checks. All ranks call this in the same order."""
         if self.spikes:
             self.spikes.accept(step, shards)
         if self._slow and not any_busy:  # writing a checkpoint slows a rank
-            self._slow.accept(step, [one.pace for one in shards])
+            self._slow.accept(step, [report.pace for report in shards])
 
     def count_step(self) -> None:
-        """Only for a step that the ranks skip together, at a meeting."""
+        """Record a step that all ranks skip together at a meeting. Trained steps go through ``accept``."""
         if self.spikes:
             self.spikes.accept_skipped(self.context.run.state.step)
 
@@ -145,15 +146,15 @@ class DecoupledChecks(Check):
         return self._slow is not None and self._slow.has_suspects
 
     def meet(self, batches: Sequence[LocalBatch]) -> None:
-        """All ranks have the same weights, and have read these batches of the same step."""
+        """Examine suspected slow ranks. All ranks must have the same weights, and ``batches`` of the same step."""
         if self._slow:
             self._slow.meet(batches)
 
     def _trial(
         self, world: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
     ) -> list[ShardResult]:
-        """As ``trial``, without an exchange of gradients."""
-        solo, alone, mine = self._solo, self._caught_up(), []
+        """Run ``trials.trial`` on each shard separately, without a gradient exchange, and gather the results."""
+        solo, alone, own_results = self._solo, self._caught_up(), []
         swapped = swapped_batches(world, shards, places)
         for place, batch in zip(world.dist.shards.mine, swapped, strict=True):
             own = [replace(batch, batch_samples=max(1, batch.samples))]
@@ -162,16 +163,20 @@ class DecoupledChecks(Check):
             with solo.rules.set_aside():
                 alone.backups.plan(own)
             results = trial(alone, own, [0], clock)
-            mine += [msgspec.structs.replace(one, rank=world.group.rank) for one in results]
-        of_ranks = gather_values(world.group, mine, list[ShardResult])
+            own_results += [
+                msgspec.structs.replace(result, rank=world.group.rank) for result in results
+            ]
+        of_ranks = gather_values(world.group, own_results, list[ShardResult])
         if sum(map(len, of_ranks)) < len(places):
             return []
-        return sorted((one for some in of_ranks for one in some), key=lambda one: one.shard)
+        return sorted(
+            (result for of_rank in of_ranks for result in of_rank), key=lambda result: result.shard
+        )
 
 
 @guarded("slow_ranks", ("meet",))
 class _SlowWorkers(SlowRanks):
-    """All rounds of an examination are taken at one meeting."""
+    """Slow-rank detection for asynchronous workers, which runs all rounds of an examination at one meeting."""
 
     @property
     def has_suspects(self) -> bool:
@@ -181,10 +186,10 @@ class _SlowWorkers(SlowRanks):
         return self._pace_of(0.0, read_s, compute_s, 0.0)
 
     def accept(self, step: int, of_shards: Sequence[Pace]) -> None:
-        """A rank will wait, at a meeting or for the servers, for as long as the slowest one took longer."""
+        """Record a step's timings, counting each shard's lead over the slowest as time that it will spend waiting."""
         if not self.has_suspects:
-            longest_s, self._step = max(one.own_s for one in of_shards), step
-            self._watch_step([one._replace(waited_s=longest_s - one.own_s) for one in of_shards])
+            longest_s, self._step = max(pace.own_s for pace in of_shards), step
+            self._watch_step([pace._replace(waited_s=longest_s - pace.own_s) for pace in of_shards])
 
     def meet(self, batches: Sequence[LocalBatch]) -> None:
         while self._examination is not None:

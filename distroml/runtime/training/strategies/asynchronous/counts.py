@@ -1,4 +1,4 @@
-"""``Counts``: the sums, maxima and masks that workers keep by themselves for a round. The mean would be wrong for them."""
+"""Merges the sums, maxima and masks that workers update independently in a round, which must not be averaged."""
 
 from __future__ import annotations
 
@@ -18,58 +18,61 @@ from distroml.runtime.training.strategies.asynchronous.reports import in_shard_o
 
 
 def _lacks_rule(shared: Shared) -> bool:
-    """Whether it is a buffer of integers or booleans, which has no mean to fall back on."""
+    """Return whether ``shared`` is an integer or boolean buffer without a merge rule, which cannot be averaged."""
     is_whole = not (shared.first.is_floating_point() or shared.first.is_complex())
     return shared.rule.is_missing and shared.place.is_buffer and is_whole
 
 
 class Counts:
-    """Made at the beginning of a round. One that a step also resets belongs to its worker's own training, and is left out."""
+    """Tracks a model's accumulating values through one round, and merges them across workers.
+
+    Create it at the start of the round. A value that a step also resets belongs to its worker, and is left out.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         places = places_of(model)
-        found = shared_of(dict(model.named_modules()), places) if places and places.all else ()
+        candidates = shared_of(dict(model.named_modules()), places) if places and places.all else ()
         self._all = [
-            one
-            for one in found
-            if (one.rule.accumulates or one.rule is Rule.TOTAL or _lacks_rule(one))
-            and not one.place.changes_late
+            shared
+            for shared in candidates
+            if (shared.rule.accumulates or shared.rule is Rule.TOTAL or _lacks_rule(shared))
+            and not shared.place.changes_late
         ]
         self._starts = self._now()
         self._ends: dict[int, list[Tensor]] = {}
         self._merged: list[Tensor] = []
 
     def note(self, worker: int) -> None:
-        """The model is that of ``worker``, who has just taken a step."""
+        """Record the model's current values as those of ``worker``, which has just taken a step."""
         self._ends[worker] = self._now()
 
     def merge(self, group: RankGroup, samples: Sequence[int]) -> None:
-        """All ranks call it together."""
+        """Gather and merge the values of all workers that trained on any samples. This is a collective call."""
         if not self._all:
             return
-        mine = {
-            worker: [bytes(one.view(torch.uint8).numpy()) for one in ends]
+        own_values = {
+            worker: [bytes(tensor.view(torch.uint8).numpy()) for tensor in ends]
             for worker, ends in self._ends.items()
         }
-        gathered = in_shard_order(gather_values(group, mine, dict[int, list[bytes]]))
+        gathered = in_shard_order(gather_values(group, own_values, dict[int, list[bytes]]))
         gathered = [ends for ends, count in zip(gathered, samples, strict=True) if count]
-        for one, start, ends in zip(
+        for shared, start, ends in zip(
             self._all, self._starts, zip(*gathered, strict=True), strict=True
         ):
             rows = torch.frombuffer(bytearray().join(ends), dtype=start.dtype).view(len(ends), -1)
-            if _lacks_rule(one):
-                self._merged.append(one.of_shards(start, rows, torch.empty(0)))
+            if _lacks_rule(shared):
+                self._merged.append(shared.of_shards(start, rows, torch.empty(0)))
                 continue
             if len(rows) > 1 and not rules.is_unchanged(rows, start):
-                notices.log_rule(one.place)
+                notices.log_rule(shared.place)
             # Over several steps workers may well set the same element.
-            merged = rules.merged(one.rule, start, rows, torch.empty(0))
+            merged = rules.merged(shared.rule, start, rows, torch.empty(0))
             self._merged.append(rules.last_set(rows, start) if merged is None else merged)
 
     def put(self) -> None:
-        """Give the shared model what ``merge`` has found."""
-        for one, values in zip(self._all, self._merged, strict=True):
-            one.put(values)
+        """Write the result of ``merge`` to the model."""
+        for shared, values in zip(self._all, self._merged, strict=True):
+            shared.put(values)
 
     def _now(self) -> list[Tensor]:
-        return [one.flat().clone() for one in self._all]
+        return [shared.flat().clone() for shared in self._all]

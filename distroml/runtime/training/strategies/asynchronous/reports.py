@@ -1,4 +1,4 @@
-"""What ranks report to each other about steps that they took by themselves, and what all conclude from it."""
+"""The reports that ranks exchange about steps they took independently, and functions that combine them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _T = TypeVar("_T")
 
 
 class ShardReport(Struct, frozen=True, array_like=True):
-    """One logical shard of one step."""
+    """The results of one logical shard in one step."""
 
     samples: int
     ids: tuple[float, float]
@@ -32,16 +32,16 @@ class ShardReport(Struct, frozen=True, array_like=True):
     """Whether ``train_step`` asked for the end of the run."""
     data_wait_s: float
     counted: float
-    """What its loss is the mean over."""
+    """The count, such as of samples or tokens, that the shard's loss is a mean over."""
     part: Share
-    """One of its parts."""
+    """The loss weighting of one of the shard's parts."""
     pace: Pace = Pace()
-    """Of its rank in this step."""
+    """The timing of the shard's rank in this step."""
     has_finite_gradients: bool = True
 
 
 class Requests(Struct, frozen=True, array_like=True):
-    """What one rank, or all together, ask for the boundary at which they meet."""
+    """The requests of one rank, or of all combined, for the step boundary at which the ranks meet."""
 
     flags: int = 0
     save_request: int = 0
@@ -49,33 +49,33 @@ class Requests(Struct, frozen=True, array_like=True):
     busy: bool = False
     """Whether an earlier checkpoint is still being written."""
     waited_s: float = 0.0
-    """Per step, at the meeting before; of all ranks, the shortest."""
+    """The wait per step at the previous meeting; when combined, the shortest of all ranks."""
     meeting: bool = False
-    """Whether a check needs one."""
+    """Whether a health check needs the ranks to meet."""
 
 
 def combined(requests: Sequence[Requests]) -> Requests:
-    """One rank's flag is enough; a checkpoint needs all."""
+    """Combine the requests of all ranks. One rank suffices for a flag, but a checkpoint request needs all."""
     return Requests(
-        flags=functools.reduce(operator.or_, (one.flags for one in requests)),
-        save_request=min(one.save_request for one in requests),
-        busy=any(one.busy for one in requests),
-        waited_s=min(one.waited_s for one in requests),
-        meeting=any(one.meeting for one in requests),
+        flags=functools.reduce(operator.or_, (request.flags for request in requests)),
+        save_request=min(request.save_request for request in requests),
+        busy=any(request.busy for request in requests),
+        waited_s=min(request.waited_s for request in requests),
+        meeting=any(request.meeting for request in requests),
     )
 
 
 def in_shard_order(by_rank: Iterable[Mapping[int, _T]]) -> list[_T]:
-    """What the ranks reported about their logical shards."""
-    merged = {shard: one for reported in by_rank for shard, one in reported.items()}
+    """Merge the ranks' per-shard reports into one list in shard order."""
+    merged = {shard: report for reported in by_rank for shard, report in reported.items()}
     return [merged[shard] for shard in sorted(merged)]
 
 
 def means_of(shards: Sequence[ShardReport]) -> dict[str, float]:
-    """Each metric's mean over the samples of the shards that have it; that of the loss over what they counted."""
+    """Average each metric over the shards that report it, weighted by samples, or for the loss by their counts."""
     is_counted = True
     if shards and arithmetic_flags.compares_losses():
-        verdict, _ = judge_together([one.part for one in shards], is_first_step=False)
+        verdict, _ = judge_together([report.part for report in shards], is_first_step=False)
         is_counted = not verdict.is_by_samples
     sums: dict[str, float] = {}
     weights: dict[str, float] = {}
@@ -88,22 +88,22 @@ def means_of(shards: Sequence[ShardReport]) -> dict[str, float]:
 
 
 def check_alike(shards: Sequence[ShardReport], step: int) -> None:
-    """Check afterwards what ranks that meet in each step check at once.
+    """Check, after the fact, that all workers agreed on a step's data and optimizer options.
 
     Raises:
-        DistroMLError: the workers' data or options went separate ways.
+        DistroMLError: the epoch ended for only some workers, none had samples, or their options differed.
     """
-    if len({one.ends_epoch for one in shards}) > 1:
+    if len({report.ends_epoch for report in shards}) > 1:
         raise DistroMLError(
             f"The stream ended with step {step} for some workers only: build_dataset must give all of them the same samples "
             "in the same order."
         )
-    if not any(one.samples for one in shards):
+    if not any(report.samples for report in shards):
         raise DistroMLError(
             f"No data loader had a batch for step {step}: len() must return the number of batches of each epoch, and a loader "
             "must restart from the beginning each time that it is iterated."
         )
-    if len({one.options for one in shards}) > 1:
+    if len({report.options for report in shards}) > 1:
         raise DistroMLError(
             f"The optimizers' options (learning rate and the like) differed between the workers in step {step}. Set them from "
             "values that all workers share, such as dist.step or a metric of evaluate, not from a worker's own loss."

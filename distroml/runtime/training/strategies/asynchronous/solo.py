@@ -1,4 +1,4 @@
-"""What lets a rank read a batch and run ``train_step`` for one logical shard without the other ranks."""
+"""Lets a rank read a batch and run ``train_step`` for one logical shard without the other ranks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from distroml.runtime.training.step.rules import StepRules
 
 @dataclass(frozen=True)
 class SoloRanks:
-    """The ranks, for a source of batches that must not wait for them: it hears only itself."""
+    """A ``Ranks`` for a batch source that must not wait for others: ``all_gather`` returns only this rank's values."""
 
     shards: LogicalShards
 
@@ -48,7 +48,7 @@ class OwnGradients:
         self._sums: dict[nn.Parameter, Tensor] = {}
 
     def follow_the_model(self) -> None:
-        """Nothing is laid out ahead."""
+        """Do nothing, since there is no bucket layout to update."""
 
     def backward(
         self,
@@ -67,12 +67,18 @@ class OwnGradients:
         if loss is not None and not silent:
             loss.backward()
         if not last:
-            self._sums = {one: one.grad for one in self._trained.all if one.grad is not None}
+            self._sums = {
+                parameter: parameter.grad
+                for parameter in self._trained.all
+                if parameter.grad is not None
+            }
             for parameter in self._sums:
                 parameter.grad = None
         elif self._probe.is_on:
             # A GPU has been waited for before the backward pass. Its gradients would cost a second wait.
-            self._probe.look_alone((one for one in self._trained.all if one.is_cpu), Readback())
+            self._probe.look_alone(
+                (parameter for parameter in self._trained.all if parameter.is_cpu), Readback()
+            )
         return notes
 
     def close(self) -> None:
@@ -80,7 +86,7 @@ class OwnGradients:
 
 
 class SoloRules(StepRules):
-    """Gradients stay where they were computed."""
+    """Step rules under which gradients stay on the rank that computed them."""
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
@@ -88,7 +94,7 @@ class SoloRules(StepRules):
         return OwnGradients(trained, self.probe)
 
     def set_aside(self) -> AbstractContextManager[None]:
-        """Meanwhile the optimizers can be saved and loaded."""
+        """Return a context in which the optimizers can be saved and loaded."""
         return nullcontext()
 
 

@@ -1,7 +1,7 @@
-"""Spikes of the loss among workers that step by themselves.
+"""Detects loss spikes among workers that take steps independently.
 
-The reports of a step show its loss while the step is still tentative. So a spike reaches neither a mean of models nor a server: all
-ranks give up their tentative steps, and compute them again without it.
+A step's reports show its loss while the step is still tentative, so a spike never reaches a model average or a server.
+All ranks discard their tentative steps, and recompute them without the spike.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from distroml.runtime.training.strategies.asynchronous.reports import ShardRepor
 from distroml.spec.health import Health
 
 Screen = Callable[[int, Sequence[ShardReport]], None]
-"""Is given each trained step in order, and raises ``SpikeFound``. Any one thread may call it."""
+"""A callback that checks each trained step in order, and raises ``SpikeFound``. It may run in any one thread."""
 
 
 class SpikeFound(Exception):
-    """Raised on all ranks for the same step."""
+    """A tentative step has a loss spike. All ranks raise this for the same step."""
 
     def __init__(self, spike: Spike, shards: Sequence[ShardReport]) -> None:
         super().__init__(spike.finding)
@@ -35,7 +35,7 @@ class SpikeFound(Exception):
 
 
 class TentativeSpikes:
-    """Lives for one generation.
+    """Detects and handles loss spikes in the tentative steps of one generation.
 
     Args:
         confirms: a spike counts only once it has been computed twice, so that a host's error is not taken for bad data.
@@ -46,10 +46,12 @@ class TentativeSpikes:
         self.responder = Responder(context)
         self._doubted: dict[int, Sequence[ShardReport]] = {}
         self._pending: set[int] = set()
-        """Not in the run's state before it has passed them: a failure may keep a rank from hearing of one."""
+        """Steps that will be skipped. They enter the run's state only once passed, since a failure may hide one from a
+        rank.
+        """
 
     def screen(self) -> Screen:
-        """For the steps that follow those of the run."""
+        """Return a callback that checks the steps after the last accepted one for spikes."""
         history, rule = self.responder.record.history_of(0), self.responder.rule
         watches_gradients = self.responder.watches_gradients
 
@@ -62,15 +64,18 @@ class TentativeSpikes:
         return screen
 
     def is_certain(self, own: Iterable[ShardReport]) -> bool:
-        """Whether a step with these shards is a spike, whatever the others report."""
+        """Return whether this rank's reports alone prove a spike, through a non-finite loss or gradient."""
         return any(
-            (one.samples and one.counted and not math.isfinite(one.means["loss"]))
-            or (not one.has_finite_gradients and self.responder.watches_gradients)
-            for one in own
+            (report.samples and report.counted and not math.isfinite(report.means["loss"]))
+            or (not report.has_finite_gradients and self.responder.watches_gradients)
+            for report in own
         )
 
     def respond(self, found: SpikeFound, save: Callable[[], None]) -> bool:
-        """Once the tentative steps are given up. Returns whether to skip the step; see ``Responder.respond``."""
+        """Handle a spike, and return whether to skip its step rather than recompute it (see ``Responder.respond``).
+
+        Call this after the tentative steps were discarded.
+        """
         step = found.spike.step
         if self._confirms and step not in self._doubted and not why_not_confirmed(self._context):
             self._doubted[step] = found.shards
@@ -81,7 +86,7 @@ class TentativeSpikes:
         return True
 
     def accept(self, step: int, shards: Sequence[ShardReport]) -> None:
-        """A trained step has become part of the run."""
+        """Add an accepted step to the loss history, and report a miscalculation if its earlier spike did not recur."""
         responder = self.responder
         history = _after(responder.record.history_of(0), shards, responder.rule)
         responder.record = replace(responder.record, histories=(history,))
@@ -94,17 +99,19 @@ class TentativeSpikes:
             self.responder.note_skipped(step)
 
     def _miscalculation(
-        self, step: int, wrong: Sequence[ShardReport], sound: Sequence[ShardReport]
+        self, step: int, wrong: Sequence[ShardReport], correct: Sequence[ShardReport]
     ) -> Anomaly:
-        """A host is blamed only if those of other nodes have repeated their results."""
+        """Return the anomaly for a spike that did not recur. A host is blamed only if all others reproduced their
+        results.
+        """
         context = self._context
         differing = {
             context.dist.shards.owner_of(shard)
-            for shard, (one, other) in enumerate(zip(wrong, sound, strict=True))
-            if one.means["loss"] != other.means["loss"] or not one.has_finite_gradients
+            for shard, (first, second) in enumerate(zip(wrong, correct, strict=True))
+            if first.means["loss"] != second.means["loss"] or not first.has_finite_gradients
         }
         suspects = tuple(map(context.suspect, sorted(differing)))
-        nodes = {one.node for one in suspects}
+        nodes = {suspect.node for suspect in suspects}
         is_blamed = len(nodes) == 1 < len(set(context.strategy.rank_context.layout.nodes))
         where = f" on node {suspects[0].node}" if is_blamed else ""
         return Anomaly(
@@ -119,18 +126,20 @@ class TentativeSpikes:
 def _finding(
     history: History, shards: Sequence[ShardReport], rule: Health, *, watches_gradients: bool
 ) -> str:
-    are_finite = all(one.has_finite_gradients for one in shards)
+    are_finite = all(report.has_finite_gradients for report in shards)
     return finding_in(
         history,
         means_of(shards)["loss"],
-        sum(one.samples for one in shards),
+        sum(report.samples for report in shards),
         rule,
-        has_counted=any(one.counted for one in shards),
+        has_counted=any(report.counted for report in shards),
         has_sound_gradients=are_finite or not watches_gradients,
     )
 
 
 def _after(history: History, shards: Sequence[ShardReport], rule: Health) -> History:
-    if not any(one.counted for one in shards):
+    if not any(report.counted for report in shards):
         return history
-    return history.after(means_of(shards)["loss"], float(sum(one.samples for one in shards)), rule)
+    return history.after(
+        means_of(shards)["loss"], float(sum(report.samples for report in shards)), rule
+    )

@@ -1,8 +1,8 @@
-"""The stepper where a rank computes steps before it hears of the others.
+"""The base stepper for strategies in which a rank computes steps before it has the other ranks' results.
 
-A step that a rank has computed is **tentative** until the reports of all shards have come. Only then does it enter the run: its
-metrics, its samples in the ledger, the end of an epoch. The ranks evaluate, save and part at **meetings**, where no step is
-tentative. When a generation breaks, each rank gives up its tentative steps.
+A step that a rank has computed is **tentative** until the reports of all shards have arrived. Only then does it enter
+the run: its metrics, its samples in the ledger, the end of an epoch. The ranks evaluate, save and stop at **meetings**,
+synchronization points at which no step is tentative. When a generation fails, each rank discards its tentative steps.
 """
 
 from __future__ import annotations
@@ -46,21 +46,21 @@ from distroml.runtime.training.strategies.asynchronous.spikes import (
 
 @dataclass
 class Tentative:
-    """A step as this rank computed it."""
+    """A step that this rank has computed, but that is not yet part of the run."""
 
     step: int
-    """Steps completed with it."""
+    """The number of completed steps, including this one."""
     epoch: int
     ends_epoch: bool
     data: dict[str, Any]
-    """``Run.data`` after it."""
+    """The value of ``Run.data`` after this step."""
     began_s: float
     data_s: float
     shards: dict[int, ShardReport] = field(default_factory=dict)
-    """A skipped step has none."""
+    """The report of each of this rank's logical shards; empty for a skipped step."""
     lr: dict[str, float] = field(default_factory=dict)
     own_s: float = 0.0
-    """What reading and computing took."""
+    """The time spent reading and computing."""
     ended_at: float = 0.0
 
 
@@ -116,7 +116,7 @@ class DecoupledStepper(Stepper):
         """
 
     def _screen(self) -> Screen:
-        """For the steps up to the next meeting."""
+        """Return the spike check for the steps up to the next meeting."""
         return self._spikes.screen() if self._spikes else lambda step, shards: None
 
     def _requests(self) -> Requests:
@@ -138,7 +138,7 @@ class DecoupledStepper(Stepper):
         return SoloRanks(self.dist.shards)
 
     def _read(self) -> tuple[Tentative, dict[int, LocalBatch]]:
-        """Begin the next step: its batches, by logical shard."""
+        """Start the next tentative step, and return it with its batches by logical shard."""
         self.dist.group.check()
         began_s, step = time.perf_counter(), self.state.step
         batches = self.training.read_batches(self._readers())
@@ -195,12 +195,14 @@ class DecoupledStepper(Stepper):
         )
 
     def _end(self, tentative: Tentative) -> None:
-        """All of this rank's shards are computed. Its progress shows that it does not hang."""
+        """Finish a tentative step once all local shards are computed, and report progress to rule out a hang."""
         self.state.step, self.state.epoch = tentative.step, tentative.epoch
         tentative.own_s, tentative.ended_at = time.perf_counter() - tentative.began_s, time.time()
         if self._own_checks is not None:
             pace = self._own_checks.pace(tentative.data_s, tentative.own_s - tentative.data_s)
-            tentative.shards = {at: replace(one, pace=pace) for at, one in tentative.shards.items()}
+            tentative.shards = {
+                at: replace(report, pace=pace) for at, report in tentative.shards.items()
+            }
         self.training.reporter.send_position()
 
     def _is_last(self, tentative: Tentative) -> bool:
@@ -257,7 +259,7 @@ class DecoupledStepper(Stepper):
         return result
 
     def _go_back_to(self, step: int) -> None:
-        """Put the place in the run back to the last step that was accepted."""
+        """Rewind the data position, the step counter and the checks to ``step``, the last accepted step."""
         self.training.source.recall(self.training.run.data)
         self.state.step, self.state.epoch = (
             step,

@@ -15,14 +15,14 @@ from distroml.runtime.training.strategies.sharding.optimizers.nested import Copy
 
 
 def twin_of(parameter: nn.Parameter) -> nn.Parameter:
-    """Its values come with the pieces."""
+    """Return an uninitialized twin of ``parameter`` for a server to update. It gets its values from the pieces."""
     twin = nn.Parameter(torch.empty_like(parameter))
     vars(twin).update(vars(parameter), **{ORIGINAL: parameter})
     return twin
 
 
 def take_over(optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> Optimizer:
-    """An optimizer like this one, and with its state, for the twins. Hooks and the scheduler's wrapper stay behind."""
+    """Return a copy of ``optimizer`` for the twins, and move its state there. Hooks and the scheduler's wrapper stay."""
     other = object.__new__(type(optimizer))
     copied = {id(parameter): twin for parameter, twin in twins.items()}
     for name, value in vars(optimizer).items():
@@ -34,9 +34,10 @@ def take_over(optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> Opt
 
 
 class TwinOptimizer:
-    """As ``take_over``, for an optimizer that may know the model's parameters by identity: only groups and state get the twins.
+    """A server's copy of an optimizer that may refer to the model's parameters by identity.
 
-    The original keeps taking steps that update nothing, so it has all counts, and it is the one that checkpoints see.
+    Unlike with ``take_over``, only the groups and the state refer to the twins. The original still takes steps that
+    update nothing, so its counters stay current, and it is the one that checkpoints save.
     """
 
     def __init__(self, optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> None:
@@ -46,12 +47,12 @@ class TwinOptimizer:
         self._adopt()
 
     def load(self) -> None:
-        """Take what the original has been restored to. The sharded states of both must be set aside."""
+        """Copy the original's restored state to the twin. Both must be inside their ``set_aside`` contexts."""
         self._copy.follow(keeps_tensors=False)
         self._adopt()
 
     def save(self) -> None:
-        """Give the original what is kept for each parameter beside tensors. The sharded states must be set aside."""
+        """Copy the twin's non-tensor state per parameter to the original. Both must be inside ``set_aside``."""
         for original, own in self._with_states():
             for parameter, twin in self._twins.items():
                 if twin in own.state:
@@ -60,7 +61,10 @@ class TwinOptimizer:
     def _adopt(self) -> None:
         for layer in self._copy.layers:
             for group in layer.param_groups:
-                group["params"][:] = [self._twins.get(one, one) for one in group["params"]]
+                group["params"][:] = [
+                    self._twins.get(original_parameter, original_parameter)
+                    for original_parameter in group["params"]
+                ]
         for original, own in self._with_states():
             for parameter in self._twins.keys() & original.state.keys():
                 own.state[self._twins[parameter]] = copy.copy(original.state[parameter])

@@ -22,11 +22,11 @@ from distroml.runtime.training.torch_compat import (
 )
 
 MIN_ELEMENTS = 65_536
-"""A smaller copy is not worth the time that it takes to find it."""
+"""The smallest parameter whose copy is tracked. A smaller one is not worth the time to find it."""
 
 
 class Casts:
-    """The copies of one unit's parameters, for as long as autocast or autograd refers to them."""
+    """Tracks autocast's copies of one unit's parameters, for as long as autocast or autograd refers to them."""
 
     def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
         self._parameters = {
@@ -46,7 +46,7 @@ class Casts:
                 self._known[cast.untyped_storage()] = name, form
 
     def contains(self, value: object) -> bool:
-        """Whether it is a tensor that ``free`` would leave without elements."""
+        """Return whether ``value`` is a tensor whose memory ``free`` would release."""
         return (
             isinstance(value, Tensor)
             and has_storage(value)

@@ -1,4 +1,4 @@
-"""``ChangeCheck``: refuses changes to gathered parameters, which the pieces would never know of."""
+"""Rejects in-place changes to gathered parameters, which would never reach the sharded pieces."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class ChangeCheck:
-    """On a GPU the answers stay there until ``conclude``, since reading one makes the host wait."""
+    """Detects whether gathered parameters were modified.
+
+    On a GPU the results stay on the device until ``conclude``, since reading them blocks the host.
+    """
 
     def __init__(self) -> None:
         self._differs: dict[str, Tensor] = {}
@@ -30,7 +33,7 @@ class ChangeCheck:
             raise _changed(name)
 
     def conclude(self, transport: Transport) -> None:
-        """Wait for the GPU, and read all answers with that one wait.
+        """Wait for the GPU once, and check the results of all comparisons.
 
         Raises:
             DistroMLError: a parameter was changed.
@@ -39,18 +42,18 @@ class ChangeCheck:
         if not differs:
             transport.wait()
             return
-        answers = transport.read(torch.stack(list(differs.values())))
-        for name, has_changed in zip(differs, answers.tolist(), strict=True):
+        results = transport.read(torch.stack(list(differs.values())))
+        for name, has_changed in zip(differs, results.tolist(), strict=True):
             if has_changed:
                 raise _changed(name)
 
     def clear(self) -> None:
-        """Forget the answers of a computation that was cut short."""
+        """Discard the pending results of an interrupted computation."""
         self._differs = {}
 
 
 def _bits(values: Tensor) -> Tensor:
-    """In which NaN equals itself."""
+    """Return a tensor's bits as integers, so that NaN compares equal to itself."""
     real = torch.view_as_real(values) if values.is_complex() else values
     return real.view(_INTEGERS[real.itemsize])
 

@@ -30,15 +30,16 @@ from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
 SUM_SO_FAR = -1
-"""Stands among logical shards for the sum of the replicas before."""
+"""A pseudo shard number that denotes the running sum of the preceding replicas."""
 
 
 class UnitExchange(ReduceScatter):
-    """Leaves the sums with all holders of each piece.
+    """The reduce-scatter of FSDP gradients, which delivers the sums to all holders of each piece.
 
     Args:
-        units: gradients of the first may come at the very end, as those of a tied embedding do. No others wait for them.
-        by_unit: buckets end only where units do.
+        units: the model's units. The gradients of the first are sent last, since they may arrive at the very end, as
+            those of a tied embedding do.
+        by_unit: whether buckets end only at the boundaries of units.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class UnitExchange(ReduceScatter):
         self._gathering, self._units = gathering, units
         # A unit's gradients come all at once, and are sent while the next one computes.
         forms = sums.pieces.forms
-        sizes_bytes = [sum(forms[name].nbytes for name in one.parameters) for one in units[1:]]
+        sizes_bytes = [sum(forms[name].nbytes for name in unit.parameters) for unit in units[1:]]
         if not by_unit:
             self._room_bytes = max([self._room_bytes, *sizes_bytes])
         self._unit_of = (
@@ -88,7 +89,7 @@ class UnitExchange(ReduceScatter):
         return sorted(super()._in_order(), key=lambda item: item[0] in late)
 
     def _start(self, bucket: Bucket) -> None:
-        """Without the base class's thread, since all ranks need gathers and sums in one order."""
+        """Reduce a bucket without the base class's thread, since all ranks must order gathers and sums identically."""
         self._reduce(bucket)
 
     def _flush(self, buckets: Iterable[Bucket]) -> None:
@@ -139,7 +140,7 @@ class UnitExchange(ReduceScatter):
         return [self._sums.transport.plan(deliveries) for deliveries in turns.values()]
 
     def _route(self, piece: int, name: str) -> Iterable[Delivery]:
-        """One delivery for each replica, and one from the last of them to the other holders."""
+        """Yield the deliveries of one piece's gradient: one per replica, then one from the last to the other holders."""
         sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
         sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
         # Data parallel rounds the sum for a parameter in half precision once, so that cannot be passed on halfway.

@@ -12,7 +12,7 @@ from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 
 Join = Callable[[], None]
-"""Waits for an exchange. It must be called before the exchange's tensors are used or freed."""
+"""A function that waits for an exchange. It must be called before the exchange's tensors are used or freed."""
 
 
 class ExchangeQueue:

@@ -16,13 +16,13 @@ from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.device import allocate
 
 ALIGNMENT_BYTES = 512
-"""As torch's allocators place tensors: kernels may add up in another order at other addresses."""
+"""The alignment of tensors, as in torch's allocators, since kernels may sum in another order at other addresses."""
 MAX_SPARES = 2
-"""Enough for a unit within another one."""
+"""The number of pooled buffers, which suffices for one unit nested in another."""
 
 
 class Pool:
-    """Passes memory on from one unit to the next.
+    """A small pool of host memory that FSDP units reuse, one after the other.
 
     On the host, freeing it would cost either time or memory. If it goes back to the system, each page is faulted in again. If it
     stays on the heap, activations chip at the hole, the next unit no longer fits, and the process grows by the whole model.
@@ -34,7 +34,7 @@ class Pool:
         self._spares: deque[UntypedStorage] = deque(maxlen=MAX_SPARES)
 
     def lend(self, empty: UntypedStorage, size_bytes: int) -> None:
-        """Give a storage at least so much memory."""
+        """Back an empty storage with at least ``size_bytes``, from the pool if possible."""
         if self._spares and torch_compat.swap_memory is not None:
             torch_compat.swap_memory(empty, self._spares.pop())
         if empty.nbytes() < size_bytes:
@@ -42,7 +42,7 @@ class Pool:
             allocate(empty, size_bytes)
 
     def take_back(self, storage: UntypedStorage) -> None:
-        """Leave a storage without memory."""
+        """Release a storage's memory, into the pool if possible."""
         # Torch has a pool of its own for GPUs.
         if self.device.type == "cpu" and torch_compat.swap_memory is not None:
             self._spares.append(UntypedStorage(0))
@@ -51,19 +51,19 @@ class Pool:
 
 
 class FlatMemory:
-    """Memory for tensors like ``forms``."""
+    """One buffer for tensors shaped like ``forms``, which can be freed and reallocated under the same views."""
 
     def __init__(self, forms: Mapping[str, Tensor], pool: Pool) -> None:
         sizes_bytes = (
-            -(-one.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for one in forms.values()
+            -(-form.nbytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES for form in forms.values()
         )
         *offsets_bytes, self._size_bytes = accumulate(sizes_bytes, initial=0)
         row = torch.empty(self._size_bytes, dtype=torch.uint8, device=pool.device)
         self.views = {
-            name: row[at : at + one.nbytes].view(one.dtype).as_strided(one.shape, one.stride())
-            for at, (name, one) in zip(offsets_bytes, forms.items(), strict=True)
+            name: row[at : at + form.nbytes].view(form.dtype).as_strided(form.shape, form.stride())
+            for at, (name, form) in zip(offsets_bytes, forms.items(), strict=True)
         }
-        """Valid only between ``allocate`` and ``free``."""
+        """The tensors by name, valid only between ``allocate`` and ``free``."""
         self._pool, self._storage = pool, row.untyped_storage()
         self._storage.resize_(0)
         self.is_allocated = False
@@ -78,7 +78,7 @@ class FlatMemory:
             self.is_allocated = False
 
     def contains(self, value: object) -> bool:
-        """Whether it is a tensor that ``free`` would leave without elements."""
+        """Return whether ``value`` is a tensor whose memory ``free`` would release."""
         if not isinstance(value, Tensor) or not torch_compat.has_storage(value):
             return False
         return value.untyped_storage() is self._storage

@@ -26,11 +26,11 @@ from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
 
 PAUSED, DONE = -1, -2
-"""What a rank sends instead of a unit: it may want more after an exchange of the adapter's own; it wants no more."""
+"""Announcements in place of a unit: a rank pauses for a collective of the adapter, or needs no more units."""
 
 
 class Gathering:
-    """For one generation. All methods raise ``CollectiveBroken`` when a rank is gone.
+    """Gathers the parameters of FSDP units in one generation. Methods raise ``CollectiveBroken`` if a rank is lost.
 
     Args:
         units: the parameters of each unit on the meta device, in the types in which they are gathered.
@@ -47,10 +47,10 @@ class Gathering:
         self._units, self._shards = units, shards
         self._pieces, self._transport, self._layout = sums.pieces, sums.transport, sums.layout
         self._shipments: dict[tuple[int, ...], Shipment] = {}
-        """Not by ``lru_cache``, whose reference cycle would keep the generation's gradients until a garbage collection."""
+        """Cached plans. ``lru_cache`` would form a cycle that keeps the gradients alive until a garbage collection."""
         group = self._transport.group
         self._channel = group.sub(group.ranks, "units")
-        """For announcements of the thread, which must not mix with collectives of the adapter's own."""
+        """The group for the background thread's announcements, which must not mix with the adapter's collectives."""
         self._gathers: PackedGathers | None = None
         if line is not None:
             self._gathers = PackedGathers(
@@ -59,7 +59,7 @@ class Gathering:
         self._packed: dict[int, PackedGather | None] = {}
         self.queue = ExchangeQueue()
         self.runs_ahead = False
-        """Whether the host goes on before a unit has arrived; only where all that it does meanwhile can be undone."""
+        """Whether the host continues before a unit has arrived. This is safe only if its work can be undone."""
 
     @property
     def suits_background(self) -> bool:
@@ -67,7 +67,7 @@ class Gathering:
         return self._transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
 
     def fetch(self, unit: int, targets: Targets) -> Join:
-        """Begin to gather the unit's whole parameters; see ``unit.Fetch``."""
+        """Start gathering a unit's full parameters, and return a function that waits for them."""
         if self.queue.is_in_background:
             targets()  # only this thread may take memory from the units' pool
         return self.queue.start(partial(self._fetch, unit, targets))
@@ -96,11 +96,11 @@ class Gathering:
         return self._packed.get(unit)
 
     def serve_until_done(self) -> None:
-        """Return when all ranks have called this."""
+        """Serve the other ranks' gathers until all ranks have called this."""
         self._serve(DONE)
 
     def serve_until_paused(self) -> None:
-        """Return when no rank wants a unit, so that this one may wait for something else."""
+        """Serve the other ranks' gathers until none needs a unit, so that this rank may block on something else."""
         self.queue.drain()
         self._serve(PAUSED)
 
@@ -109,6 +109,7 @@ class Gathering:
             self._send(wishes, {})
 
     def _announce(self, wanted: int) -> tuple[int, ...]:
+        """Exchange which unit each rank needs, and return the requests in rank order."""
         with torch.inference_mode(False):  # the transport keeps its memory for training
             request = torch.tensor([wanted], device="cpu")
             line = self._channel if self.suits_background else self._transport
@@ -153,10 +154,10 @@ class Gathering:
                     yield Delivery((piece, name), sizes, dtype, (source,), tuple(targets))
 
     def _nearest_holder(self, piece: int, rank: int) -> int:
-        """The rank itself, else one on its node, else the one in its replica."""
+        """Return the holder of ``piece`` closest to ``rank``: itself, one on its node, or the one in its replica."""
         nodes, count = self._layout.nodes, len(self._layout.holders)
         in_replica = self._shards.owner_of(self._shards.of_rank(rank)[0] // count * count + piece)
         return min(
             self._layout.holders[piece],
-            key=lambda one: (one != rank, nodes[one] != nodes[rank], one != in_replica),
+            key=lambda holder: (holder != rank, nodes[holder] != nodes[rank], holder != in_replica),
         )

@@ -15,7 +15,7 @@ from distroml.runtime.training.strategies.sharding.calls import in_backward
 
 
 class Prefetchable(Protocol):
-    """A unit."""
+    """An FSDP unit that can be gathered ahead of its use."""
 
     def prefetch(self) -> None: ...
 
@@ -23,11 +23,11 @@ class Prefetchable(Protocol):
 
 
 _Use = tuple[Prefetchable, bool, bool] | None
-"""A unit, whether within backward, and whether with gradients; None: the beginning of a step."""
+"""One use of a unit: (unit, in backward pass, gradients enabled). None marks the start of a step."""
 
 
 class Prefetcher:
-    """At most one unit has memory without being in use."""
+    """Learns the order in which units are used, and gathers at most one unit ahead."""
 
     def __init__(self) -> None:
         self.expected: Prefetchable | None = None
@@ -46,7 +46,7 @@ class Prefetcher:
             self._is_active, self.expected = False, None
 
     def note_use(self, unit: Prefetchable) -> None:
-        """The unit has been gathered, and is about to compute."""
+        """Record that ``unit`` is about to compute, and prefetch the unit that followed it last time."""
         if self._is_active:
             self._successors[self._last] = unit
             self._move_to((unit, in_backward(), torch.is_grad_enabled()))

@@ -45,7 +45,7 @@ GPU_ROUNDS_PER_UNIT = 3
 
 
 class Fsdp(ShardedStrategy):
-    """One piece for each position along the mesh's axis ``shard``."""
+    """Fully sharded data parallelism, with one piece for each position along the mesh's ``shard`` axis."""
 
     torch_parts = (*ShardedStrategy.torch_parts, Part.FSDP, Part.CALLBACKS, Part.MESH)
     offers_fast_sums = True
@@ -160,7 +160,7 @@ class Fsdp(ShardedStrategy):
 
     @contextmanager
     def _computing(self, dist: Dist, *, is_step: bool) -> Iterator[None]:
-        """Meanwhile the model can be used as if it were whole."""
+        """Gather units on demand within the block, so that the model can be used as if it were unsharded."""
         self._gathering.runs_ahead = is_step and self.transport.on_gpu
         self._changes.clear()
         with self._computation as stack:

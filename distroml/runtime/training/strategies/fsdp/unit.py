@@ -37,13 +37,13 @@ from distroml.runtime.training.torch_compat import (
 )
 
 Targets = Callable[[], Mapping[str, Tensor]]
-"""Returns the tensors that a gather fills, by name. The first call may allocate them, so it comes as late as possible."""
+"""A function that returns the tensors that a gather fills. It is called late, since it may allocate them."""
 Fetch = Callable[[Targets], Callable[[], None]]
-"""Begins to gather a unit's whole parameters. Returns what to call before they are used or freed."""
+"""A function that starts gathering a unit, and returns a callback to call before the unit is used or freed."""
 
 
 class Unit:
-    """Parameters that are whole for all of a step or an evaluation. Making it frees their memory.
+    """A group of parameters that stay gathered for a whole step or evaluation. Creating it frees their memory.
 
     Args:
         forms: the parameters on the meta device, in the types that they have while the model computes.
@@ -55,17 +55,17 @@ class Unit:
         self._pieces, self._fetch, self._changes = pieces, fetch, changes
         self._forms = forms
         self.parameters = {name: pieces.parameters[name] for name in forms}
-        self._classes = {name: type(one) for name, one in self.parameters.items()}
+        self._classes = {name: type(weight) for name, weight in self.parameters.items()}
         for parameter in self.parameters.values():
             hollow(parameter, pieces.device)
-        self._hollow = {name: one.data for name, one in self.parameters.items()}
+        self._hollow = {name: weight.data for name, weight in self.parameters.items()}
         self._is_pinned = False
         self.calls: list[Call] = []
-        """Its forward passes that a backward pass may follow."""
+        """The unit's forward calls that a backward pass may follow."""
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Meanwhile the model may use the parameters, but not change them."""
+        """Make the parameters available to the model within the block, and check that it does not modify them."""
         try:
             self._begin()
             yield
@@ -129,18 +129,18 @@ class ModuleUnit(Unit):
         self._placeholders = {
             name: _hollow_as(values, forms[name].dtype) for name, values in self._hollow.items()
         }
-        """In the types of ``forms``, since autograd loses track of a parameter whose type changes between the passes."""
+        """The parameters' data while freed, in the gathered dtypes: autograd loses a parameter whose dtype changes."""
         self._casts = Casts(self.parameters)
         self._memory = FlatMemory(forms, pool)
         self._join: Callable[[], None] | None = None
-        """Of the gather into that memory, while it may be under way."""
+        """The function that waits for the pending gather into ``_memory``, if there is one."""
         self._is_in_use = False
 
     def __deepcopy__(self, memo: object) -> NoReturn:
         raise DistroMLError("Under fsdp the model cannot be copied. Use its state_dict().")
 
     def used_outside(self) -> None:
-        """Code other than the module's forward pass is about to use one of the parameters."""
+        """Gather the unit for the rest of the step, because a parameter is used outside the module's forward pass."""
         if not self._has_warned:
             self._has_warned = True
             say(
@@ -154,12 +154,12 @@ class ModuleUnit(Unit):
             )
 
     def prefetch(self) -> None:
-        """Begin to gather it."""
+        """Start gathering the unit in the background."""
         if not self._is_pinned:
             self._request()
 
     def drop_prefetched(self) -> None:
-        """Free its memory, unless it is computing."""
+        """Free the unit's memory, unless it is in use."""
         if not self._is_in_use:
             self._await_arrival()
             self._memory.free()
@@ -205,7 +205,7 @@ class ModuleUnit(Unit):
         return outputs
 
     def _lasting(self, outputs: Any) -> Any:
-        """With copies of those that are weights or views of them."""
+        """Return ``outputs`` with any weights, or views of them, cloned so that they survive freeing the unit."""
         if any(map(self._is_weight, tree_leaves(outputs))):
             return tree_map_only(self._is_weight, Tensor.clone, outputs)
         return outputs

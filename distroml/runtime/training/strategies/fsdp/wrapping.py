@@ -1,4 +1,4 @@
-"""Which modules are units, and which parameters are gathered with each of them."""
+"""Chooses the modules that form FSDP units, and assigns each parameter to one of them."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
 
 
 def default_units(model: nn.Module) -> list[nn.Module]:
-    """The blocks in the model's containers, and the layers beside these."""
+    """Return the default FSDP units: the blocks in the model's containers, and the layers next to those."""
     return list(_units_within(model, _size_bytes(model) // 2))
 
 
 def parameters_by_unit(
     model: nn.Module, units: Iterable[nn.Module]
 ) -> dict[nn.Module, list[nn.Parameter]]:
-    """Each parameter with the innermost unit that has it. Those of several units, or of none, are listed with the model.
+    """Group the parameters by their innermost unit. Those in several units, or in none, are listed under ``model``.
 
     Raises:
-        DistroMLError: one of ``units`` cannot be one.
+        DistroMLError: one of ``units`` is not a module of the model, or has no ``forward``.
     """
     chosen = _checked(model, units)
     unit_of: dict[nn.Parameter, nn.Module] = {}
@@ -35,19 +35,21 @@ def parameters_by_unit(
             visit(child, child if child in chosen else unit)
 
     visit(model, model)
-    found: dict[nn.Module, list[nn.Parameter]] = {model: []}
+    by_unit: dict[nn.Module, list[nn.Parameter]] = {model: []}
     for parameter, unit in unit_of.items():
-        found.setdefault(unit, []).append(parameter)
-    return found
+        by_unit.setdefault(unit, []).append(parameter)
+    return by_unit
 
 
 def _units_within(module: nn.Module, most_bytes: int) -> Iterator[nn.Module]:
     for child in module.children():
         is_block = isinstance(module, CONTAINERS) and _size_bytes(child) <= most_bytes
-        has_blocks = any(isinstance(one, CONTAINERS) for one in child.modules())
+        has_blocks = any(isinstance(inner, CONTAINERS) for inner in child.modules())
         if not _has_forward(child) or (has_blocks and not is_block):
             yield from _units_within(child, most_bytes)
-        elif any(one.dim() > 1 for one in child.parameters()):  # a norm is not worth an exchange
+        elif any(
+            weight.dim() > 1 for weight in child.parameters()
+        ):  # a norm is not worth an exchange
             yield child
 
 

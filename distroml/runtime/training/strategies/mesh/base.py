@@ -40,7 +40,7 @@ from distroml.runtime.training.torch_compat import Part
 
 
 class MeshStrategy(ShardedStrategy):
-    """One piece for each pipeline, shard and tensor coordinate."""
+    """The base of pipeline and tensor parallelism, with one piece per pipeline, shard and tensor coordinate."""
 
     torch_parts = (*ShardedStrategy.torch_parts, Part.MESH)
     sums_after_passes = True

@@ -21,7 +21,7 @@ from distroml.runtime.training.strategies.sharding.transport import Read, Shipme
 
 HOST_BUCKET_BYTES = 4 * 1024 * 1024
 GPU_BUCKET_BYTES = 64 * 1024 * 1024
-"""Of each pipeline position."""
+"""The size of a GPU bucket per pipeline position."""
 
 
 def buckets_of(split: SplitModel, names: frozenset[str], *, on_gpu: bool) -> list[frozenset[str]]:
@@ -47,7 +47,9 @@ class Bucket:
 
 
 class EarlySums:
-    """The buckets of one step. It writes only into memory of its own, so a step that is cut short just drops it.
+    """Sends one step's gradient buckets to their holders as they become ready.
+
+    It writes only to its own memory, so an interrupted step can simply drop it.
 
     Args:
         terms: gives this rank's complete gradients of some parameters.

@@ -32,15 +32,15 @@ class Call:
     kwargs: dict[str, Any]
     random: list[Tensor]
     training: bytes
-    """The mode of each module."""
+    """The ``training`` flag of each module."""
     autocast: torch.dtype | None
     buffers: dict[str, Tensor]
-    """Those that have changed since the evaluation began."""
+    """The buffers that have changed since the evaluation started."""
 
 
 @contextmanager
 def serving(local: LocalStages, dist: Dist) -> Iterator[None]:
-    """Wrap an evaluation, on all ranks."""
+    """Let ``evaluate`` call the partitioned model within the block. All ranks must enter it together."""
     server = _Server(local, dist.device)
     with dist.intercepting_collectives(server.serve):
         with calls.forwarding(local.split.model, server.call):
@@ -53,10 +53,10 @@ class _Server:
         self._local, self._device, self._mail = local, device, local.mail
         self._model = local.split.model
         self._buffers = Buffers(self._model)
-        self._at_first = {path: one.clone() for path, one in self._buffers.values().items()}
+        self._at_first = {path: tensor.clone() for path, tensor in self._buffers.values().items()}
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
-        """What the model returns, without gradients."""
+        """Run the model through all stages, without gradients, and return its output."""
         rank, kind = self._mail.rank, self._device.type
         training = bytes(module.training for module in self._model.modules())
         autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
@@ -72,7 +72,7 @@ class _Server:
         return reply.args[0]
 
     def serve(self) -> None:
-        """Compute the calls of others until none has any."""
+        """Compute this rank's stages for the other ranks' calls, until no rank has a call left."""
         own = calls.random_state(self._device)
         while self._round(has_call=False):
             self._mail.finish()
@@ -82,14 +82,14 @@ class _Server:
         return next(team for team in self._local.teams if rank in team.ranks)
 
     def _round(self, *, has_call: bool) -> bool:
-        """Returns whether any rank had a call."""
+        """Run one round of calls through the pipeline, and return whether any rank had one."""
         gathered = self._local.group.all_gather(torch.tensor(has_call)).tolist()
         callers = {rank: self._team_of(rank) for rank, has_one in enumerate(gathered) if has_one}
         for stage in range(len(self._local.split.stages)):
             for caller, team in callers.items():
                 if self._mail.rank in team.ranks_of(stage):
                     self._pass_on(caller, team, stage)
-        if callers:  # what an evaluation notes of its results is never undone
+        if callers:  # an evaluation's results cannot be rolled back, so confirm the exchanges first
             self._local.transport.finish()
         return bool(callers)
 

@@ -6,4 +6,4 @@ from distroml.runtime.training.strategies.mesh.base import MeshStrategy
 
 
 class Hybrid(MeshStrategy):
-    """The exact result depends on the mesh, not on the number of ranks."""
+    """Pipeline, tensor and data parallelism combined. The exact result depends on the mesh, not on the number of ranks."""

@@ -32,7 +32,7 @@ from distroml.runtime.training.torch_compat import version_of
 
 
 class LocalStages:
-    """Made once the rank has taken its pieces."""
+    """The pipeline stages and tensor slices that this rank computes, with their weights. It needs the pieces loaded."""
 
     def __init__(
         self, split: SplitModel, pieces: Pieces, rank_context: RankContext, transport: Transport
@@ -41,11 +41,13 @@ class LocalStages:
         self.teams = teams_of(split.mesh, rank_context.shards.owner_of)
         self.mail = Mailbox(rank_context.group, pieces.device, transport.side)
         self._pieces, self._layout, self.transport = pieces, rank_context.layout, transport
-        self._classes = {one: type(one) for one in pieces.parameters.values()}
-        self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
+        self._classes = {parameter: type(parameter) for parameter in pieces.parameters.values()}
+        self._guards = {parameter: elsewhere(name) for name, parameter in pieces.parameters.items()}
         self._constants = Constants(split.model)
         rank = rank_context.group.rank
-        self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
+        self._leaves = {
+            weight: self._leaf(weight) for weight in split.weights if rank in self._users(weight)
+        }
         self._leaves_at = {
             (team.number, stage): {
                 weight: leaf
@@ -57,7 +59,7 @@ class LocalStages:
         }
 
     def teams_at(self, stage: int) -> list[Team]:
-        """Those for which this rank computes the stage, or slices of it."""
+        """Return the teams for which this rank computes ``stage``, or slices of it."""
         return [team for team in self.teams if self.group.rank in team.ranks_of(stage)]
 
     @cached_property
@@ -73,19 +75,19 @@ class LocalStages:
         return {end for route in routes if rank in route for end in route} - {rank}
 
     def reporter(self, team: Team, asking: int) -> int:
-        """The rank that sends another one the output of a team's last stage."""
+        """Return the rank that sends the output of a team's last stage to rank ``asking``."""
         ranks = team.ranks_of(self.split.last_stage)
         return asking if asking in ranks else ranks[0]
 
     # --- computing ---------------------------------------------------------------------------------------------
 
     def guarded(self) -> AbstractContextManager[None]:
-        """Meanwhile parameters can only be used within ``computing``."""
+        """Return a context in which using a parameter outside ``computing`` raises an error."""
         return with_classes(self._guards)
 
     @contextmanager
     def computing(self, team: Team, stage: int) -> Iterator[Mapping[Weight, Tensor]]:
-        """Wrap a pass through a stage. Yields the tensors that get its gradients."""
+        """Make a stage's weights usable for one pass, and yield the tensors that receive their gradients."""
         leaves = self._leaves_at[team.number, stage]
         slices: dict[nn.Parameter, dict[int, Tensor]] = {}
         usable = {}
@@ -145,7 +147,7 @@ class LocalStages:
 
     def _plan(self, names: frozenset[str]) -> Shipment:
         deliveries = []
-        for weight in (one for one in self.split.weights if one.name in names):
+        for weight in (weight for weight in self.split.weights if weight.name in names):
             users, dtype = sorted(self._users(weight)), weight.parameter.dtype
             for piece, part in weight.parts.items():
                 holders = self._layout.holders[piece]
@@ -161,11 +163,11 @@ class LocalStages:
 
     def _nearest(self, holders: tuple[int, ...], rank: int) -> int:
         nodes = self._layout.nodes
-        return min(holders, key=lambda one: (nodes[one] != nodes[rank], abs(one - rank)))
+        return min(holders, key=lambda holder: (nodes[holder] != nodes[rank], abs(holder - rank)))
 
 
 def _version(leaf: Tensor) -> tuple[int, int]:
-    """An assignment to ``data`` shows only in the address."""
+    """Return a weight's version counter and address. An assignment to ``data`` changes only the address."""
     return version_of(leaf), leaf.data_ptr() if arithmetic_flags.detects_data_assignment() else 0
 
 

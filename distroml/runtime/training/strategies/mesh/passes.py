@@ -1,4 +1,4 @@
-"""The forward and backward passes of one step, as far as they are this rank's. They change nothing of the state.
+"""Runs this rank's forward and backward passes of one mesh step, without changing the state.
 
 Each rank reads its own logical shards, as under any strategy, and sends them to its team. The last stage sends back a
 ``Report`` on each micro-batch, with which the rank then concludes the step (``update``).
@@ -54,21 +54,21 @@ class MicroBatch:
     samples: int
     ends_shard: bool
     wants_outputs: bool
-    """Whether its reader will run ``train_step`` to the end with it."""
+    """Whether the rank that read the batch needs the model's outputs to finish ``train_step``."""
     of_shard: int
-    """The one whose samples it has, and that seeds it. In a trial that is not the one whose place it takes."""
+    """The logical shard that provides the samples and the seed. In a trial it differs from the shard it replaces."""
 
 
 @dataclass
 class Report:
-    """What has become of a micro-batch so far. It goes from stage to stage, and then to its reader."""
+    """The results of a micro-batch so far, passed from stage to stage and finally to the rank that read it."""
 
     outputs: Any = None
     random: list[Tensor] = field(default_factory=list)
     buffers: dict[str, Tensor] = field(default_factory=dict)
     loss: float = 0.0
     metrics: dict[str, Any] = field(default_factory=dict)
-    """What ``dist.backward`` is to be given beside the loss."""
+    """The keyword arguments to pass to ``dist.backward`` along with the loss."""
     share: Share = Share(0, 0.0)
 
 
@@ -83,16 +83,16 @@ class _Pass:
     samples: int
     ends_shard: bool
     of_shard: int
-    """As of its ``MicroBatch``."""
+    """The logical shard that provides the samples and the seed (see ``MicroBatch.of_shard``)."""
     is_called: bool = False
     inputs: list[Tensor] = field(default_factory=list)
     outputs: list[Tensor] = field(default_factory=list)
-    """Those that need gradients; on the last stage the weighted loss."""
+    """The outputs that require gradients; on the last stage, the weighted loss."""
     backward: Backward | None = None
 
 
 class Passes:
-    """Runs one step's timetable."""
+    """Runs this rank's forward and backward passes of one step, in the order of the pipeline's timetable."""
 
     def __init__(
         self,
@@ -109,30 +109,32 @@ class Passes:
         self._start = StepStart(state, state.model.modules())
         self._buffers = Buffers(state.model)
         self._changed: dict[tuple[int, int], dict[str, Tensor]] = defaultdict(dict)
-        """Buffers, by logical shard and stage."""
+        """The changed buffers, by logical shard and stage."""
         self._open: dict[tuple[int, int, int], _Pass] = {}
-        """By team, stage and micro-batch."""
+        """The passes whose backward pass is pending, by team, stage and micro-batch."""
         self._shards = shards
         self._last_turn = max(self._split.timetable.values())
         self._readback = Readback(dist.device, local.group.wait_for)
-        """On a GPU reports wait in it for their numbers, until the timetable has been launched."""
+        """The readback that delays reports on a GPU until all passes are launched and their numbers have arrived."""
         self._weighs = (
             has_parts(adapter.spec, dist.shards) and arithmetic_flags.weights_loss_by_count()
         )
         is_known = self._weighs and count_units
         self._weighting = Weighting.from_numbers(count_units[0]) if is_known else None
-        """None: parts are weighted by samples."""
+        """The loss weighting, or None if parts are weighted by samples."""
         self._recorder: StageRecorder | None = None
         self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
 
     def check(self) -> None:
-        """A ``dry_run`` with this rank's first micro-batch."""
+        """Check that the stages compute what the model does, with a dry run of this rank's first micro-batch."""
         batch, samples = self._parts(self._shards[0])[0]
         shard = self._dist.shards.mine[0]
-        one = _Pass(self._team_of(shard), 0, shard, 0, samples, ends_shard=False, of_shard=shard)
+        stage_pass = _Pass(
+            self._team_of(shard), 0, shard, 0, samples, ends_shard=False, of_shard=shard
+        )
 
         def train_step(backward: Callable[..., None]) -> None:
-            self._train_step(one, cloned(batch), backward)
+            self._train_step(stage_pass, cloned(batch), backward)
 
         check_stages(self._state.model, self._split.stages, train_step, self._dist.device)
 
@@ -154,16 +156,16 @@ class Passes:
         return reports
 
     def _needs_weighting(self, reports: Sequence[Report]) -> bool:
-        """Find the weighting in a run's first step, and return whether any part has had another weight than it gives.
+        """Choose the loss weighting in a run's first step, and return whether the passes must be repeated with it.
 
         Only the last stages know the counts, and they cannot wait for each other within the timetable.
         """
-        group, shares = self._local.group, [one.share for one in reports]
-        self._weighting = found = first_weighting(shares[0], group, self._dist.shards)
+        group, shares = self._local.group, [report.share for report in reports]
+        self._weighting = weighting = first_weighting(shares[0], group, self._dist.shards)
         differs = any(
-            found.unit.as_samples(found.weight_of(one)) != one.samples
-            or (one.is_void and one.samples > 0)
-            for one in shares
+            weighting.unit.as_samples(weighting.weight_of(share)) != share.samples
+            or (share.is_void and share.samples > 0)
+            for share in shares
         )
         return bool(group.all_gather(torch.tensor([differs])).any())
 
@@ -204,7 +206,7 @@ class Passes:
             self._mail.deliver(turn, set(chain.from_iterable(routes)))
 
     def _stages_after(self, action: Action) -> set[int]:
-        """Those to which it may hand something over."""
+        """Return the stages to which ``action`` may send activations or gradients."""
         stage = action.stage
         if action.kind is Kind.FORWARD:
             return {stage + 1} if stage < self._split.last_stage else set()
@@ -215,7 +217,7 @@ class Passes:
             self._read_back()
             local = self._local
             routes = {
-                (local.reporter(team, one), one) for team in local.teams for one in team.ranks
+                (local.reporter(team, rank), rank) for team in local.teams for rank in team.ranks
             }
             self._mail.deliver(turn, routes)
 
@@ -252,21 +254,27 @@ class Passes:
             if micro_batch is None:
                 return
             samples, ends_shard = micro_batch.samples, micro_batch.ends_shard
-            one = _Pass(team, action.stage, shard, part, samples, ends_shard, micro_batch.of_shard)
-            self._forward(one, action, micro_batch)
-            if one.samples:  # a stand-in is computed for the names of its metrics alone
-                self._open[key] = one
+            stage_pass = _Pass(
+                team, action.stage, shard, part, samples, ends_shard, micro_batch.of_shard
+            )
+            self._forward(stage_pass, action, micro_batch)
+            if stage_pass.samples:  # a stand-in is computed for the names of its metrics alone
+                self._open[key] = stage_pass
         elif key in self._open and self._back(self._open[key], action, is_last=is_last):
             del self._open[key]
 
-    def _recorded(self, one: _Pass, *, is_forward: bool) -> AbstractContextManager[object]:
+    def _recorded(self, stage_pass: _Pass, *, is_forward: bool) -> AbstractContextManager[object]:
         stack, recorder = ExitStack(), self._recorder
         if recorder is not None:
-            ranks, watch = one.team.ranks_of(one.stage), self._split.tensor_axis.watch
+            ranks, watch = stage_pass.team.ranks_of(stage_pass.stage), self._split.tensor_axis.watch
             slices = [at for at, rank in enumerate(ranks) if rank == self._dist.rank]
             stack.enter_context(
                 recorder.computing(
-                    one.of_shard, one.shard, one.stage, slices, is_forward=is_forward
+                    stage_pass.of_shard,
+                    stage_pass.shard,
+                    stage_pass.stage,
+                    slices,
+                    is_forward=is_forward,
                 )
             )
             watch.on_parts = recorder.note_slices
@@ -286,66 +294,70 @@ class Passes:
 
     # --- forward -----------------------------------------------------------------------------------------------
 
-    def _forward(self, one: _Pass, action: Action, micro_batch: MicroBatch) -> None:
-        team, stage = one.team, one.stage
+    def _forward(self, stage_pass: _Pass, action: Action, micro_batch: MicroBatch) -> None:
+        team, stage = stage_pass.team, stage_pass.stage
         report = self._receive(team, action, stage - 1) if stage else Report()
-        changed = self._changed[one.shard, stage]
-        forward = partial(self._on_call, one, report, micro_batch.wants_outputs)
+        changed = self._changed[stage_pass.shard, stage]
+        forward = partial(self._on_call, stage_pass, report, micro_batch.wants_outputs)
         with (
-            self._recorded(one, is_forward=True),
+            self._recorded(stage_pass, is_forward=True),
             self._local.computing(team, stage),
             self._buffers.copied(changed),
             calls.forwarding(self._state.model, forward),
         ):
             self._train_step(
-                one, micro_batch.batch, partial(self._on_loss, one, report, micro_batch.batch)
+                stage_pass,
+                micro_batch.batch,
+                partial(self._on_loss, stage_pass, report, micro_batch.batch),
             )
         report.buffers = merged(report.buffers, changed)
-        reader = team.readers[one.shard]
+        reader = team.readers[stage_pass.shard]
         if stage < self._split.last_stage:
             self._send(team, action, stage + 1, report)
         elif self._local.reporter(team, reader) == self._dist.rank:
-            subject = "report", one.shard, one.part
+            subject = "report", stage_pass.shard, stage_pass.part
             self._readback.then(partial(self._mail.hand_over, subject, report, [reader]))
 
-    def _train_step(self, one: _Pass, batch: Any, backward: Callable[..., None]) -> None:
+    def _train_step(self, stage_pass: _Pass, batch: Any, backward: Callable[..., None]) -> None:
         state, spec, device = self._state, self._adapter.spec, self._dist.device
         dist: Any = calls.StageDist(
             self._dist,
             backward,
             step=state.step,
             epoch=self._epoch,
-            shard=one.of_shard,
-            samples=one.samples,
+            shard=stage_pass.of_shard,
+            samples=stage_pass.samples,
             batch_samples=self._batch_samples,
         )
         self._start.restore(state)
-        seed_part(spec.seed, state.step, one.of_shard, one.part)
+        seed_part(spec.seed, state.step, stage_pass.of_shard, stage_pass.part)
         try:
             with computing_in(spec.precision, device.type):
-                intercepted(self._adapter.train_step, one.part)(state, moved(batch, device), dist)
+                intercepted(self._adapter.train_step, stage_pass.part)(
+                    state, moved(batch, device), dist
+                )
         except calls.StageDone:
             return
         raise calls.needs_one_pass("returned without dist.backward")
 
     def _on_call(
-        self, one: _Pass, report: Report, wants_outputs: bool, /, *args: Any, **kwargs: Any
+        self, stage_pass: _Pass, report: Report, wants_outputs: bool, /, *args: Any, **kwargs: Any
     ) -> Any:
-        """``train_step`` calls the model."""
-        if one.is_called:
+        """Handle ``train_step``'s call of the model: run this stage, and raise ``StageDone`` unless it is the last."""
+        if stage_pass.is_called:
             raise calls.needs_one_pass("calls the model several times")
-        one.is_called, device = True, self._dist.device
-        if one.stage:
+        stage_pass.is_called, device = True, self._dist.device
+        if stage_pass.stage:
             # Generators other than torch's would repeat what the first stage drew.
-            place = self._state.step, one.of_shard, one.part, one.stage
+            place = self._state.step, stage_pass.of_shard, stage_pass.part, stage_pass.stage
             seed_all(self._adapter.spec.seed, "stage", *place)
             calls.set_random_state(report.random, device)
-            one.inputs = _differentiable(report.outputs)
+            stage_pass.inputs = _differentiable(report.outputs)
             args, kwargs = (cloned(report.outputs),), {}
-        outputs = self._local.forward(one.stage, args, kwargs)
+        outputs = self._local.forward(stage_pass.stage, args, kwargs)
         report.random = calls.random_state(device)
-        if one.stage < self._split.last_stage:
-            report.outputs, one.outputs = outputs, _differentiable(outputs)
+        if stage_pass.stage < self._split.last_stage:
+            report.outputs, stage_pass.outputs = outputs, _differentiable(outputs)
             if self._recorder is not None:
                 self._recorder.note(flatten(outputs)[1].values())
             raise calls.StageDone
@@ -354,7 +366,7 @@ class Passes:
 
     def _on_loss(
         self,
-        one: _Pass,
+        stage_pass: _Pass,
         report: Report,
         batch: Any,
         /,
@@ -363,15 +375,15 @@ class Passes:
         count: Any = None,
         **metrics: Any,
     ) -> None:
-        """``train_step`` calls ``dist.backward``."""
-        if not one.is_called:
+        """Handle ``train_step``'s call of ``dist.backward``: record and weight the loss, and raise ``StageDone``."""
+        if not stage_pass.is_called:
             raise calls.needs_one_pass("does not call the model itself")
         check_loss(loss)
         if self._recorder is not None:
             self._recorder.note([loss])
         weighting, readback = self._weighting or BEFORE_FIRST_STEP, self._readback
-        declared = weighting.count_for(count, declared_by(self._adapter, batch), one.samples)
-        share = queue_share(loss, declared, one.samples, batch, readback).under(weighting)
+        declared = weighting.count_for(count, declared_by(self._adapter, batch), stage_pass.samples)
+        share = queue_share(loss, declared, stage_pass.samples, batch, readback).under(weighting)
         if count is not None and not arithmetic_flags.weights_loss_by_count():
             metrics["count"] = count
         value = readback.request_numbers({"loss": unscaled(loss)})
@@ -390,28 +402,30 @@ class Passes:
         if self._state.loss_scale is not None:
             loss = loss.float() * self._state.loss_scale.scale
         if is_void:
-            one.outputs = []
+            stage_pass.outputs = []
         elif self._weighting is None:
-            one.outputs = [loss * (one.samples / self._batch_samples)]
+            stage_pass.outputs = [loss * (stage_pass.samples / self._batch_samples)]
         else:
-            one.outputs = [weighted(loss, share.counted, weighting.unit, self._batch_samples)]
+            stage_pass.outputs = [
+                weighted(loss, share.counted, weighting.unit, self._batch_samples)
+            ]
         raise calls.StageDone
 
     # --- backward ----------------------------------------------------------------------------------------------
 
-    def _back(self, one: _Pass, action: Action, *, is_last: bool) -> bool:
-        """The backward pass or a half of it; returns whether it is complete."""
-        team, stage = one.team, one.stage
-        if one.backward is None:
+    def _back(self, stage_pass: _Pass, action: Action, *, is_last: bool) -> bool:
+        """Run a backward pass, or one half of it, and return whether the pass is complete."""
+        team, stage = stage_pass.team, stage_pass.stage
+        if stage_pass.backward is None:
             if stage == self._split.last_stage:
-                gradients = [torch.ones_like(loss) for loss in one.outputs]
+                gradients = [torch.ones_like(loss) for loss in stage_pass.outputs]
             else:
                 gradients = self._receive(team, action, stage + 1)
-            one.backward = Backward(one.outputs, gradients)
+            stage_pass.backward = Backward(stage_pass.outputs, gradients)
         is_half = action.kind is Kind.BACKWARD_INPUT and not self._sums.is_awaited(stage)
         # Activation checkpoints repeat the forward pass, whose changes have been counted.
         with (
-            self._recorded(one, is_forward=False),
+            self._recorded(stage_pass, is_forward=False),
             self._local.computing(team, stage) as leaves,
             self._buffers.copied({}),
         ):
@@ -419,25 +433,25 @@ class Passes:
             left = dict(leaves)
             taken: list[tuple[int | None, Tensor | None]] = []
             if is_half:
-                one.backward.to_inputs(one.inputs, trained)
-            elif is_last and self._overlaps(one.backward):
+                stage_pass.backward.to_inputs(stage_pass.inputs, trained)
+            elif is_last and self._overlaps(stage_pass.backward):
                 with self._sums.starting(team, action, left, partial(self._note_taken, taken)):
-                    one.backward.finish(trained)
+                    stage_pass.backward.finish(trained)
             else:
-                one.backward.finish(trained)
+                stage_pass.backward.finish(trained)
             if self._recorder is not None:
-                self._recorder.note(leaf.grad for leaf in one.inputs)
+                self._recorder.note(leaf.grad for leaf in stage_pass.inputs)
                 self._recorder.note_gradients(
                     taken + [(weight.tensor_slice, leaf.grad) for weight, leaf in left.items()]
                 )
             if stage and action.kind is not Kind.BACKWARD_WEIGHT:
-                self._send(team, action, stage - 1, [leaf.grad for leaf in one.inputs])
+                self._send(team, action, stage - 1, [leaf.grad for leaf in stage_pass.inputs])
             if not is_half:
-                self._sums.add(team, action, left, ends_shard=one.ends_shard)
+                self._sums.add(team, action, left, ends_shard=stage_pass.ends_shard)
         return not is_half
 
     def _overlaps(self, backward: Backward) -> bool:
-        """Whether gradients can leave during this last pass. An audit needs them all at its end."""
+        """Return whether gradients can be sent during this last pass. An audit needs all of them at its end."""
         is_audited = self._recorder is not None and self._recorder.is_exact
         return self._sums.starts_early and not is_audited and backward.accumulates_once()
 

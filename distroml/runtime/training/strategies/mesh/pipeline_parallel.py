@@ -6,4 +6,7 @@ from distroml.runtime.training.strategies.mesh.base import MeshStrategy
 
 
 class Pipeline(MeshStrategy):
-    """A piece is a position's stages, with whole parameters. Without replicas it is bitwise identical to ``data_parallel``."""
+    """Pipeline parallelism, in which each piece holds the whole parameters of one position's stages.
+
+    Without replicas, the result is bitwise identical to ``data_parallel``.
+    """

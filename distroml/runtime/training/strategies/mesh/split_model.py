@@ -26,32 +26,32 @@ from distroml.runtime.training.strategies.sharding.cutting import Cut, split_row
 
 @dataclass(frozen=True, eq=False)
 class Weight:
-    """What a stage computes with: a parameter, or one tensor slice of it."""
+    """A parameter, or one tensor slice of it, that a stage computes with."""
 
     name: str
     parameter: nn.Parameter
     tensor_slice: int | None
     region: Region
     stages: tuple[int, ...]
-    """Those that use it; several if it is tied."""
+    """The stages that use the weight; several if it is tied."""
     parts: dict[int, Region]
-    """The pieces in which it is stored. They belong to the first of its stages."""
+    """The weight's region in each piece that stores it. These pieces belong to its first stage."""
     size_bytes: int
 
     def users(self, team: Team, stage: int) -> list[int]:
-        """The ranks that compute with it. They get the same gradient; that of the first one counts."""
+        """Return the ranks of a team's stage that use this weight. All get the same gradient, and the first's is used."""
         ranks = team.ranks_of(stage)
         return ranks if self.tensor_slice is None else [ranks[self.tensor_slice]]
 
     def index(self, piece: int) -> tuple[slice, ...]:
-        """What selects a piece's part from it."""
+        """Return the slices that select the part stored in ``piece`` from this weight."""
         part = self.parts[piece]
         begins = (at - own for at, own in zip(part.offsets, self.region.offsets, strict=True))
         return Region(self.region.sizes, tuple(begins), part.sizes).index
 
 
 class SplitModel:
-    """A job's model on its mesh.
+    """A job's model, partitioned into the stages, tensor slices and pieces of its mesh.
 
     Args:
         whole: names of parameters that their optimizer needs in one piece.
@@ -72,7 +72,7 @@ class SplitModel:
         self.weights = list(self._weights(whole))
 
     def last_turn(self, stage: int, micro_batch: int) -> int:
-        """When a stage is done with a micro-batch."""
+        """Return the turn in which ``stage`` finishes ``micro_batch``."""
         return max(self.timetable.get(Action(kind, stage, micro_batch), 0) for kind in Kind)
 
     def cut(self) -> Cut:
@@ -84,7 +84,9 @@ class SplitModel:
     def _weights(self, whole: Collection[str]) -> Iterator[Weight]:
         load = [0] * self.mesh.pieces
         for name, parameter in parameters_by_name(self.model).items():
-            stages = tuple(at for at, one in enumerate(self.stages) if parameter in one.parameters)
+            stages = tuple(
+                at for at, stage in enumerate(self.stages) if parameter in stage.parameters
+            )
             slices: dict[int | None, Region] = {None: Region.whole(parameter.shape)}
             if parameter in self.tensor_axis.regions:
                 slices = dict(enumerate(self.tensor_axis.regions[parameter]))
@@ -98,7 +100,7 @@ class SplitModel:
                 yield Weight(name, parameter, tensor_slice, region, stages, parts, size_bytes)
 
     def _pieces(self, stage: int, tensor_slice: int | None) -> list[int]:
-        """Those that may store a weight. What all slices need is shared out among them."""
+        """Return the pieces that may store a weight. An unsliced weight is spread over the pieces of all slices."""
         mesh = self.mesh
         return [
             mesh.position(Coordinates(pipeline=stage % mesh.pipeline, shard=shard, tensor=tensor))

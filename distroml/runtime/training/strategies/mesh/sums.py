@@ -37,7 +37,7 @@ class _Term:
 
     total: Tensor | None = None
     shards: int = 0
-    """How many are in the total."""
+    """The number of logical shards summed in ``total``."""
     of_shard: Tensor | None = None
     """The sum over the parts of the current shard."""
 
@@ -63,14 +63,16 @@ class GradientSums:
         self._local, self._sums, self._summed, self._probe = local, sums, summed, probe
         mesh = local.split.mesh
         is_exact = mesh.size == mesh.pipeline and spec.distributed.reduction != "fast"
-        self._tied = {one for one in local.split.weights if is_exact and len(one.stages) > 1}
+        self._tied = {
+            weight for weight in local.split.weights if is_exact and len(weight.stages) > 1
+        }
         """Weights whose gradients travel with each micro-batch."""
         self._terms: dict[tuple[int, int], dict[Weight, _Term]] = defaultdict(dict)
-        """By team and stage."""
+        """This rank's accumulated gradients, by team and stage."""
         self._expected: frozenset[str] = frozenset()
         """The parameters that had gradients in the step before."""
         self._buckets: list[Bucket] | None = None
-        """For those, once two steps in a row have had the same."""
+        """The early buckets for ``_expected``, planned once two consecutive steps have used the same parameters."""
         self._early: EarlySums | None = None
         self._thread: ReductionThread | None = None
         self.waited_s = 0.0
@@ -78,18 +80,18 @@ class GradientSums:
     # --- micro-batches -----------------------------------------------------------------------------------------
 
     def is_awaited(self, stage: int) -> bool:
-        """Whether an earlier stage needs gradients of this one's weights, so that they cannot be put off."""
+        """Return whether an earlier stage needs this stage's weight gradients, so that they cannot be deferred."""
         return any(stage in weight.stages[1:] for weight in self._tied)
 
     def earlier_users(self, stage: int) -> set[int]:
-        """The stages to which this one passes gradients of tied weights."""
+        """Return the stages to which ``stage`` passes the gradients of tied weights."""
         pairs = (pair for weight in self._tied for pair in pairwise(weight.stages))
         return {earlier for earlier, later in pairs if later == stage}
 
     def add(
         self, team: Team, action: Action, leaves: Mapping[Weight, Tensor], *, ends_shard: bool
     ) -> None:
-        """Take the gradients of the backward pass that ``action`` has completed."""
+        """Accumulate the gradients of the backward pass that ``action`` has completed."""
         terms = self._terms[team.number, action.stage]
         for weight, leaf in leaves.items():
             if weight.users(team, action.stage)[0] != self._local.group.rank:
@@ -178,7 +180,9 @@ class GradientSums:
             self.waited_s += time.monotonic() - began_s
 
     def _take_early_sums(self, used: frozenset[str]) -> bool:
-        """Use them if there are any, and the step has given gradients to the expected parameters."""
+        """Assign the early sums as gradients if they cover exactly the ``used`` parameters, and return whether they
+        did.
+        """
         early, self._early = self._early, None
         if early is None:
             return False
@@ -234,7 +238,7 @@ class GradientSums:
         mail.waited_s = slices.waited_s = 0.0
 
     def follow_the_model(self) -> None:
-        """Each pass takes the gradients that it finds."""
+        """Do nothing, since each pass collects whichever gradients exist."""
 
     def close(self) -> None:
         self._terms.clear()
@@ -243,7 +247,7 @@ class GradientSums:
         self._early = self._thread = None
 
     def _used(self) -> frozenset[str]:
-        """The parameters that have a gradient on any rank: an optimizer treats none and a zero differently."""
+        """Return the parameters with a gradient on any rank, since optimizers treat None and zero differently."""
         here = {
             weight.name
             for terms in self._terms.values()
@@ -251,7 +255,7 @@ class GradientSums:
             if term.total is not None
         }
         names, transport = list(self._sums.pieces.cut), self._sums.transport
-        # Of a GPU's gradients the ranks hear after the wait for it.
+        # On a GPU, the ranks exchange this flag later, after they have waited for the device.
         is_poisoned = not transport.on_gpu and bool(self._probe.poison())
         own = torch.tensor([is_poisoned, *(name in here for name in names)])
         is_poisoned, *used = transport.all_gather(own).any(dim=0).tolist()
@@ -259,7 +263,7 @@ class GradientSums:
         return frozenset(compress(names, used))
 
     def _sources(self, weight: Weight) -> list[tuple[Team, int]]:
-        """Team and stage of each term of a weight's sum."""
+        """Return the team and stage of each term in a weight's gradient sum."""
         stages = weight.stages[:1] if weight in self._tied else weight.stages
         return [(team, stage) for team in self._local.teams for stage in stages]
 
@@ -280,7 +284,7 @@ class GradientSums:
 
     def _plan(self, names: frozenset[str]) -> Shipment:
         sums, deliveries = self._sums, []
-        for weight in (one for one in self._local.split.weights if one.name in names):
+        for weight in (weight for weight in self._local.split.weights if weight.name in names):
             sources = tuple(weight.users(*place)[0] for place in self._sources(weight))
             dtype = sums.wire_dtype(weight.name)
             deliveries += [

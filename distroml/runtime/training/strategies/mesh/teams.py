@@ -15,11 +15,11 @@ from distroml.model.layout.mesh import Coordinates, Mesh
 
 @dataclass(frozen=True)
 class Team:
-    """One team in one generation."""
+    """The ranks that compute one copy of the model together, in one generation."""
 
     number: int
     readers: dict[int, int]
-    """Its logical shards in order, each with the rank that reads its samples."""
+    """The team's logical shards in order, each mapped to the rank that reads its samples."""
     grid: list[list[int]]
     """The rank of each position, by pipeline and tensor coordinate."""
 
@@ -28,28 +28,32 @@ class Team:
         return set(self.readers.values())
 
     def ranks_of(self, stage: int) -> list[int]:
-        """The rank of each tensor slice of a stage."""
+        """Return the rank of each tensor slice of a stage."""
         return self.grid[stage % len(self.grid)]
 
     def source(self, rank: int, stage: int, other: int) -> int:
-        """From which rank of the ``other`` stage a rank of ``stage`` gets what all of them have alike."""
+        """Return the rank of stage ``other`` from which ``rank`` of ``stage`` receives activations or gradients."""
         return self.ranks_of(other)[self.ranks_of(stage).index(rank)]
 
     def targets(self, rank: int, stage: int, other: int) -> set[int]:
-        """The ranks of the ``other`` stage whose ``source`` is this rank of ``stage``."""
-        return {one for one in self.ranks_of(other) if self.source(one, other, stage) == rank}
+        """Return the ranks of stage ``other`` to which ``rank`` of ``stage`` sends activations or gradients."""
+        return {
+            target for target in self.ranks_of(other) if self.source(target, other, stage) == rank
+        }
 
     def routes(self, stage: int, other: int) -> set[tuple[int, int]]:
-        """Each rank of the ``other`` stage, after its ``source`` in ``stage``."""
-        return {(self.source(one, other, stage), one) for one in self.ranks_of(other)}
+        """Return the (sender, receiver) pairs of ranks for messages from ``stage`` to stage ``other``."""
+        return {(self.source(target, other, stage), target) for target in self.ranks_of(other)}
 
 
 def teams_of(mesh: Mesh, rank_at: Callable[[int], int]) -> list[Team]:
-    """All teams, in the order in which their gradients are added."""
+    """Return all teams of a mesh, in the order in which their gradients are summed."""
     teams: list[Team] = []
     for replica, shard in product(range(mesh.replica), range(mesh.shard)):
         first = mesh.position(Coordinates(replica=replica, shard=shard))
         rows = [mesh.along("tensor", position) for position in mesh.along("pipeline", first)]
         readers = {position: rank_at(position) for row in rows for position in row}
-        teams.append(Team(len(teams), readers, [[readers[one] for one in row] for row in rows]))
+        teams.append(
+            Team(len(teams), readers, [[readers[member] for member in row] for row in rows])
+        )
     return teams

@@ -6,4 +6,4 @@ from distroml.runtime.training.strategies.mesh.base import MeshStrategy
 
 
 class TensorParallel(MeshStrategy):
-    """A mesh of one stage. The exact result depends on the number of slices, not on that of the ranks."""
+    """Tensor parallelism on a single stage. The exact result depends on the number of slices, not of ranks."""

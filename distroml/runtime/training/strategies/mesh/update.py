@@ -18,10 +18,11 @@ from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned
 
 
 class Update:
-    """Takes the place of ``train_step`` for each of this rank's micro-batches, with what was reported of it.
+    """A replacement for ``train_step`` that replays each micro-batch's reported results, and then runs the optimizer.
 
     Args:
-        has_own_step: the adapter's ``train_step`` runs for the last one, and its model returns the reported outputs.
+        has_own_step: whether to run the adapter's ``train_step`` for the last micro-batch, with a model that returns
+            the reported outputs.
     """
 
     def __init__(

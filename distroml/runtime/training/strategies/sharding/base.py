@@ -49,21 +49,23 @@ from distroml.spec import Compression
 
 
 class ShardedStrategy(Strategy, ABC):
-    """Holds pieces, and has each of their holders make the same update."""
+    """The base of strategies that shard parameters and optimizer state into pieces, which all holders update
+    identically.
+    """
 
     torch_parts = (*Strategy.torch_parts, Part.SHARDING)
     shards_optimizers = True
     keeps_whole_model = False
-    """If it does, the held tensors are views of its parameters."""
+    """Whether each rank keeps the whole model, in which case the held tensors are views of its parameters."""
     has_whole_gradients = False
     """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
     sums_after_passes = False
     """Whether gradients reach the held tensors only after all passes. Until then the passes can use that memory."""
     offers_fast_sums = False
-    """Whether its exchange uses ``FastSums`` under ``reduction: fast``."""
+    """Whether the gradient exchange uses ``FastSums`` under ``reduction: fast``."""
     for_whole_gradients = "For full gradients use distributed.strategy: zero."
     for_whole_weights = "Use distributed: {strategy: zero, gather_after_update: true}."
-    """What errors advise."""
+    """The advice in errors about using sharded weights."""
 
     pieces: Pieces
     transport: Transport
@@ -85,7 +87,7 @@ class ShardedStrategy(Strategy, ABC):
         """Parameters with a sharded gradient that no optimizer has used."""
         self._may_update = False
         self._generation = ExitStack()
-        """What ends with the present generation."""
+        """Cleanup callbacks that run when this rank leaves the generation."""
         self.has_first_weights = True
         """Whether ``initial`` can make pieces."""
 
@@ -93,11 +95,11 @@ class ShardedStrategy(Strategy, ABC):
 
     @abstractmethod
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
-        """The regions of each parameter by piece. The optimizers need those named in ``whole`` uncut."""
+        """Return the regions of each parameter by piece. Parameters named in ``whole`` must not be split."""
 
     @property
     def exchanges_layers(self) -> bool:
-        """Whether this generation's ranks have GPUs, and all of them know the large exchanges that suit those."""
+        """Whether the ranks have GPUs, and the job's arithmetic version allows exchanges of whole layers."""
         return self.rank_context.line is not None and arithmetic_flags.exchanges_by_layer()
 
     def gpu_round_bytes(self) -> int:
@@ -105,11 +107,13 @@ class ShardedStrategy(Strategy, ABC):
         return 0
 
     def gradients_summed(self, used: frozenset[str] | None = None, *, on_buddies: bool) -> None:
-        """The held tensors have the step's gradients. All ranks call it at the end of their last backward pass.
+        """Record which parameters have summed gradients, and send the sums to the buddies if they lack them.
+
+        All ranks call this at the end of their last backward pass.
 
         Args:
-            used: the parameters that have one, if all ranks know that already.
-            on_buddies: whether all holders have them, not only the owners.
+            used: the parameters that have a gradient, if all ranks already know them.
+            on_buddies: whether all holders have the sums already, not only the owners.
         """
         sums = self.sums
         sums.used = sums.find_used() if used is None else used
@@ -118,7 +122,7 @@ class ShardedStrategy(Strategy, ABC):
 
     @contextmanager
     def stepping(self, attempt: StepAttempt) -> Iterator[None]:
-        """Wraps a step, however it ends."""
+        """Prepare for a step attempt, and clean up its gradients and guards however the block ends."""
         self._attempt, self._state = attempt, attempt.state
         try:
             with self._whole.offered(attempt):
@@ -137,11 +141,13 @@ class ShardedStrategy(Strategy, ABC):
                 self.pieces.gradient_memory.clear()
 
     def wait_for_gpu(self) -> None:
-        """The one wait of a step for its exchanges."""
+        """Wait for the step's queued GPU exchanges. A step needs only this one wait."""
         self.transport.wait()
 
     def _may_come_of_garbage(self, error: Exception) -> bool:
-        """Whether the passes may have computed with what an aborted exchange has left, such as NaN that the user's code refuses."""
+        """Return whether ``error`` may stem from an aborted exchange's garbage, such as NaN that the user's code
+        rejects.
+        """
         runs_ahead = self.transport.on_gpu and not self.keeps_whole_model
         is_known = isinstance(error, CollectiveBroken) or self._may_update
         return runs_ahead and not is_known and self.rank_context.group.broken is not None
@@ -158,7 +164,7 @@ class ShardedStrategy(Strategy, ABC):
         self.pieces.before_update, self.pieces.after_update = self.before_update, self.after_update
         always_whole = self.spec.distributed.gather_after_update
         self._whole = WholeWeights(self, None if always_whole else places_of(state.model))
-        if not any(one in self.pieces.names for one in _optimized(state)):
+        if not any(parameter in self.pieces.names for parameter in _optimized(state)):
             raise refusal(next(iter(optimizers.values())), "it has none of the model's parameters")
         return state
 
@@ -196,7 +202,7 @@ class ShardedStrategy(Strategy, ABC):
                 self.has_first_weights = False
 
     def drop_pieces(self, state: TrainState) -> None:
-        """Hold none until the next ``take``, to have memory for those of a checkpoint."""
+        """Free all held pieces until the next ``take``, to make room for those of a checkpoint."""
         self.kept.clear()
         self._pieces_of(state).take({})
 
@@ -206,7 +212,9 @@ class ShardedStrategy(Strategy, ABC):
         pieces = self._pieces_of(state)
         with pieces.set_aside(), nullcontext() if self.keeps_whole_model else pieces.stand_ins():
             blob = super().serialize_state(state)
-        common = {name: one for name, one in blob.tensors.items() if name not in pieces.saved_as}
+        common = {
+            name: tensor for name, tensor in blob.tensors.items() if name not in pieces.saved_as
+        }
         return StateBlob(common, blob.values)
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
@@ -227,7 +235,9 @@ class ShardedStrategy(Strategy, ABC):
 
     def initial(self, state: TrainState, piece: int) -> StateBlob:
         pieces = self.pieces
-        wanted = [one for name, one in pieces.parameters.items() if piece in pieces.cut[name]]
+        wanted = [
+            parameter for name, parameter in pieces.parameters.items() if piece in pieces.cut[name]
+        ]
         return pieces.initial(piece, first_weights(self.adapter, state.model, wanted))
 
     def give(self, state: TrainState) -> dict[int, StateBlob]:
@@ -264,7 +274,7 @@ class ShardedStrategy(Strategy, ABC):
             return super().take_step(attempt)
 
     def skip_step(self, state: TrainState) -> None:
-        """Nothing changes, but a recovery goes by the step that pieces are of; see ``recovery.vote``."""
+        """Vote on a skipped step. Nothing changes, but a recovery matches pieces by step (see ``recovery.vote``)."""
         if all_will_update(self.rank_context.group):
             self.kept.clear()
         else:
@@ -295,7 +305,10 @@ class ShardedStrategy(Strategy, ABC):
         scale.note(finite=finite)
 
     def settle(self) -> None:
-        """Before the vote, since a rank that is cut off within it updates all the same."""
+        """Wait for the GPU, and confirm that all ranks' exchanges succeeded.
+
+        This must precede the vote, since a rank that is disconnected during the vote still updates.
+        """
         group, probe = self.rank_context.group, self.probe
         if not (probe.is_on and self.transport.on_gpu) or self.has_whole_gradients:
             self.wait_for_gpu()
@@ -315,7 +328,7 @@ class ShardedStrategy(Strategy, ABC):
         self._protect_weights()
 
     def vote(self, state: TrainState) -> None:
-        """The update changes pieces in place; see ``recovery.vote``."""
+        """Vote on the in-place update, and copy the pieces if they may have to be restored (see ``recovery.vote``)."""
         if self._attempt.passes.exchanged_after_change:
             raise DistroMLError(
                 "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
@@ -328,10 +341,12 @@ class ShardedStrategy(Strategy, ABC):
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         if self.has_whole_gradients:
             return super().clip(parameters, norm)
-        return self.sums.clip([self.pieces.names[one] for one in parameters if _waits(one)], norm)
+        return self.sums.clip(
+            [self.pieces.names[parameter] for parameter in parameters if _waits(parameter)], norm
+        )
 
     def before_update(self) -> None:
-        """An optimizer is about to change the held tensors."""
+        """Check that an optimizer may update the held tensors now, and lift the guard on the weights."""
         if not self._may_update:
             raise DistroMLError(
                 "An optimizer whose state is sharded can only take its step in train_step, after dist.backward."
@@ -340,7 +355,7 @@ class ShardedStrategy(Strategy, ABC):
         self._whole.before_update()
 
     def after_update(self, names: set[str]) -> None:
-        """It has changed those of these parameters."""
+        """Record that an optimizer has updated the parameters ``names``, and guard the stale weights."""
         self._waiting -= names
         self._protect_weights()
 
@@ -349,7 +364,7 @@ class ShardedStrategy(Strategy, ABC):
         self._whole.settle()
         if self._may_update and self._waiting:
             optimized = _optimized(self._state)
-            self._waiting &= {self.pieces.names[one] for one in optimized if _waits(one)}
+            self._waiting &= {self.pieces.names[weight] for weight in optimized if _waits(weight)}
         self._may_update = False
         for parameter in self.pieces.parameters.values():
             if isinstance(parameter.grad, ShardedGradient):
@@ -381,9 +396,13 @@ class ShardedStrategy(Strategy, ABC):
 
 
 def _optimized(state: TrainState) -> list[nn.Parameter]:
-    return [one for optimizer in optimizers_of(state).values() for one in parameters_of(optimizer)]
+    return [
+        parameter
+        for optimizer in optimizers_of(state).values()
+        for parameter in parameters_of(optimizer)
+    ]
 
 
 def _waits(parameter: Tensor) -> bool:
-    """Whether it has a sharded gradient that has not been cleared."""
+    """Return whether ``parameter`` has a sharded gradient that has not been cleared."""
     return isinstance(parameter.grad, ShardedGradient) and not parameter.grad.is_zeroed

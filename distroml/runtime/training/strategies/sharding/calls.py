@@ -36,7 +36,7 @@ class Call:
                     tensor.grad_fn.register_prehook(self.gather)
 
     def surround(self, nodes: Sequence[Node]) -> None:
-        """Gather before the first of these runs, and free after the last."""
+        """Register hooks that gather the unit before the first of ``nodes`` runs, and free it after the last."""
         self._waiting = len(nodes)
         for node in nodes:
             node.register_prehook(self.gather)
@@ -49,13 +49,13 @@ class Call:
 
 
 def hook_graph(loss: Tensor, calls: Iterable[Call]) -> None:
-    """Prepare the backward pass of a loss."""
+    """Hook the graph of ``loss`` so that each unit is gathered while its own nodes run."""
     for call, nodes in _nodes_by_call([loss], calls):
         call.surround(nodes)
 
 
 def hook_partial_pass(outputs: Iterable[object], calls: Iterable[Call]) -> None:
-    """Prepare a ``torch.autograd.grad``. It may skip any node, so what it gathers is freed only at its end."""
+    """Hook the graph for a ``torch.autograd.grad``. That may skip any node, so units are freed only at its end."""
     tensors = [output for output in outputs if isinstance(output, Tensor)]
     for call, nodes in _nodes_by_call(tensors, calls):
         for node in nodes:
@@ -73,16 +73,16 @@ def _nodes_by_call(
 
 
 def in_backward() -> bool:
-    """Whether this thread is within a backward pass."""
+    """Return whether the calling thread is inside a backward pass."""
     return current_backward_id() != -1
 
 
 def nodes_behind(*outputs: Tensor) -> set[Node]:
     """Return the graph of a backward pass from ``outputs``."""
-    found: set[Node] = set()
+    visited: set[Node] = set()
     waiting = [output.grad_fn for output in outputs]
     while waiting:
-        if (node := waiting.pop()) is not None and node not in found:
-            found.add(node)
-            waiting += [one for one, _ in node.next_functions]
-    return found
+        if (node := waiting.pop()) is not None and node not in visited:
+            visited.add(node)
+            waiting += [parent for parent, _ in node.next_functions]
+    return visited

@@ -14,10 +14,12 @@ from torch import Tensor
 from distroml.runtime.checkpoint.format.regions import Region
 
 ALIGNMENT_ELEMENTS = 64
-"""Cuts lie at multiples of this. Kernels round the elements after their last full vector differently, so a cut elsewhere
-would change the rounding of an update."""
+"""The multiple of elements at which parameters are split.
+
+Kernels round the elements after their last full vector differently, so any other split would change an update.
+"""
 MIN_PART_ELEMENTS = 16_384
-"""Handling a smaller part costs more than it evens out."""
+"""The minimum size of a part. A smaller one costs more to handle than it gains in balance."""
 
 Cut = dict[str, dict[int, Region]]
 """The regions of each parameter, by piece. They cover it and do not overlap."""
@@ -25,19 +27,19 @@ Cut = dict[str, dict[int, Region]]
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """What one piece has of one parameter."""
+    """The region of one parameter that belongs to one piece, with its values."""
 
     piece: int
     region: Region
     values: Tensor
 
     def slot_of(self, whole: Tensor) -> Tensor:
-        """Its share of a tensor that an optimizer keeps for the whole parameter."""
+        """Return this part's share of an optimizer's state tensor for the whole parameter."""
         return whole[self.region.index] if whole.shape == self.region.shape else whole
 
 
 def split_rows(region: Region, count: int) -> list[Region]:
-    """At most ``count`` parts of about equal size along the first dimension; fewer where there are too few rows."""
+    """Split a region along its first dimension into at most ``count`` aligned parts of about equal size."""
     if not region.sizes or 0 in region.sizes:
         return [region]
     rows, *others = region.sizes
@@ -52,7 +54,7 @@ def split_rows(region: Region, count: int) -> list[Region]:
 
 
 def balanced(parameters: Mapping[str, Tensor], pieces: int, whole: Collection[str] = ()) -> Cut:
-    """Pieces of about equal size: large parameters are split, and each part goes to the piece that has least.
+    """Distribute parameters evenly over pieces: split large ones, and assign each part to the lightest piece.
 
     Args:
         whole: names of those that must not be split.

@@ -1,4 +1,4 @@
-"""``Pieces``: the regions of parameters that this rank holds, with their optimizer state, at work and at rest."""
+"""The parameter regions that this rank holds, with their optimizer state, in live and in serialized form."""
 
 from __future__ import annotations
 
@@ -32,11 +32,13 @@ from distroml.runtime.training.strategies.sharding.optimizers.updating import (
 
 
 class Pieces:
-    """From the first ``take`` on, ``step`` of the optimizers updates what is held and nothing else.
+    """The parameter regions and optimizer state that this rank holds.
+
+    After the first ``take``, the optimizers' ``step`` updates only these regions of the sharded parameters.
 
     Args:
-        cut: parameters that it leaves out belong to the common part.
-        in_model: the model keeps whole parameters, and what is held are views of them.
+        cut: the regions of each sharded parameter. Other parameters belong to the state common to all ranks.
+        in_model: whether the model keeps whole parameters, of which the held tensors are views.
 
     Raises:
         DistroMLError: a parameter cannot be sharded, or not in this way.
@@ -67,26 +69,27 @@ class Pieces:
         self.parameters: dict[str, nn.Parameter] = {}
         self.names: dict[Tensor, str] = {}
         self.held: dict[int, dict[str, Tensor]] = {}
-        """By piece and parameter."""
+        """The held tensors, by piece and parameter name."""
         self.parts: dict[str, list[Part]] = {name: [] for name in cut}
-        """The same by parameter."""
+        """The held tensors with their regions, by parameter name."""
         self.gradient_memory: dict[int, dict[str, Tensor]] = {}
-        """For the gradients of what is held. It outlasts generations, so that a recovery neither frees nor allocates it."""
+        """The gradient buffers of the held tensors. They outlive generations, so a recovery does not reallocate them.
+        """
         self.changed: set[str] = set()
         """Parameters that have changed in their pieces, equal on all ranks. Whoever derives weights from them clears it."""
         self.before_update: Callable[[], None] = lambda: None
         self.after_update: Callable[[set[str]], None] = lambda names: None
-        """Called around each step of an optimizer."""
+        """A callback that runs after each optimizer step, as ``before_update`` runs before it."""
         self._optimizers: dict[str, ShardedOptimizer] = {}
         self._addresses: dict[str, int] = {}
-        """Of the parameters' memory when the views of it were made."""
+        """The address of each parameter's memory when the held views of it were created."""
         self._has_taken = False
         self.follow(model, optimizers)
 
     def close(self) -> None:
-        """Let go of the optimizers."""
-        for one in self._optimizers.values():
-            one.close()
+        """Remove the hooks from the optimizers."""
+        for optimizer in self._optimizers.values():
+            optimizer.close()
 
     # --- following the user's code -----------------------------------------------------------------------------
 
@@ -112,7 +115,7 @@ class Pieces:
                 self._optimizers[key].hold({})
 
     def follow_parameters(self) -> None:
-        """The part of ``follow`` that is about the model."""
+        """Track parameter objects of the model that have been replaced, or given new memory."""
         named = parameters_by_name(self._model)
         for name in self.cut:
             if name not in named:
@@ -123,7 +126,7 @@ class Pieces:
         self._follow_memory()
 
     def _follow_memory(self) -> None:
-        """``parameter.data = ...`` leaves the views behind."""
+        """Recreate the held views of parameters whose memory was replaced by ``parameter.data = ...``."""
         for name, parameter in self.parameters.items() if self._in_model else ():
             if parameter.data_ptr() != self._addresses.get(name):
                 now, form = torch.empty_like(parameter, device="meta"), self.forms[name]
@@ -152,12 +155,12 @@ class Pieces:
     # --- pieces at rest ----------------------------------------------------------------------------------------
 
     def parameter_of(self, saved_name: str) -> str | None:
-        """The sharded parameter whose values or optimizer state a checkpoint's tensor is; None: it is common."""
+        """Return the sharded parameter that a checkpoint tensor belongs to, or None if it is common to all ranks."""
         slot = self._slot_named(saved_name)
         return self.saved_as.get(saved_name) if slot is None else slot[1]
 
     def region_of(self, piece: int, saved_name: str, shape: tuple[int, ...]) -> Region | None:
-        """What a piece has of a checkpoint's tensor."""
+        """Return the region of a checkpoint tensor that belongs to ``piece``, or None if none does."""
         name = self.parameter_of(saved_name)
         region = None if name is None else self.cut[name].get(piece)
         return region if region is None or region.shape == shape else Region.whole(shape)
@@ -165,13 +168,13 @@ class Pieces:
     def initial(
         self, piece: int, values: Iterable[tuple[Tensor, Tensor]] | None = None
     ) -> StateBlob:
-        """A piece of a new state.
+        """Return the initial weights of ``piece``.
 
         Args:
-            values: each parameter with its first values; None: they are in the model.
+            values: pairs of a parameter and its initial values. By default they are read from the model.
         """
         if values is None:
-            values = ((one, one.data) for one in self.parameters.values())
+            values = ((weight, weight.data) for weight in self.parameters.values())
         parts = {}
         for parameter, whole in values:
             name = self.names.get(parameter, "")
@@ -181,7 +184,7 @@ class Pieces:
         return self.weights_at_rest(piece, parts)
 
     def give(self) -> dict[int, StateBlob]:
-        """The pieces that are held, with the live tensors."""
+        """Serialize the held pieces with their optimizer state, without copying their tensors."""
         self._follow_memory()
         blobs = {piece: self.weights_at_rest(piece, held) for piece, held in self.held.items()}
         for key, optimizer in self._optimizers.items():
@@ -202,28 +205,32 @@ class Pieces:
         self._follow_memory()
         self.held = {piece: self._weights_from(piece, pieces[piece]) for piece in sorted(pieces)}
         for name, regions in self.cut.items():
-            mine = [piece for piece in self.held if piece in regions]
-            self.parts[name] = [Part(one, regions[one], self.held[one][name]) for one in mine]
+            own_pieces = [piece for piece in self.held if piece in regions]
+            self.parts[name] = [
+                Part(piece, regions[piece], self.held[piece][name]) for piece in own_pieces
+            ]
         tensors: dict[tuple[int, str, str], Slots] = defaultdict(dict)
         for piece, blob in pieces.items():
             for saved_name, tensor in blob.tensors.items():
-                if (found := self._slot_named(saved_name)) is not None:
-                    key, name, slot = found
+                if (slot_key := self._slot_named(saved_name)) is not None:
+                    key, name, slot = slot_key
                     tensors[piece, key, name][slot] = tensor
         for key, optimizer in self._optimizers.items():
-            given = {}
+            slots_by_part = {}
             for name, part in self._all_parts():
                 sent = pieces[part.piece].values.get(key, {}).get(name)
                 plain = from_plain(sent) if sent else copy.deepcopy(optimizer.plain.get(name, {}))
-                given[part] = plain | tensors[part.piece, key, name]
-            optimizer.hold(given)
+                slots_by_part[part] = plain | tensors[part.piece, key, name]
+            optimizer.hold(slots_by_part)
         self.changed, self._has_taken = set(self.cut), True
 
     def _all_parts(self) -> Iterator[tuple[str, Part]]:
         return ((name, part) for name, parts in self.parts.items() for part in parts)
 
     def _slot_named(self, saved_name: str) -> tuple[str, str, str] | None:
-        """Optimizer, parameter and slot, if a checkpoint's tensor is the slot of a sharded parameter."""
+        """Parse a checkpoint name into (optimizer, parameter, slot), or return None if it is not sharded optimizer
+        state.
+        """
         for key in self._optimizers:
             prefix = optimizer_prefix(key)
             name, _, slot = saved_name.removeprefix(prefix).rpartition(".")
@@ -263,7 +270,7 @@ class Pieces:
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Meanwhile the optimizers have the common part of their state, to be saved or loaded."""
+        """Expose only the common part of the optimizers' state within the block, so that it can be saved or loaded."""
         with ExitStack() as stack:
             for optimizer in self._optimizers.values():
                 stack.enter_context(optimizer.set_aside())
@@ -271,8 +278,7 @@ class Pieces:
 
     @contextmanager
     def stand_ins(self) -> Iterator[dict[str, Tensor]]:
-        """Meanwhile the model's sharded parameters have their usual form, all in the same scratch memory. Yields them by
-        their names in a checkpoint."""
+        """Give the sharded parameters their full shapes in one scratch buffer, and yield them by checkpoint name."""
         size_bytes = max((form.nbytes for form in self.forms.values()), default=0)
         scratch = torch.empty(size_bytes, dtype=torch.uint8, device=self.device)
         before = {name: parameter.data for name, parameter in self.parameters.items()}
@@ -286,18 +292,20 @@ class Pieces:
                 self.parameters[name].data = data
 
     def share_plain_slots(self, group: RankGroup) -> None:
-        """Bring the common part up to date with what optimizers keep beside tensors, such as a count. All ranks call it."""
+        """Gather the optimizers' non-tensor state, such as counters, into the common part. This is a collective call."""
         for _, optimizer in sorted(self._optimizers.items()):
             if not is_known(optimizer.optimizer):
-                mine = {name: optimizer.values_of(name, part) for name, part in self._all_parts()}
-                gathered = gather_values(group, mine, dict[str, Any])
+                own_values = {
+                    name: optimizer.values_of(name, part) for name, part in self._all_parts()
+                }
+                gathered = gather_values(group, own_values, dict[str, Any])
                 optimizer.plain = {
-                    n: from_plain(one) for some in gathered for n, one in some.items()
+                    n: from_plain(values) for of_rank in gathered for n, values in of_rank.items()
                 }
 
 
 def saved_names(model: nn.Module) -> dict[str, list[str]]:
-    """The names that each parameter has in a checkpoint, for those that ``state_dict`` returns as they are."""
+    """Return each parameter's names in a checkpoint, omitting parameters that ``state_dict`` drops or transforms."""
     names = {id(parameter): name for name, parameter in parameters_by_name(model).items()}
     plain = plain_names(model)
     saved: dict[str, list[str]] = {}

@@ -34,13 +34,13 @@ from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
 BUCKET_BYTES = 8 * 1024 * 1024
-"""Gradients that are sent together. On the host one bucket is in flight while the next one fills."""
+"""The size of a bucket of gradients. On the CPU, one bucket is in flight while the next one fills."""
 GPU_BUCKETS_IN_FLIGHT = 4
-"""On a GPU backward goes on while the bytes of so many buckets are in flight, and those of the newest one."""
+"""The number of buckets, besides the latest, that may be in flight on a GPU before the backward pass waits."""
 
 
 class Summed(Protocol):
-    """Is told that the sums are there; see ``ShardedStrategy.gradients_summed``."""
+    """A callback that runs once the gradients are summed; see ``ShardedStrategy.gradients_summed``."""
 
     def __call__(self, used: frozenset[str], *, on_buddies: bool) -> None: ...
 
@@ -53,7 +53,7 @@ class Bucket:
     size_bytes: int = 0
     shipment: Shipment | None = None
     copies: Shipment | None = None
-    """Takes the sums from their owners to the buddies."""
+    """The shipment that sends the sums from their owners to the buddies."""
     fast_sums: list[PackedSum] = field(default_factory=list)
 
 
@@ -70,7 +70,7 @@ class _Pass:
 
 
 class ReduceScatter:
-    """A ``GradientExchange`` for a model with whole parameters, which get no ``grad``.
+    """A ``GradientExchange`` that sums each gradient at the owners of its pieces, and sets no ``grad`` on the model.
 
     Args:
         summed: called once the owners have their sums, with the names of the parameters that had a gradient.
@@ -93,11 +93,11 @@ class ReduceScatter:
         self._summed, self._advice, self._probe = summed, advice, probe
         self.waited_s, self.in_step = 0.0, False
         self.carries_notes = not sums.transport.on_gpu
-        """A GPU would have to be waited for before backward, since the notes have the loss."""
+        """Whether notes travel with the gradients. On a GPU, reading their loss would force a wait before backward."""
         self._thread = ReductionThread(lambda: None)
-        """For the host. On a GPU the side stream takes its place."""
+        """The thread that sums buckets on the CPU. A GPU uses the side stream instead."""
         self._in_flight: deque[tuple[Callable[[], None], int]] = deque()
-        """For each bucket that is being summed, what waits for it, and its bytes."""
+        """The wait function and the size in bytes of each bucket that is being summed."""
         self._room_bytes = GPU_BUCKETS_IN_FLIGHT * BUCKET_BYTES
         self._bucket_bytes = max(BUCKET_BYTES, bucket_bytes)
         self._fast = sums if isinstance(sums, FastSums) else None
@@ -111,7 +111,7 @@ class ReduceScatter:
         self._usual: Counter[str] | None = None
         """How often each gradient came in the first pass: more than once under reentrant checkpointing."""
         self._gradients: dict[str, dict[int, Tensor]] = {}
-        """Those that have not been sent yet, by parameter and logical shard."""
+        """The gradients that have not been sent yet, by parameter and logical shard."""
         self._used: set[str] = set()
         self._pass: _Pass | None = None
 
@@ -138,11 +138,11 @@ class ReduceScatter:
             self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
 
     def _ends_before(self, bucket: Bucket, name: str) -> bool:
-        """Whether the parameter of this name begins the next bucket."""
+        """Return whether the parameter ``name`` must start a new bucket."""
         return bucket.size_bytes >= self._bucket_bytes
 
     def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
-        """The trained parameters, in about the order in which backward reaches them."""
+        """Return the trainable parameters in roughly the order in which the backward pass reaches them."""
         return reversed(self._trained.names.items())
 
     def close(self) -> None:
@@ -176,17 +176,19 @@ class ReduceScatter:
                 "train_step froze or unfroze parameters between the micro-batches of one step, which distributed.reduction: "
                 "fast cannot add up. Do that in the first micro-batch, or use reduction: deterministic."
             )
-        this = self._pass = _Pass(self._shards.mine[place], silent, sends=last or bool(self._fast))
+        current = self._pass = _Pass(
+            self._shards.mine[place], silent, sends=last or bool(self._fast)
+        )
         try:
             if loss is not None:
                 if self._usual is None and not _may_come_again(loss):
                     self._usual = Counter()
                 loss.backward()
-                self._usual = self._usual or this.arrived
+                self._usual = self._usual or current.arrived
             if last:
-                return self._finish(this, notes)
-            if this.sends:
-                self._send_rest(this)
+                return self._finish(current, notes)
+            if current.sends:
+                self._send_rest(current)
             return None
         except RuntimeError:
             self._sums.transport.group.check()  # autograd may have wrapped what its hook raised
@@ -196,35 +198,39 @@ class ReduceScatter:
             self._thread.drain()
 
     def _on_gradient(self, name: str, parameter: nn.Parameter) -> None:
-        this = self._pass
-        if this is None and not self.in_step:
-            return  # such as an evaluation's own
-        gradient = checked_gradient(parameter, expected=this is not None)
+        current = self._pass
+        if current is None and not self.in_step:
+            return  # a backward pass outside training, such as in an evaluation
+        gradient = checked_gradient(parameter, expected=current is not None)
         if gradient is None:
             return
-        assert this is not None
+        assert current is not None
         if gradient.layout != torch.strided:
             raise DistroMLError(
                 f"The gradient of '{name}' is sparse, so it cannot be sharded. {self._advice}"
             )
-        if self._bucket_of[name] < this.sent:
+        if self._bucket_of[name] < current.sent:
             raise extra_gradient_error(name)
         parameter.grad = None
-        this.arrived[name] += 1
-        if not this.silent:
+        current.arrived[name] += 1
+        if not current.silent:
             self._used.add(name)
-            earlier = self._gradients.setdefault(name, {}).setdefault(this.shard, gradient)
+            earlier = self._gradients.setdefault(name, {}).setdefault(current.shard, gradient)
             if earlier is not gradient:
                 dtype = self._sums.pieces.forms[name].dtype  # which may be wider than param_dtype
-                self._gradients[name][this.shard] = earlier.to(dtype).add_(gradient)
+                self._gradients[name][current.shard] = earlier.to(dtype).add_(gradient)
         # The last bucket has no computation left to overlap with.
-        while this.sends and this.sent < len(self._buckets) - 1 and self._next_is_full(this):
-            self._start(self._buckets[this.sent])
-            this.sent += 1
+        while (
+            current.sends and current.sent < len(self._buckets) - 1 and self._next_is_full(current)
+        ):
+            self._start(self._buckets[current.sent])
+            current.sent += 1
 
-    def _next_is_full(self, this: _Pass) -> bool:
-        usual, names = self._usual, reversed(self._buckets[this.sent].names)
-        return usual is not None and all(this.arrived[one] >= (usual[one] or 1) for one in names)
+    def _next_is_full(self, current: _Pass) -> bool:
+        usual, names = self._usual, reversed(self._buckets[current.sent].names)
+        return usual is not None and all(
+            current.arrived[name] >= (usual[name] or 1) for name in names
+        )
 
     # --- the exchange ------------------------------------------------------------------------------------------
 
@@ -243,23 +249,23 @@ class ReduceScatter:
         if self._thread.failure is not None:
             raise self._thread.failure
 
-    def _send_rest(self, this: _Pass) -> None:
-        """Send what is left of a pass that another one follows."""
-        for bucket in self._buckets[this.sent :]:
+    def _send_rest(self, current: _Pass) -> None:
+        """Send the remaining buckets of a pass that is not the step's last."""
+        for bucket in self._buckets[current.sent :]:
             self._start(bucket)
         self._wait_for_lane()
-        this.sent = 0
+        current.sent = 0
         self._passes_sent += 1
 
-    def _finish(self, this: _Pass, notes: Tensor | None) -> Tensor | None:
+    def _finish(self, current: _Pass, notes: Tensor | None) -> Tensor | None:
         """Send what is left, and return the notes of all shards if it carries them."""
         while self._fast and self._passes_sent < self._fast.passes - 1:
-            self._send_rest(this)  # other ranks may have more micro-batches
+            self._send_rest(current)  # other ranks may have more micro-batches
         self._wait_for_lane()
-        self._flush(self._buckets[this.sent :])
+        self._flush(self._buckets[current.sent :])
         began_s = time.monotonic()
         names = list(self._bucket_of)
-        # Of a GPU's gradients the ranks hear after the wait for it.
+        # On a GPU, the ranks exchange this flag later, after they have waited for the device.
         is_poisoned = not self._sums.transport.on_gpu and bool(self._probe.poison())
         here = torch.tensor(
             [is_poisoned, *(name in self._used for name in names)], dtype=torch.uint8
@@ -287,7 +293,9 @@ class ReduceScatter:
         sums = self._sums
         gradients = {name: self._gradients.pop(name, {}) for name in bucket.names}
         for place, shard in enumerate(self._shards.mine):
-            self._probe.add(place, (one[shard] for one in gradients.values() if shard in one))
+            self._probe.add(
+                place, (by_shard[shard] for by_shard in gradients.values() if shard in by_shard)
+            )
 
         def read(key: Key, shard: int) -> Tensor | None:
             piece, name = key
@@ -309,7 +317,7 @@ class ReduceScatter:
             join()
 
     def _launch(self, ship: Callable[[], Ticket]) -> Callable[[], None]:
-        """Start the sum of a bucket, and return what waits for it."""
+        """Start summing a bucket, and return a function that waits for it."""
         return partial(self._sums.transport.side.join, ship())
 
     def _ship_fast(self, bucket: Bucket, gradients: dict[str, Tensor], number: int) -> Ticket:
@@ -347,5 +355,5 @@ class ReduceScatter:
 
 
 def _may_come_again(loss: Tensor) -> bool:
-    """Whether a gradient may come more than once: a function in Python may run a backward pass of its own."""
+    """Return whether a gradient may arrive twice, because a Python autograd function may run its own backward pass."""
     return any(isinstance(node, BackwardCFunction) for node in nodes_behind(loss))

@@ -17,23 +17,23 @@ from distroml.runtime.training.communication.collectives import summing_dtype
 from distroml.runtime.training.strategies.sharding.rounds import Delivery
 
 PARTIAL_SUM, RESULT = -1, -2
-"""Stand among the numbers of terms for what an earlier hop has left with a rank: a sum so far; the delivery itself."""
+"""Pseudo term numbers for what an earlier hop left on a rank: a running sum, or the finished result."""
 MIN_CHUNK_BYTES = 1024 * 1024
-"""A large sum travels in chunks, one behind the other, so that all hosts work at the same time."""
+"""The minimum size of the chunks in which a large sum is pipelined, so that all hosts work at once."""
 
 
 class Hop(NamedTuple):
-    """The key of a delivery that does a part of another one's work."""
+    """The key of one relay step of a larger delivery, ``whole``."""
 
     whole: Delivery
     rows: slice | None
-    """None: all."""
+    """The rows that this hop carries, or None for all."""
     chunk: int
-    """The same for the hops that pass one sum on."""
+    """An identifier shared by the hops that pass on the same running sum."""
     terms: tuple[int, ...]
-    """The number that each of its terms has in ``whole``."""
+    """The index in ``whole`` of each of this hop's terms."""
     is_result: bool
-    """False: its target gets a partial sum."""
+    """Whether the targets receive the final result rather than a partial sum."""
 
 
 class _Leg(NamedTuple):
@@ -44,14 +44,14 @@ class _Leg(NamedTuple):
 
 
 def relayed(deliveries: Iterable[Delivery], hosts: Sequence[Hashable]) -> list[list[Delivery]]:
-    """Phases of deliveries whose keys are ``Hop``s. Each phase needs the ones before it.
+    """Split deliveries into sequential phases of relay steps, keyed by ``Hop``, that minimize traffic between hosts.
 
     Args:
-        hosts: of each rank.
+        hosts: the host of each rank.
     """
     phases: dict[int, list[Delivery]] = defaultdict(list)
     chunk = 0
-    for whole in (one for one in deliveries if one.targets):
+    for whole in (delivery for delivery in deliveries if delivery.targets):
         legs = _legs(whole, hosts)
         adders = sum(len(leg.terms) > 1 for leg in legs)
         for delay, (rows, shape) in enumerate(_chunks(whole, adders)):
@@ -60,26 +60,30 @@ def relayed(deliveries: Iterable[Delivery], hosts: Sequence[Hashable]) -> list[l
                 hop = Hop(whole, rows, chunk, leg.terms, leg.is_result)
                 parts = _by_host(leg, hosts) if leg.terms == (RESULT,) else [leg]
                 phases[phase] += [
-                    Delivery(hop, shape, whole.dtype, one.sources, one.targets) for one in parts
+                    Delivery(hop, shape, whole.dtype, part.sources, part.targets) for part in parts
                 ]
     return [phases[phase] for phase in sorted(phases)]
 
 
 def _legs(whole: Delivery, hosts: Sequence[Hashable]) -> list[_Leg]:
-    """What has to happen one after the other. The last leg may have a source on each host."""
+    """Return the sequential legs of a delivery's route. The last leg may have a source on each host."""
     first_of_host = _entries(whole, hosts)
     direct = _Leg(tuple(range(len(whole.sources))), whole.sources, tuple(first_of_host))
     legs = [direct]
     # Half precision is rounded once, at the end, so its sum cannot be passed on halfway.
     if len(whole.sources) > 1 and summing_dtype(whole.dtype) == whole.dtype:
-        legs = min(legs, _chain(direct, hosts), key=lambda some: _crossings(some, hosts))
+        legs = min(legs, _chain(direct, hosts), key=lambda route: _crossings(route, hosts))
     if others := tuple(rank for rank in whole.targets if rank not in first_of_host):
         legs.append(_Leg((RESULT,), direct.targets, others))
     return legs
 
 
 def _entries(whole: Delivery, hosts: Sequence[Hashable]) -> list[int]:
-    """The targets that get it first: one on each host, another one for each source, and all on the host of a copy."""
+    """Return the targets that receive a delivery first, and relay it within their hosts.
+
+    There is one per host, varied by source to spread the load. A plain copy goes directly to all targets on its own
+    host.
+    """
     by_host: dict[Hashable, list[int]] = defaultdict(list)
     for rank in whole.targets:
         by_host[hosts[rank]].append(rank)
@@ -89,7 +93,7 @@ def _entries(whole: Delivery, hosts: Sequence[Hashable]) -> list[int]:
 
 
 def _chain(direct: _Leg, hosts: Sequence[Hashable]) -> list[_Leg]:
-    """One leg for each run of terms that are on one host."""
+    """Return a route that passes a running sum along, with one leg per run of terms on the same host."""
     legs: list[_Leg] = []
     terms: tuple[int, ...] = ()
     sources: tuple[int, ...] = ()
@@ -106,7 +110,9 @@ def _chain(direct: _Leg, hosts: Sequence[Hashable]) -> list[_Leg]:
 
 
 def _crossings(legs: Iterable[_Leg], hosts: Sequence[Hashable]) -> int:
-    return sum(hosts[one] != hosts[to] for leg in legs for one in leg.sources for to in leg.targets)
+    return sum(
+        hosts[source] != hosts[to] for leg in legs for source in leg.sources for to in leg.targets
+    )
 
 
 def _by_host(leg: _Leg, hosts: Sequence[Hashable]) -> Iterator[_Leg]:
@@ -116,7 +122,7 @@ def _by_host(leg: _Leg, hosts: Sequence[Hashable]) -> Iterator[_Leg]:
 
 
 def _chunks(whole: Delivery, most: int) -> list[tuple[slice | None, tuple[int, ...]]]:
-    """The rows and the shape of each."""
+    """Split a delivery into at most ``most`` chunks, and return the rows and shape of each."""
     size_bytes = math.prod(whole.shape) * whole.dtype.itemsize
     count = min(most, size_bytes // MIN_CHUNK_BYTES, *whole.shape[:1])
     if count <= 1:

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 BLOCK_BYTES = 1024 * 1024
-"""Larger tensors travel in blocks of rows, which stay in the CPU cache while they are added up."""
+"""The size of the row blocks in which large tensors are sent, which stay in the CPU cache while they are summed."""
 ALIGNMENT_BYTES = 16
 ALL_RANKS = -1
 """The receiver of what a rank writes into memory that all can read."""
 MAX_ROUTES = 2048
-"""Routes that are remembered, since each bucket of gradients takes the same ones."""
+"""The size of the route cache. Every gradient bucket uses the same routes."""
 
 
 class Delivery(NamedTuple):
@@ -29,7 +29,7 @@ class Delivery(NamedTuple):
     key: Any
     shape: tuple[int, ...]
     dtype: torch.dtype
-    """In which it travels. Terms and sum are rounded to it."""
+    """The dtype in which the data is sent. Both the terms and the sum are rounded to it."""
     sources: tuple[int, ...]
     targets: tuple[int, ...]
 
@@ -39,17 +39,17 @@ class Block(NamedTuple):
 
     delivery: Delivery
     rows: slice | None
-    """None: all."""
+    """The block's rows, or None for all."""
     shape: tuple[int, ...]
     size_bytes: int
 
     def of(self, whole: Tensor) -> Tensor:
-        """Its rows of a tensor that has the delivery's shape."""
+        """Return this block's rows of a tensor that has the delivery's shape."""
         return whole if self.rows is None else whole[self.rows]
 
 
 class Place(NamedTuple):
-    """Where a term lies within all that goes to, or comes from, another rank."""
+    """The position of a term in the buffer that is sent to, or received from, ``rank``."""
 
     rank: int
     offset_bytes: int
@@ -57,27 +57,27 @@ class Place(NamedTuple):
 
 @dataclass(eq=False)
 class Round:
-    """One rank's part in one exchange."""
+    """One rank's sends and receives in one exchange of bounded size."""
 
     sends: list[tuple[Block, int, Place]] = field(default_factory=list)
-    """Each with the number of the term."""
+    """The blocks to send, each with its term index and buffer position."""
     receives: list[tuple[Block, list[Place | None]]] = field(default_factory=list)
-    """Each with the places of its terms; None for this rank's own."""
+    """The blocks to receive, each with the buffer positions of its terms, or None for this rank's own terms."""
     sent_bytes: Counter[int] = field(default_factory=Counter)
-    """By receiver."""
+    """The bytes sent to each rank."""
     received_bytes: Counter[int] = field(default_factory=Counter)
-    """By sender."""
+    """The bytes received from each rank."""
     most_bytes: int = 0
     """The buffer size that the busiest rank needs."""
 
     @property
     def own_bytes(self) -> int:
-        """What this rank sends and receives."""
+        """The total bytes that this rank sends and receives."""
         return self.sent_bytes.total() + self.received_bytes.total()
 
 
 class _Route:
-    """What the deliveries between the same ranks have in common, so that planning one takes no loop over the ranks."""
+    """The buffer usage shared by all deliveries between the same ranks, precomputed to avoid a loop over the ranks."""
 
     def __init__(self, sources: tuple[int, ...], targets: tuple[int, ...], shared: bool) -> None:
         terms, receivers = Counter(sources), set(targets)
@@ -88,7 +88,7 @@ class _Route:
         for target in () if shared else targets:
             copies[_incoming(target)] = len(sources) - terms[target]
         self.buffers, self.copies = np.array(list(copies)), np.array(list(copies.values()))
-        """How often a block lies in each of these buffers."""
+        """The indices of the buffers involved, and the number of copies of a block in each."""
         self.fan = max(len(sources), *copies.values())
         """The most copies of a block that one rank handles."""
 
@@ -97,7 +97,7 @@ _route = lru_cache(MAX_ROUTES)(_Route)
 
 
 def _outgoing(rank: int) -> int:
-    """The number of a rank's buffer for what it sends."""
+    """Return the index of a rank's send buffer."""
     return 2 * rank
 
 
@@ -114,7 +114,7 @@ def rounds_of(
     shared: bool,
     on_gpu: bool = False,
 ) -> list[Round]:
-    """The rounds in which no rank needs more memory than ``limit_bytes``, or than single rows take.
+    """Split deliveries into rounds in which no buffer exceeds ``limit_bytes``, unless single rows need more.
 
     Args:
         shared: ranks read each other's memory, so a term is written once for all targets.
@@ -131,16 +131,16 @@ def rounds_of(
 
 
 class _Planner:
-    """Fills one round."""
+    """Fills one round with blocks, up to the size limit."""
 
     def __init__(self, rank: int, world_size: int, limit_bytes: int, *, shared: bool) -> None:
         self._rank, self._limit_bytes, self._shared = rank, limit_bytes, shared
         self.round = Round()
         self._filled_bytes = np.zeros(2 * world_size, dtype=np.int64)
-        """Of each buffer."""
+        """The bytes used in each rank's send and receive buffer."""
 
     def add(self, route: _Route, block: Block) -> bool:
-        """Add the block if it fits, as the first one always does."""
+        """Add a block to the round, and return whether it fit. The first block always fits."""
         size_bytes = -(-block.size_bytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
         filled_bytes = self._filled_bytes[route.buffers] + route.copies * size_bytes
         most_bytes = int(filled_bytes.max())
@@ -154,31 +154,31 @@ class _Planner:
         return True
 
     def _send(self, block: Block, size_bytes: int) -> None:
-        this, rank, sources, term = self.round, self._rank, block.delivery.sources, -1
+        current, rank, sources, term = self.round, self._rank, block.delivery.sources, -1
         for earlier in range(sources.count(rank)):
             term = sources.index(rank, term + 1)
-            targets = [one for one in block.delivery.targets if one != rank]
+            targets = [target for target in block.delivery.targets if target != rank]
             if self._shared and targets:
                 offset_bytes = self._written_bytes(rank) + earlier * size_bytes
-                this.sends.append((block, term, Place(ALL_RANKS, offset_bytes)))
+                current.sends.append((block, term, Place(ALL_RANKS, offset_bytes)))
             for target in targets:
                 if not self._shared:
-                    this.sends.append((block, term, Place(target, this.sent_bytes[target])))
-                this.sent_bytes[target] += size_bytes
+                    current.sends.append((block, term, Place(target, current.sent_bytes[target])))
+                current.sent_bytes[target] += size_bytes
 
     def _receive(self, block: Block, size_bytes: int) -> None:
-        this, sources = self.round, block.delivery.sources
+        current, sources = self.round, block.delivery.sources
         offsets_bytes = {
-            one: self._written_bytes(one) if self._shared else this.received_bytes[one]
-            for one in sources
+            source: self._written_bytes(source) if self._shared else current.received_bytes[source]
+            for source in sources
         }
         places: list[Place | None] = [None] * len(sources)
         for term, source in enumerate(sources):
             if source != self._rank:
                 places[term] = Place(source, offsets_bytes[source])
                 offsets_bytes[source] += size_bytes
-                this.received_bytes[source] += size_bytes
-        this.receives.append((block, places))
+                current.received_bytes[source] += size_bytes
+        current.receives.append((block, places))
 
     def _written_bytes(self, rank: int) -> int:
         return int(self._filled_bytes[_outgoing(rank)])
@@ -187,16 +187,21 @@ class _Planner:
 def _in_turns(
     deliveries: Iterable[Delivery], limit_bytes: int, block_bytes: int, *, shared: bool
 ) -> Iterator[tuple[_Route, Block]]:
-    """Their blocks, mixed, and so small that one of each route fits a round: then all ranks work at the same time."""
+    """Return the deliveries' blocks, interleaved by route so that all ranks work at the same time.
+
+    The blocks are small enough that one from each route fits into a round.
+    """
     by_ends: dict[tuple[tuple[int, ...], tuple[int, ...]], list[Delivery]] = defaultdict(list)
     for delivery in deliveries:
         if delivery.targets and 0 not in delivery.shape:
             by_ends[delivery.sources, delivery.targets].append(delivery)
     queues = []
-    for ends, some in by_ends.items():
+    for ends, of_route in by_ends.items():
         route = _route(*ends, shared)
         most_bytes = min(block_bytes, limit_bytes // route.fan)
-        queues.append([(route, block) for one in some for block in _blocks_of(one, most_bytes)])
+        queues.append(
+            [(route, block) for delivery in of_route for block in _blocks_of(delivery, most_bytes)]
+        )
     return filter(None, chain.from_iterable(zip_longest(*queues)))
 
 

@@ -17,7 +17,7 @@ import torch
 from distroml.runtime.training.communication.stopwatch import paused
 
 Ticket = int
-"""Names work that was started. Later work has a higher one."""
+"""An identifier of work started on a ``SideStream``. Later work has a higher ticket."""
 NO_WORK: Ticket = 0
 
 
@@ -28,7 +28,7 @@ class _Started(NamedTuple):
 
 
 class SideStream:
-    """Runs work in the order in which it is started; on the host at once. For one thread at a time."""
+    """Runs work in order on a separate GPU stream, or immediately on the CPU. It is not thread-safe."""
 
     def __init__(self, device: torch.device) -> None:
         self._stream = None if device.type == "cpu" else stream_for("exchanges", device)
@@ -65,5 +65,5 @@ class SideStream:
 
 @cache
 def stream_for(purpose: str, device: torch.device) -> torch.Stream:
-    """The same in all generations: torch keeps the memory that a stream has used for that stream."""
+    """Return the process-wide stream for ``purpose``. It is reused because torch caches freed memory per stream."""
     return torch.Stream(device)

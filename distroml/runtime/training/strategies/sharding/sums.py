@@ -16,13 +16,13 @@ from distroml.runtime.training.strategies.sharding.transport import Delivery, Sh
 from distroml.spec import Compression
 
 Key = tuple[int, str]
-"""A piece and a parameter."""
+"""The key of a held tensor: its piece and its parameter's name."""
 
 
 class Sums:
     """Manages the ``grad`` of the held tensors during one generation.
 
-    What exchanges is called by all ranks together, and needs ``Transport.finish`` before an update.
+    Methods that communicate must be called by all ranks together, and need ``Transport.finish`` before an update.
     """
 
     def __init__(
@@ -42,18 +42,18 @@ class Sums:
         """The rank that takes the norm of each parameter's gradient."""
 
     def wire_dtype(self, name: str) -> torch.dtype:
-        """The type in which a parameter's gradient travels."""
+        """Return the dtype in which a parameter's gradient is sent."""
         return wire_dtype(self._compression, self.pieces.forms[name].dtype)
 
     def counted(self, names: Collection[str]) -> AbstractContextManager[None]:
-        """Meanwhile gradients of these parameters are sent, and what compression saves is counted."""
+        """Return a context that accounts for compression while the gradients of these parameters are sent."""
         forms = self.pieces.forms
         plain_bytes = sum(forms[name].nbytes for name in names)
         sent_bytes = sum(forms[name].numel() * self.wire_dtype(name).itemsize for name in names)
         return self.transport.group.traffic.compressed(plain_bytes / max(1, sent_bytes))
 
     def target(self, key: Key) -> Tensor:
-        """The gradient of a held tensor, to be overwritten. Its memory is kept from step to step."""
+        """Return the gradient buffer of a held tensor, to be overwritten. Its memory is reused across steps."""
         values = self.pieces.held[key[0]][key[1]]
         if values.grad is None:
             memory = self.pieces.gradient_memory.setdefault(key[0], {})
@@ -72,7 +72,7 @@ class Sums:
     # --- exchanges ---------------------------------------------------------------------------------------------
 
     def find_used(self) -> frozenset[str]:
-        """The parameters of which any rank holds a gradient."""
+        """Return the names of the parameters for which any rank holds a gradient."""
         names = list(self.pieces.cut)
         here = torch.tensor([bool(self._gradients([name])) for name in names])
         anywhere = self.transport.all_gather(here).any(dim=0).tolist()
@@ -112,14 +112,14 @@ class Sums:
             [norm_of([whole[name]]) if name in whole else None for name in names]
         )
 
-    def _of_all_ranks(self, mine: Sequence[Tensor | None]) -> Tensor:
+    def _of_all_ranks(self, own_values: Sequence[Tensor | None]) -> Tensor:
         """Add up numbers over the ranks, with None for zero. The sum is exact where only one rank has the number."""
         transport, device = self.transport, self.pieces.device
-        if not (transport.on_gpu and mine):
-            numbers = [0.0 if one is None else float(one) for one in mine]
+        if not (transport.on_gpu and own_values):
+            numbers = [0.0 if value is None else float(value) for value in own_values]
             return transport.all_gather(torch.tensor(numbers, dtype=torch.float64)).sum(dim=0)
         zero = torch.zeros((), dtype=torch.float64, device=device)
-        values = torch.stack([zero if one is None else one.double() for one in mine])
+        values = torch.stack([zero if value is None else value.double() for value in own_values])
         transport.group.on(device).all_reduce(values)
         return values
 
@@ -157,16 +157,16 @@ class Sums:
     # --- without other ranks -----------------------------------------------------------------------------------
 
     def divide(self, scale: float) -> None:
-        """Undo the scale of the loss, before ``measure``."""
+        """Divide all held gradients by ``scale``. Call this before ``measure``."""
         for gradient in self._gradients(self.used):
             gradient.div_(scale)
 
     def norm(self, names: Iterable[str]) -> Tensor:
-        """The norm of these parameters' gradients together, after ``measure``."""
+        """Return the joint norm of these parameters' gradients. Call ``measure`` first."""
         return norm_of(self._norms[name] for name in names if name in self.used)
 
     def clip(self, names: Collection[str], norm: float) -> Tensor:
-        """As ``optimizer_watch.clip``, after ``measure``."""
+        """Clip these gradients to a joint ``norm``, and return their norm before clipping. Call ``measure`` first."""
         total = self.norm(names)
         factor, used = clip_factor(total, norm), self.used.intersection(names)
         for tensor in (*self._gradients(used), *(self._norms[name] for name in used)):
@@ -174,5 +174,5 @@ class Sums:
         return total
 
     def _gradients(self, names: Iterable[str]) -> list[Tensor]:
-        found = (part.values.grad for name in names for part in self.pieces.parts[name])
-        return [gradient for gradient in found if gradient is not None]
+        gradients = (part.values.grad for name in names for part in self.pieces.parts[name])
+        return [gradient for gradient in gradients if gradient is not None]

@@ -40,24 +40,26 @@ HOST_ROUND_BYTES = 4 * 1024 * 1024
 NETWORK_ROUND_BYTES = 8 * 1024 * 1024
 GPU_ROUND_BYTES = 64 * 1024 * 1024
 ROUND_BYTES_PER_RANK = 256 * 1024
-"""Among many ranks a round is larger, or its messages would be tiny."""
+"""The minimum size of a round per rank, so that messages do not become tiny when there are many ranks."""
 OWN_MESSAGE_BYTES = 256 * 1024
-"""From this size on, a message of its own costs a block less than a copy into a larger one. Not on GPUs, where a round has one
-message for each rank: NCCL can hang in a batch of hundreds (pytorch/pytorch#174288)."""
+"""The block size from which a separate message is cheaper than a copy into a combined one.
+
+GPUs always use one message per rank, since NCCL can hang in a batch of hundreds (pytorch/pytorch#174288).
+"""
 HEADER_BYTES = 64
-"""Holds the number of the round that is in each of a rank's slots."""
+"""The size of the header that stores which round is in each of a rank's slots."""
 MAX_PLANS = 4
-"""Plans that are worth keeping for one purpose: the parameters that have gradients may alternate from step to step."""
+"""The number of plans cached per purpose, since the parameters with gradients may alternate between steps."""
 
 Read = Callable[[Any, int], Tensor | None]
-"""This rank's term of a delivery, by its key and its place among the sources; None stands for zeros."""
+"""A function that returns this rank's term of a delivery, given its key and source index. None means zeros."""
 Write = Callable[[Any], Tensor]
-"""The tensor that the delivery of a key is to overwrite."""
+"""A function that returns the tensor that a delivery overwrites, given its key."""
 
 
 @dataclass(frozen=True)
 class Shipment:
-    """Deliveries that can be carried out again and again.
+    """A planned set of deliveries that can be run repeatedly.
 
     All ranks make the same call together. If it raises ``CollectiveBroken``, some targets may have been written.
     """
@@ -66,22 +68,22 @@ class Shipment:
     rounds: Sequence[Round]
 
     def run(self, read: Read, write: Write) -> None:
-        """The targets are right when this returns."""
+        """Run the deliveries, and wait until all ranks have confirmed their results."""
         self.enqueue(read, write)
         self.transport.finish()
 
     def enqueue(self, read: Read, write: Write) -> None:
-        """As ``run``, but on a GPU only the current stream waits."""
+        """Run the deliveries. On a GPU they are only queued on the current stream, and not confirmed."""
         self.transport.side.join()  # all rounds use the same scratch memory
         self.transport.carry_out(self.rounds, read, write)
 
     def start(self, read: Read, write: Write) -> Ticket:
-        """As ``run``, but on a GPU it goes on beside the current stream, until ``Transport.side`` is joined."""
+        """Start the deliveries. On a GPU they run on the side stream until ``Transport.side`` is joined."""
         return self.transport.start(self.rounds, read, write)
 
 
 class _Relay:
-    """``Read`` and ``Write`` for hops, made of those for their deliveries."""
+    """Adapts the ``Read`` and ``Write`` functions of deliveries to their relay hops, and stores the partial sums."""
 
     def __init__(self, read: Read, write: Write, device: torch.device) -> None:
         self._read, self._write, self._device = read, write, device
@@ -106,28 +108,29 @@ class _Relay:
 
 
 class _Views:
-    """Where the terms of a round lie in the memory for each receiver and from each sender. Making a view costs as much as
-    copying a small block, so they are kept."""
+    """Cached views of a round's terms in the send and receive buffers. A view costs as much as copying a small block."""
 
     def __init__(
-        self, this: Round, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor]
+        self, round_: Round, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor]
     ) -> None:
-        self.outgoing = [_within(outgoing, place, block) for block, _, place in this.sends]
+        self.outgoing = [_within(outgoing, place, block) for block, _, place in round_.sends]
         self.incoming = [
             [_within(incoming, place, block) if place else None for place in places]
-            for block, places in this.receives
+            for block, places in round_.receives
         ]
         self.sent: dict[Place, Tensor] = {}
         self.received: dict[Place, Tensor] = {}
-        """The same memory as messages, for the network."""
+        """The receive buffers split into network messages, as ``sent`` is for the send buffers."""
 
 
 class Transport:
-    """The way between the ranks for tensors on ``device``. All ranks make the same calls, one at a time.
+    """Plans and runs copies and sums of tensors on ``device`` between ranks, in rounds of bounded memory.
+
+    All ranks must make the same calls, one at a time.
 
     Args:
-        nodes: of each rank. GPUs of one node have fast links, so they relay what crosses the network.
-        gpu_round_bytes: what a GPU may send in one round, if that is more than ``GPU_ROUND_BYTES``.
+        nodes: the node of each rank. GPUs of one node have fast links, so they relay data that crosses the network.
+        gpu_round_bytes: the size of a round on GPUs, if it should exceed ``GPU_ROUND_BYTES``.
     """
 
     def __init__(
@@ -149,7 +152,7 @@ class Transport:
         self._plans: dict[str, dict[frozenset[str], Sequence[Round]]] = {}
         self._scratch = torch.empty(0, dtype=torch.uint8, device=device)
         self._views: WeakKeyDictionary[Round, dict[int, _Views]] = WeakKeyDictionary()
-        """For each slot; emptied when the memory is replaced."""
+        """The cached views of each round, by slot. They are dropped when the memory is replaced."""
 
     @property
     def uses_sockets(self) -> bool:
@@ -163,24 +166,26 @@ class Transport:
         if self.on_gpu:
             phases = relayed(deliveries, self._nodes) if self._relays else [deliveries]
             limit_bytes = max(GPU_ROUND_BYTES, self._gpu_round_bytes, least_bytes)
-            each = (
+            by_phase = (
                 rounds_of(phase, rank, world_size, limit_bytes, shared=False, on_gpu=True)
                 for phase in phases
             )
-            return Shipment(self, [one for some in each for one in some])
+            return Shipment(self, [round_ for of_phase in by_phase for round_ in of_phase])
         shared = self._has_slots_of(max(HOST_ROUND_BYTES, least_bytes))
         limit_bytes = max(HOST_ROUND_BYTES if shared else NETWORK_ROUND_BYTES, least_bytes)
         rounds = rounds_of(deliveries, rank, world_size, limit_bytes, shared=shared)
-        if shared and not self._has_slots_of(max((one.most_bytes for one in rounds), default=0)):
+        if shared and not self._has_slots_of(
+            max((round_.most_bytes for round_ in rounds), default=0)
+        ):
             raise self.group.break_off("sharing memory", "a rank could not map more of it")
         return Shipment(self, rounds)
 
     def planned(
         self, make: Callable[[frozenset[str]], Shipment], names: frozenset[str]
     ) -> Shipment:
-        """What the method ``make`` plans for these parameters; the newest plans are kept.
+        """Return the shipment that the method ``make`` plans for ``names``, caching the most recently used plans.
 
-        Not by ``lru_cache``: its reference cycle would keep a generation's memory until the next garbage collection.
+        ``lru_cache`` would form a reference cycle that keeps a generation's memory until the next garbage collection.
         """
         known = self._plans.setdefault(make.__qualname__, {})
         known[names] = known.pop(names) if names in known else make(names).rounds
@@ -188,7 +193,7 @@ class Transport:
         return Shipment(self, known[names])
 
     def all_gather(self, values: Tensor) -> Tensor:
-        """As the group's, for a few ``values`` in host memory."""
+        """Gather a small host tensor from all ranks, through shared memory if possible."""
         world = self.group.world_size
         if world == 1 or not values.numel():
             return values.expand(world, *values.shape)
@@ -198,28 +203,28 @@ class Transport:
         return gathered.view(values.dtype).view(world, *values.shape)
 
     def start(self, rounds: Sequence[Round], read: Read, write: Write) -> Ticket:
-        """``carry_out`` on the side stream."""
+        """Run ``rounds`` on the side stream, and return the ticket to join."""
         if self.on_gpu:  # scratch memory belongs to the current stream
-            self._reserve(max((one.own_bytes for one in rounds), default=0))
+            self._reserve(max((round_.own_bytes for round_ in rounds), default=0))
         return self.side.start(partial(self.carry_out, rounds, read, write))
 
     def carry_out(self, rounds: Sequence[Round], read: Read, write: Write) -> None:
-        """The rounds of a shipment; on a GPU they are put on the current stream."""
+        """Run the rounds of a shipment. On a GPU they are only queued on the current stream."""
         if self._relays:
             relay = _Relay(read, write, self._device)
             read, write = relay.read, relay.write
         with torch.no_grad():
-            for one in rounds:
-                self._round(one, read, write)
+            for round_ in rounds:
+                self._round(round_, read, write)
         self.group.check()
 
-    def _round(self, this: Round, read: Read, write: Write) -> None:
-        views = (self._on_host if self._slots else self._over_network)(this, read)
-        for (block, _), arrived in zip(this.receives, views.incoming, strict=True):
+    def _round(self, round_: Round, read: Read, write: Write) -> None:
+        views = (self._on_host if self._slots else self._over_network)(round_, read)
+        for (block, _), arrived in zip(round_.receives, views.incoming, strict=True):
             target = block.of(write(block.delivery.key))
             terms = [
-                self._own_term(block, term, read).to(block.delivery.dtype) if one is None else one
-                for term, one in enumerate(arrived)
+                self._own_term(block, term, read).to(block.delivery.dtype) if view is None else view
+                for term, view in enumerate(arrived)
             ]
             if len(terms) == 1 or target.dtype == block.delivery.dtype:
                 add_up(terms, target)
@@ -229,7 +234,7 @@ class Transport:
                 target.copy_(total)
 
     def finish(self) -> None:
-        """Return only if all exchanges so far have left what they should. All ranks call it together."""
+        """Wait for all exchanges so far, and confirm that they succeeded on every rank. This is a collective call."""
         self.wait()
         self.group.confirm()
 
@@ -241,7 +246,7 @@ class Transport:
         self.group.check()
 
     def read(self, values: Tensor) -> Tensor:
-        """``wait``, and return ``values`` in host memory."""
+        """Wait for the GPU, and return ``values`` in host memory."""
         if not values.is_cpu:
             pinned = torch.empty_like(values, device="cpu", pin_memory=True)
             values = pinned.copy_(values, non_blocking=True)
@@ -249,7 +254,7 @@ class Transport:
         return values
 
     def close(self) -> None:
-        """Give up its memory, whoever may still refer to it. Only once the group is closed."""
+        """Release the buffers, even if references to the transport remain. The group must already be closed."""
         self.side.join()
         self._slots, self._headers, self._scratch = [], [], self._scratch.new_empty(0)
         self._views.clear()
@@ -264,22 +269,24 @@ class Transport:
     def _has_slots_of(self, size_bytes: int) -> bool:
         if self._may_share and (not self._slots or len(self._slots[0][0]) < size_bytes):
             memory = share(self.group, HEADER_BYTES + 2 * size_bytes) or []
-            self._headers = [memoryview(one[:HEADER_BYTES].numpy()).cast("q") for one in memory]
-            self._slots = [one[HEADER_BYTES:].split(size_bytes) for one in memory]
+            self._headers = [
+                memoryview(segment[:HEADER_BYTES].numpy()).cast("q") for segment in memory
+            ]
+            self._slots = [segment[HEADER_BYTES:].split(size_bytes) for segment in memory]
             self._may_share = bool(memory)
             self._views.clear()
         return self._may_share
 
-    def _on_host(self, this: Round, read: Read) -> _Views:
+    def _on_host(self, round_: Round, read: Read) -> _Views:
         self._rounds += 1
         group, turn = self.group, self._rounds % 2
-        known = self._views.setdefault(this, {})
+        known = self._views.setdefault(round_, {})
         if turn not in known:
             slots = {rank: both[turn] for rank, both in enumerate(self._slots)}
-            known[turn] = _Views(this, {ALL_RANKS: slots[group.rank]}, slots)
-        self._pack(this, known[turn], read)
+            known[turn] = _Views(round_, {ALL_RANKS: slots[group.rank]}, slots)
+        self._pack(round_, known[turn], read)
         self._headers[group.rank][turn] = self._rounds
-        for rank, size_bytes in this.sent_bytes.items():
+        for rank, size_bytes in round_.sent_bytes.items():
             group.count_sent(rank, size_bytes)
         HostLine.of(group).barrier()
         if any(header[turn] != self._rounds for header in self._headers):
@@ -289,36 +296,41 @@ class Transport:
             )
         return known[turn]
 
-    def _over_network(self, this: Round, read: Read) -> _Views:
+    def _over_network(self, round_: Round, read: Read) -> _Views:
         ranks = range(self.group.world_size)
-        sent = [this.sent_bytes[rank] for rank in ranks]
-        received = [this.received_bytes[rank] for rank in ranks]
+        sent = [round_.sent_bytes[rank] for rank in ranks]
+        received = [round_.received_bytes[rank] for rank in ranks]
         sizes = [sum(sent), sum(received)]
         self._reserve(sum(sizes))
         outgoing, incoming = self._scratch[: sum(sizes)].split(sizes)
-        if this not in self._views:
+        if round_ not in self._views:
             to_each = dict(enumerate(outgoing.split(sent)))
             from_each = dict(enumerate(incoming.split(received)))
-            made = _Views(this, to_each, from_each)
-            sends = [(block, at) for block, _, at in this.sends]
-            receives = [(block, at) for block, places in this.receives for at in places if at]
-            made.sent = _messages(to_each, [one for one in sends if self._goes_alone(one[0])])
-            made.received = _messages(
-                from_each, [one for one in receives if self._goes_alone(one[0])]
+            new_views = _Views(round_, to_each, from_each)
+            sends = [(block, at) for block, _, at in round_.sends]
+            receives = [(block, at) for block, places in round_.receives for at in places if at]
+            new_views.sent = _messages(
+                to_each, [entry for entry in sends if self._goes_alone(entry[0])]
             )
-            self._views[this] = {0: made}
-        views = self._views[this][0]
-        if this.most_bytes:
-            self._send(this, views, read)
+            new_views.received = _messages(
+                from_each, [entry for entry in receives if self._goes_alone(entry[0])]
+            )
+            self._views[round_] = {0: new_views}
+        views = self._views[round_][0]
+        if round_.most_bytes:
+            self._send(round_, views, read)
         return views
 
     def _goes_alone(self, block: Block) -> bool:
         return not self.on_gpu and block.size_bytes >= OWN_MESSAGE_BYTES
 
-    def _send(self, this: Round, views: _Views, read: Read) -> None:
-        """Large terms leave from where they are. None arrives in its target: a broken exchange may write on for a while."""
+    def _send(self, round_: Round, views: _Views, read: Read) -> None:
+        """Exchange a round's messages over the network, sending large terms without a copy.
+
+        Nothing is received directly into its target, since a failed exchange may continue to write for a while.
+        """
         sent = dict(views.sent)
-        for (block, term, place), view in zip(this.sends, views.outgoing, strict=True):
+        for (block, term, place), view in zip(round_.sends, views.outgoing, strict=True):
             own = self._own_term(block, term, read)
             is_ready = own.is_contiguous() and (own.dtype, own.device) == (view.dtype, view.device)
             if is_ready and self._goes_alone(block):
@@ -330,8 +342,8 @@ class Transport:
             [(values, place.rank) for place, values in views.received.items()],
         )
 
-    def _pack(self, this: Round, views: _Views, read: Read) -> None:
-        for (block, term, _), view in zip(this.sends, views.outgoing, strict=True):
+    def _pack(self, round_: Round, views: _Views, read: Read) -> None:
+        for (block, term, _), view in zip(round_.sends, views.outgoing, strict=True):
             view.copy_(self._own_term(block, term, read))
 
     def _own_term(self, block: Block, term: int, read: Read) -> Tensor:
@@ -344,8 +356,8 @@ class Transport:
 def _messages(
     memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, Place]]
 ) -> dict[Place, Tensor]:
-    """Each rank's memory, cut around these blocks. Sender and receiver make the same cuts."""
-    cuts = {rank: {0, len(one)} for rank, one in memory.items()}
+    """Split each rank's buffer into messages at the edges of the ``placed`` blocks, identically on both sides."""
+    cuts = {rank: {0, len(buffer)} for rank, buffer in memory.items()}
     for block, (rank, offset_bytes) in placed:
         cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
     return {

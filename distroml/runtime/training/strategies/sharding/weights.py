@@ -10,7 +10,7 @@ from distroml.runtime.training.strategies.sharding.transport import Delivery, Sh
 
 
 class Weights:
-    """For one generation, and for pieces that are held in the model."""
+    """Gathers updated parameter parts into each rank's full model, for one generation."""
 
     def __init__(self, pieces: Pieces, transport: Transport, layout: Layout) -> None:
         self._pieces, self._transport, self._layout = pieces, transport, layout
@@ -32,7 +32,7 @@ class Weights:
     def _plan(self, names: frozenset[str]) -> Shipment:
         holders, forms = self._layout.holders, self._pieces.forms
         ranks = range(self._transport.group.world_size)
-        others = [tuple(rank for rank in ranks if rank not in some) for some in holders]
+        others = [tuple(rank for rank in ranks if rank not in of_piece) for of_piece in holders]
         return self._transport.plan(
             Delivery(
                 (name, region.index),

@@ -55,10 +55,12 @@ class _Lost(BaseException):
 
 
 class WholeWeights:
-    """For the life of a strategy.
+    """Gathers the full weights on demand for a step that uses them after ``dist.backward``.
+
+    It lives as long as its strategy.
 
     Args:
-        places: of its model; None: no step gets them.
+        places: the analysis of the model's and the adapter's mutable state. None disables gathering.
     """
 
     _state: TrainState
@@ -66,7 +68,8 @@ class WholeWeights:
     def __init__(self, strategy: PieceHolder, places: Places | None) -> None:
         self._strategy, self._places = strategy, places
         self.is_offered = False
-        """Whether the adapter may have a use for them. If so, each step ends with asking whether a rank has."""
+        """Whether the adapter might use the full weights. If so, each step ends by serving ranks that still need them.
+        """
         self._was_used = False
         self._generation: object = None
         self._undo: Callable[[], None] | None = None
@@ -77,10 +80,10 @@ class WholeWeights:
 
     @contextmanager
     def offered(self, attempt: StepAttempt) -> Iterator[None]:
-        """Wraps a step.
+        """Let the step in the block fetch the full weights, and roll it back if that fails.
 
         Raises:
-            CollectiveBroken: a rank is gone; the state is as it was.
+            CollectiveBroken: a rank was lost. The state has been restored.
         """
         self._state, self._updates, self._undo = attempt.state, 0, self._prepare(attempt.state)
         try:
@@ -103,19 +106,19 @@ class WholeWeights:
                 pass
 
     def keep(self, state: TrainState, *, all_have_voted: bool) -> None:
-        """Copy the pieces, which are about to change, if this step may have to go back."""
+        """Copy the pieces before their update, if this step may have to be rolled back."""
         kept = self._strategy.kept
         if all_have_voted:  # so all have completed the step before
             kept.pop(state.step - 1, None)
         if self._undo is not None and state.step not in kept:
             pieces = self._strategy.give(state)
             if self._was_used:
-                kept[state.step] = {piece: copy_of(one) for piece, one in pieces.items()}
+                kept[state.step] = {piece: copy_of(blob) for piece, blob in pieces.items()}
             else:  # the job may never need memory for that
                 kept[state.step] = spill_copies(pieces)
 
     def fetch(self, used: Tensor) -> bool:
-        """Make the parameters whole, if that gives ``used`` its values."""
+        """Gather the full parameters if that provides the values of ``used``, and return whether it did."""
         strategy = self._strategy
         if not self.is_offered or not (strategy.keeps_whole_model or used in strategy.pieces.names):
             return False
@@ -126,7 +129,7 @@ class WholeWeights:
         return True
 
     def before_update(self) -> None:
-        """An optimizer is about to change the pieces."""
+        """Write back and free any full copies before an optimizer changes the pieces, and count the update."""
         self.settle()
         self._updates += 1
 
@@ -157,15 +160,15 @@ class WholeWeights:
         self._lent = {}
 
     def _prepare(self, state: TrainState) -> Callable[[], None] | None:
-        """What goes back to the present state, if the step is likely to use the weights."""
+        """Return a function that restores the current state, or None if the step is unlikely to use the full weights."""
         strategy, places = self._strategy, self._places
         if places is None:
             return None
         is_likely = self._was_used
         if self._generation is not strategy.rank_context:
             # A new rank is missing what is made on first use, and has not seen earlier steps.
-            mine = torch.tensor([places.reads_model_late, places.has_copies, self._was_used])
-            reads, has_copies, self._was_used = strategy.transport.all_gather(mine).any(0).tolist()
+            flags = torch.tensor([places.reads_model_late, places.has_copies, self._was_used])
+            reads, has_copies, self._was_used = strategy.transport.all_gather(flags).any(0).tolist()
             self._generation, self.is_offered = strategy.rank_context, reads or has_copies
             is_likely = self._was_used or reads
         if not is_likely:
@@ -185,7 +188,7 @@ class WholeWeights:
         strategy, pieces = self._strategy, self._strategy.pieces
         request = torch.tensor([wish, self._updates], device="cpu")
         wishes, updates = strategy.transport.all_gather(request).t().tolist()
-        targets = tuple(rank for rank, one in enumerate(wishes) if one != DONE)
+        targets = tuple(rank for rank, wanted in enumerate(wishes) if wanted != DONE)
         if not targets:
             return False
         if len(set(updates)) > 1:

@@ -1,7 +1,7 @@
-"""The mean of what a round has changed in each worker's state, weighted by samples and added in shard order.
+"""Averages the changes that a round made to each worker's state, weighted by samples and summed in shard order.
 
-Tensors that no worker has changed, such as frozen layers, do not travel. What has no mean (counters, plain values) is
-worker 0's, but for the sums, maxima and masks of ``counts``.
+Tensors that no worker changed, such as frozen layers, are not sent. Values that cannot be averaged (counters, plain
+values) are taken from worker 0, except for the sums, maxima and masks that ``counts`` merges.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from distroml.runtime.training.state.train_state import StateBlob
 from distroml.spec import Compression
 
 FP16_EXPONENT = 15
-"""Magnitudes below two to this power fit into fp16."""
+"""The exponent of the power of two below which magnitudes fit into fp16."""
 MIN_CHANGE = 1e-30
-"""The factor for a smaller one would overflow."""
+"""The smallest change from which a scale factor is derived, since a smaller one would overflow it."""
 
 
 class Outline(Struct, frozen=True, array_like=True):
@@ -39,20 +39,20 @@ class Outline(Struct, frozen=True, array_like=True):
     forms: set[bytes]
     """Hashes of the names, shapes and types of each worker's tensors."""
     changed: list[int]
-    """Places, in name order, of the tensors that one of them has changed."""
+    """The indices, in name order, of the tensors that any of the rank's workers has changed."""
     values: dict[str, Any] | None
-    """Those of worker 0, from the rank that has it."""
+    """Worker 0's plain values, or None if another rank has that worker."""
 
 
 class Change(NamedTuple):
-    """The workers' mean of one tensor is ``base + delta``. Both are in single precision at least."""
+    """The workers' mean of one tensor, expressed as ``base + delta``, both in at least single precision."""
 
     base: Tensor
     delta: Tensor
 
 
 class Averaging:
-    """Averages over the ranks of one generation, on ``device``."""
+    """Averages the workers' states across the ranks of one generation, on ``device``."""
 
     def __init__(
         self,
@@ -74,15 +74,18 @@ class Averaging:
         samples: Sequence[int],
         trained: Collection[str],
     ) -> tuple[dict[str, Change], dict[str, Any]]:
-        """How the tensors have changed since ``start``, and the values to continue with; equal on all ranks.
+        """Return the mean change of each tensor since ``start``, and the plain values to continue with.
+
+        The result is equal on all ranks.
 
         Args:
             ends: the state of each of this rank's workers.
-            samples: that each worker of the job has trained on since.
-            trained: the tensors whose changes may be compressed.
+            samples: the number of samples that each worker of the job has trained on since ``start``.
+            trained: the names of the tensors whose changes may be compressed.
 
         Raises:
-            CollectiveBroken: a rank is gone. DistroMLError: the workers' states have different tensors.
+            CollectiveBroken: a rank was lost.
+            DistroMLError: the workers' states have different tensors.
         """
         names, values = self._compare(start, ends)
         like = next(iter(ends.values())).tensors
@@ -113,64 +116,68 @@ class Averaging:
     def _compare(
         self, start: StateBlob, ends: Mapping[int, StateBlob]
     ) -> tuple[list[str], dict[str, Any]]:
-        """The names of the tensors that any worker has changed, and worker 0's values."""
+        """Return the names of the tensors that any worker has changed, and worker 0's values."""
         names = sorted(next(iter(ends.values())).tensors)
         pairs = [
-            (place, start.tensors.get(name), one.tensors.get(name))
+            (place, start.tensors.get(name), end.tensors.get(name))
             for place, name in enumerate(names)
-            for one in ends.values()
+            for end in ends.values()
         ]
         differs = _numbers([_differs(before, after) for _, before, after in pairs])
-        changed = sorted({place for (place, _, _), one in zip(pairs, differs, strict=True) if one})
+        changed = sorted(
+            {place for (place, _, _), flag in zip(pairs, differs, strict=True) if flag}
+        )
         values = to_store(ends[0]) if 0 in ends else None
-        mine = Outline({_forms_digest(one) for one in ends.values()}, changed, values)
-        outlines = gather_values(self._group, mine, Outline)
-        if len({form for one in outlines for form in one.forms}) > 1:
+        own_outline = Outline({_forms_digest(end) for end in ends.values()}, changed, values)
+        outlines = gather_values(self._group, own_outline, Outline)
+        if len({form for outline in outlines for form in outline.forms}) > 1:
             raise DistroMLError(
                 "The workers' states cannot be averaged: their tensors differ in name, shape or type. Keep in the model, in "
                 "state.values and in the adapter only tensors that match on all workers."
             )
-        anywhere = sorted({place for one in outlines for place in one.changed})
+        anywhere = sorted({place for outline in outlines for place in outline.changed})
         first = outlines[self._shards.owner_of(0)].values or {}
         return [names[place] for place in anywhere], from_store(first)
 
     def _scales(
         self, bases: Mapping[str, Tensor], ends: Mapping[int, StateBlob]
     ) -> dict[str, float]:
-        """A power of two for each tensor, by which its changes travel multiplied: fp16 would round small ones to zero."""
+        """Return the power of two by which each tensor's changes are scaled, so that fp16 does not flush them to zero."""
         scales = dict.fromkeys(bases, 1.0)
         if names := [name for name, (_, dtype) in self._forms.items() if dtype == torch.float16]:
-            each = [
-                _largest_change(bases[name], one.tensors[name])
-                for one in ends.values()
+            magnitudes = [
+                _largest_change(bases[name], end.tensors[name])
+                for end in ends.values()
                 for name in names
             ]
-            own = torch.tensor(_numbers(each)).view(len(ends), -1).amax(dim=0)
+            own = torch.tensor(_numbers(magnitudes)).view(len(ends), -1).amax(dim=0)
             of_all = self._group.all_gather(own).amax(dim=0).clamp(min=MIN_CHANGE)
             for name, largest in zip(names, of_all.tolist(), strict=True):
                 scales[name] = 2.0 ** (FP16_EXPONENT - math.frexp(largest)[1])
         return scales
 
     def _lay_out(self, bases: Mapping[str, Tensor], trained: Collection[str]) -> None:
-        """Have buckets for these tensors; mostly they are those of the round before."""
+        """Allocate buckets for these tensors, unless those of the previous round still fit."""
         forms = {
             name: (
-                one.shape,
-                wire_dtype(self._compression, one.dtype) if name in trained else one.dtype,
+                base.shape,
+                wire_dtype(self._compression, base.dtype) if name in trained else base.dtype,
             )
-            for name, one in bases.items()
+            for name, base in bases.items()
         }
         if forms == self._forms:
             return
         by_type = sorted(forms.items(), key=lambda item: str(item[1][1]))  # a bucket has one type
         names = {_stand_in(shape, dtype, self._device): name for name, (shape, dtype) in by_type}
         buckets = make_buckets(names, len(self._shards.mine), self._shards.count)
-        self._buckets = [(one, [names[like] for like in one.parameters]) for one in buckets]
+        self._buckets = [
+            (bucket, [names[like] for like in bucket.parameters]) for bucket in buckets
+        ]
         self._forms, self._sum = forms, OrderedSum(self._group.on(self._device), self._shards)
 
 
 def _stand_in(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> nn.Parameter:
-    """A parameter without memory of its own, by which a bucket is laid out."""
+    """Return a placeholder parameter, backed by a single element, that defines a bucket's layout."""
     return nn.Parameter(
         torch.empty((), dtype=dtype, device=device).expand(shape), requires_grad=False
     )
@@ -181,7 +188,7 @@ def _has_mean(tensor: Tensor) -> bool:
 
 
 def _base(start: Tensor | None, end: Tensor, device: torch.device) -> Tensor:
-    """What changes are measured from: the value at the start, where there was a finite one."""
+    """Return the baseline for a tensor's change: its value at the start, or 0 where that is missing or not finite."""
     dtype = torch.promote_types(end.dtype, torch.float32) if _has_mean(end) else torch.int64
     if start is None or start.shape != end.shape:
         return torch.zeros(end.shape, dtype=dtype, device=device)
@@ -200,16 +207,20 @@ def _differs(start: Tensor | None, end: Tensor | None) -> Tensor | bool:
     )
 
 
-def _numbers(answers: Sequence[Tensor | bool]) -> list[float]:
-    """With one wait for all those that are on a GPU."""
-    there = {
-        at: one for at, one in enumerate(answers) if isinstance(one, Tensor) and not one.is_cpu
+def _numbers(scalars: Sequence[Tensor | bool]) -> list[float]:
+    """Convert scalars to floats, with a single wait for all that are on a GPU."""
+    on_gpu = {
+        at: value
+        for at, value in enumerate(scalars)
+        if isinstance(value, Tensor) and not value.is_cpu
     }
-    read = torch.stack(list(there.values())).tolist() if there else []
-    known = dict(zip(there, read, strict=True))
-    return [float(known.get(at, one)) for at, one in enumerate(answers)]
+    read = torch.stack(list(on_gpu.values())).tolist() if on_gpu else []
+    known = dict(zip(on_gpu, read, strict=True))
+    return [float(known.get(at, value)) for at, value in enumerate(scalars)]
 
 
 def _forms_digest(blob: StateBlob) -> bytes:
-    forms = sorted((name, tuple(one.shape), str(one.dtype)) for name, one in blob.tensors.items())
+    forms = sorted(
+        (name, tuple(tensor.shape), str(tensor.dtype)) for name, tensor in blob.tensors.items()
+    )
     return hashlib.blake2b(repr(forms).encode(), digest_size=16).digest()

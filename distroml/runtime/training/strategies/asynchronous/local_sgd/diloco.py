@@ -16,7 +16,7 @@ MOMENTUM_PREFIX = f"{STRATEGY_PREFIX}outer_momentum."
 
 
 class DiLoCo(LocalSgd):
-    """Each rank makes the same outer step, so the momentum is common."""
+    """Local SGD with an outer Nesterov optimizer, whose step and momentum are identical on all ranks."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         super().__init__(adapter)

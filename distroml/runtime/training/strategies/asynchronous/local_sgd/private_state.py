@@ -1,4 +1,4 @@
-"""``PrivateState``: what a worker keeps to itself when the models are averaged. At rest it is that worker's piece."""
+"""The state that each local SGD worker keeps when models are averaged. It is saved as that worker's piece."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from distroml.runtime.training.step.optimizer_watch import parameters_of
 
 WORKER_PREFIX = f"{STRATEGY_PREFIX}worker."
 OUTLINE = "outline"
-"""The tensor that holds all that is no tensor, as JSON: checkpoints keep no values of pieces."""
+"""The name of the tensor that holds all non-tensor data as JSON, since checkpoints store only the tensors of pieces."""
 
 
 def prefix_of(worker: int) -> str:
-    """Of the names in a worker's piece."""
+    """Return the prefix of the tensor names in a worker's piece."""
     return f"{WORKER_PREFIX}{worker}/"
 
 
 @dataclass(frozen=True)
 class PrivateState:
-    """It is in the ``TrainState`` only while its worker computes."""
+    """One worker's optimizer state, gradients and loss scale, which are in the ``TrainState`` only while it computes."""
 
     slots: dict[str, dict[Any, Any]]
     """The ``state`` of each optimizer."""
@@ -42,9 +42,9 @@ class PrivateState:
 
     @classmethod
     def take_out(cls, state: TrainState) -> PrivateState:
-        """Remove it from ``state``, without a copy."""
+        """Remove the private state from ``state``, and return it without copying its tensors."""
         optimizers = optimizers_of(state)
-        slots = {name: dict(one.state) for name, one in optimizers.items()}
+        slots = {name: dict(optimizer.state) for name, optimizer in optimizers.items()}
         taken = cls(slots, state.gradients, state.loss_scale)
         for optimizer in optimizers.values():
             optimizer.state.clear()
@@ -57,15 +57,19 @@ class PrivateState:
         state.gradients, state.loss_scale = self.gradients, self.loss_scale
 
     def dump(self, state: TrainState, worker: int) -> StateBlob:
-        """As the piece of ``worker``; its tensors are the live ones.
+        """Serialize this state as the piece of ``worker``, without copying its tensors.
 
         Raises:
             DistroMLError: an optimizer keeps something that cannot be saved; names it.
         """
         slots = {}
         for name, optimizer in optimizers_of(state).items():
-            names = {id(one): known for known, one in _parameters(state, optimizer).items()}
-            slots[name] = {names.get(id(key), key): one for key, one in self.slots[name].items()}
+            names = {
+                id(parameter): known for known, parameter in _parameters(state, optimizer).items()
+            }
+            slots[name] = {
+                names.get(id(key), key): value for key, value in self.slots[name].items()
+            }
         scale = astuple(self.loss_scale) if self.loss_scale else None
         aside = Aside(prefix_of(worker))
         whole = {"gradients": self.gradients, "loss_scale": scale, "optimizer": slots}
@@ -78,15 +82,15 @@ class PrivateState:
     def load(
         cls, state: TrainState, worker: int, piece: StateBlob, device: torch.device
     ) -> PrivateState:
-        """Undo ``dump``, into new memory."""
+        """Deserialize a piece that ``dump`` created, copying its tensors."""
         outline = bytes(piece.tensors[prefix_of(worker) + OUTLINE].numpy())
         whole = from_plain(msgspec.json.decode(outline), copy_of(piece).tensors, device)
         slots = {}
         for name, optimizer in optimizers_of(state).items():
             known = _parameters(state, optimizer)
             slots[name] = {
-                known.get(unwrapped(key) if isinstance(key, str) else key, key): one
-                for key, one in whole["optimizer"][name].items()
+                known.get(unwrapped(key) if isinstance(key, str) else key, key): value
+                for key, value in whole["optimizer"][name].items()
             }
         scale = LossScale(*whole["loss_scale"] or ()) if state.loss_scale else None
         return cls(slots, whole["gradients"], scale)

@@ -1,7 +1,7 @@
-"""The stepper of local steps: rounds that each worker trains by itself, with a meeting after each.
+"""The stepper for local SGD: workers train independently for a round, and then meet to average their models.
 
-Meetings are at fixed steps, so that the result does not depend on checkpoints, evaluations or failures. What falls due within a
-round is done at its end.
+Meetings are at fixed steps, so the result does not depend on checkpoints, evaluations or failures. Work that becomes
+due within a round is done at its end.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
 from distroml.runtime.training.strategies.asynchronous.stepper import DecoupledStepper, Tentative
 
 ROUND_GRACE_S = 2.0
-"""For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
+"""How long a rank that is asked to stop or move tries to finish its round, which may take hours."""
 
 
 class RoundReport(Struct, frozen=True, array_like=True):
     """What a rank reports at the end of a round."""
 
     steps: list[dict[int, ShardReport]]
-    """Empty: it gave the round up. They end early with a spike."""
+    """The shard reports of each step. The list is empty if the rank abandoned the round, and ends early at a spike."""
     requests: Requests
 
 
 class LocalStepper(DecoupledStepper):
-    """Trains round by round."""
+    """A stepper that trains each worker independently for one round, and then averages the models."""
 
     def __init__(self, training: Training) -> None:
         assert isinstance(training.strategy, LocalWorkers)
@@ -53,12 +53,12 @@ class LocalStepper(DecoupledStepper):
         self.strategy.begin_round(self.state)
         try:
             steps = self._train_alone()
-            came_s = time.perf_counter()
+            arrived_s = time.perf_counter()
             self.dist.group.wait_for_slowest()
             own = self._requests()
-            mine = RoundReport([one.shards for one in steps], own)
-            reports = gather_values(self.dist.group, mine, RoundReport)
-            of_all = combined([one.requests for one in reports])
+            own_report = RoundReport([step.shards for step in steps], own)
+            reports = gather_values(self.dist.group, own_report, RoundReport)
+            of_all = combined([report.requests for report in reports])
             by_step = _by_step(reports)
             if not by_step:
                 self._give_up(first)
@@ -67,7 +67,7 @@ class LocalStepper(DecoupledStepper):
         except (CollectiveBroken, SpikeFound):
             self._give_up(first)
             raise
-        meeting_s = time.perf_counter() - came_s
+        meeting_s = time.perf_counter() - arrived_s
         for tentative, shards in zip(steps, by_step, strict=True):
             if shards:
                 self._accept(tentative, shards, meeting_s / len(steps), of_all)
@@ -76,7 +76,7 @@ class LocalStepper(DecoupledStepper):
         return own, of_all
 
     def _end_round(self, by_step: list[list[ShardReport]], first: int) -> None:
-        """One in which all steps were skipped has no mean, and no outer step."""
+        """Check the round's steps and average the models. A round with only skipped steps has no average or outer step."""
         trained = {step: shards for step, shards in enumerate(by_step, start=first + 1) if shards}
         screen = self._screen()
         for step, shards in trained.items():
@@ -86,12 +86,12 @@ class LocalStepper(DecoupledStepper):
             self.strategy.undo_round(self.state)
             return
         by_shard = zip(*trained.values(), strict=True)
-        samples = [sum(one.samples for one in shard) for shard in by_shard]
+        samples = [sum(report.samples for report in shard) for shard in by_shard]
         with self.training.reporter.taking_long():
             self.strategy.end_round(self.state, samples)
 
     def _train_alone(self) -> list[Tentative]:
-        """This rank's steps up to the next meeting; none if it gave up."""
+        """Train up to the next meeting, and return the tentative steps, or none if the round was abandoned."""
         every = self.spec.distributed.sync_every_n_steps
         steps: list[Tentative] = []
         unasked_s = time.monotonic()
@@ -124,7 +124,8 @@ class LocalStepper(DecoupledStepper):
 
 
 def _by_step(reports: list[RoundReport]) -> list[list[ShardReport]]:
-    """The reports of all shards for each step of a round; no step if a rank gave up."""
+    """Return the reports of all shards for each step of a round, or no steps if a rank abandoned it."""
     return [
-        in_shard_order(reported) for reported in zip(*(one.steps for one in reports), strict=False)
+        in_shard_order(reported)
+        for reported in zip(*(report.steps for report in reports), strict=False)
     ]

@@ -1,4 +1,4 @@
-"""``strategy``: each worker trains by itself for some steps, and then the models are averaged."""
+"""``local_sgd``: each worker trains independently for some steps, and then the models are averaged."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from distroml.runtime.training.strategies.asynchronous.local_sgd.workers import 
 
 
 class LocalSgd(LocalWorkers):
-    """The shared model becomes the mean of the workers' models."""
+    """The strategy that replaces the shared model with the mean of the workers' models after each round."""
 
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
         return delta

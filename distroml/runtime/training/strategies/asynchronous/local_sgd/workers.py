@@ -37,14 +37,17 @@ from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state i
 )
 
 BACKGROUND_BYTES = 4 * 1024 * 1024
-"""From this size of a model on, copies travel during the next round. Until they arrive a failure goes back further."""
+"""The model size from which buddy copies are sent during the next round.
+
+Until they arrive, a failure rolls back further.
+"""
 
 
 @dataclass
 class _Round:
     start: StateBlob
     pieces: dict[int, StateBlob]
-    """As they were at the start."""
+    """The workers' pieces at the start of the round."""
     counts: Counts
     active: int
     """The worker whose model is in the ``TrainState``."""
@@ -53,7 +56,10 @@ class _Round:
 
 
 class LocalWorkers(DecoupledStrategy):
-    """A subclass defines in ``outer_step`` what becomes of the workers' mean."""
+    """The base class of strategies in which each worker trains its own model for a round.
+
+    A subclass defines in ``outer_step`` how the workers' mean change updates the shared model.
+    """
 
     _untrained: PrivateState
     _workers: dict[int, PrivateState]
@@ -68,7 +74,7 @@ class LocalWorkers(DecoupledStrategy):
         return self.spec.distributed.sync_every_n_steps
 
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
-        """How far a parameter of the shared model moves if the workers' have moved by ``delta`` on average."""
+        """Return the update for the shared parameter ``name``, given the workers' mean change ``delta``."""
         raise NotImplementedError
 
     # --- pieces ------------------------------------------------------------------------------------------------
@@ -84,13 +90,15 @@ class LocalWorkers(DecoupledStrategy):
         return Region.whole(shape) if name.startswith(prefix_of(piece)) else None
 
     def give(self, state: TrainState) -> dict[int, StateBlob]:
-        return {worker: one.dump(state, worker) for worker, one in self._workers.items()}
+        return {worker: private.dump(state, worker) for worker, private in self._workers.items()}
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
         # A checkpoint of another strategy has one optimizer state, with which all workers begin.
         restored = PrivateState.take_out(state)
         first = restored if any(restored.slots.values()) else self._untrained
-        whole = {at: one if one.tensors else first.dump(state, at) for at, one in pieces.items()}
+        whole = {
+            at: piece if piece.tensors else first.dump(state, at) for at, piece in pieces.items()
+        }
         self._load(state, {worker: whole.pop(worker) for worker in self.rank_context.shards.mine})
         self._for_others = whole
 
@@ -132,7 +140,7 @@ class LocalWorkers(DecoupledStrategy):
             thread.shutdown(wait=False)
 
     def _copies_in_background(self, state: TrainState) -> bool:
-        """All ranks decide alike, since they have the same model at a meeting."""
+        """Return whether to send buddy copies during the next round. All ranks agree, since they have the same model."""
         size_bytes = sum(weight.nbytes for weight in state.model.parameters())
         is_slow = size_bytes >= BACKGROUND_BYTES and len(set(self.rank_context.layout.nodes)) > 1
         return is_slow and arithmetic_flags.copies_during_rounds()
@@ -147,7 +155,7 @@ class LocalWorkers(DecoupledStrategy):
 
     def begin_round(self, state: TrainState) -> None:
         kept = self.kept.get(state.step, {})
-        pieces = {at: kept.get(at) or copy_of(one) for at, one in self.give(state).items()}
+        pieces = {at: kept.get(at) or copy_of(piece) for at, piece in self.give(state).items()}
         start = _cloned(self.adapter.serialize_state(state))
         self._round = _Round(
             start, pieces, Counts(state.model), active=self.rank_context.shards.mine[0]
@@ -155,7 +163,7 @@ class LocalWorkers(DecoupledStrategy):
 
     @contextmanager
     def as_worker(self, state: TrainState, worker: int) -> Iterator[None]:
-        """Make ``state`` that of one of this rank's workers."""
+        """Swap the model and private state of one of this rank's workers into ``state`` for the block."""
         now = self._round
         if worker != now.active:
             now.resting[now.active] = copy_of(self.adapter.serialize_state(state))
@@ -170,7 +178,7 @@ class LocalWorkers(DecoupledStrategy):
             self._workers[worker] = PrivateState.take_out(state)
 
     def end_round(self, state: TrainState, samples: Sequence[int]) -> None:
-        """Make the next shared model from those of all workers, which have trained on so many ``samples``.
+        """Average all workers' models, weighted by ``samples``, and apply the outer step to the shared model.
 
         Raises:
             CollectiveBroken: a rank is gone; the round must be undone.
@@ -182,8 +190,8 @@ class LocalWorkers(DecoupledStrategy):
         }
         tied = {name for name, first in first_names.items() if name != first}
         ends = {
-            worker: StateBlob({n: t for n, t in one.tensors.items() if n not in tied}, one.values)
-            for worker, one in (now.resting | {now.active: live}).items()
+            worker: StateBlob({n: t for n, t in blob.tensors.items() if n not in tied}, blob.values)
+            for worker, blob in (now.resting | {now.active: live}).items()
         }
         trained = {name for name in live.tensors if name in first_names or name.endswith(OWN_SLOT)}
         changes, values = self._averaging.changes(now.start, ends, samples, trained)
@@ -204,6 +212,6 @@ class LocalWorkers(DecoupledStrategy):
 
 
 def _cloned(blob: StateBlob) -> StateBlob:
-    """A copy whose tensors are on the same devices."""
-    tensors = {name: one.detach().clone() for name, one in blob.tensors.items()}
+    """Return a deep copy of ``blob`` whose tensors stay on their devices."""
+    tensors = {name: tensor.detach().clone() for name, tensor in blob.tensors.items()}
     return StateBlob(tensors, copy.deepcopy(blob.values), dict(blob.regions))

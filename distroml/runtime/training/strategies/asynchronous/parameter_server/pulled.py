@@ -1,4 +1,4 @@
-"""``Pulled``: what every worker has of the servers' last steps. At rest it belongs to the common part."""
+"""The recent versions of the weights that a worker has pulled. They are saved with the state common to all ranks."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ class Pulled:
 
     def __init__(self, max_staleness: int) -> None:
         self.newest: dict[str, Tensor] = {}
-        """Pulled again in each generation."""
+        """The latest weights, which are pulled again in each generation."""
         self.statistics: Tensor | None = None
-        """Each worker's packed running statistics; None: all have the model's."""
+        """Each worker's packed running statistics, or None if all use the model's."""
         self._replaced: deque[dict[str, Tensor]] = deque(
             ({} for _ in range(max_staleness)), maxlen=max_staleness
         )
-        """What each update overwrote, the last one first."""
+        """The weights that each update overwrote, latest first."""
 
     def advance(self, changed: Iterable[str], weights: Mapping[str, Tensor]) -> None:
-        """One more update has been applied."""
+        """Record an update that replaced the ``changed`` parameters with ``weights``."""
         self._replaced.appendleft({name: self.newest[name] for name in changed})
         self.newest |= weights
 
     def before(self, updates: int) -> dict[str, Tensor]:
-        """The weights as they were so many updates ago, or at the beginning."""
+        """Return the weights as they were ``updates`` updates ago, or the oldest ones available."""
         weights = dict(self.newest)
         for replaced in islice(self._replaced, updates):
             weights |= replaced
@@ -49,7 +49,7 @@ class Pulled:
         return tensors if self.statistics is None else tensors | {_STATISTICS: self.statistics}
 
     def load(self, tensors: Mapping[str, Tensor], device: torch.device) -> None:
-        """Undo ``dump``, which may be of a job with another staleness."""
+        """Restore the result of ``dump``, which may come from a job with a different ``max_staleness``."""
         self.statistics = tensors.get(_STATISTICS)
         for at in range(len(self._replaced)):
             prefix = f"{_WEIGHTS}{at + 1}."

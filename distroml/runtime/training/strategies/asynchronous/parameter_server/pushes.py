@@ -30,31 +30,31 @@ from distroml.runtime.training.strategies.sharding.optimizers.updating import Sh
 
 
 class Clip(NamedTuple):
-    """Clip the gradients of these parameters together."""
+    """A recorded request to clip the joint gradient norm of these parameters."""
 
     names: list[str]
     norm: float
 
 
 class Update(NamedTuple):
-    """Let an optimizer use the gradients of these parameters."""
+    """A recorded optimizer step that uses the gradients of these parameters."""
 
     names: list[str]
     optimizer: str
     options: list[dict[str, Any]]
-    """Of each of its groups, as the scheduler had set them."""
+    """The options of each parameter group, as the scheduler had set them."""
 
 
 @dataclass
 class Push:
-    """One logical shard of one step."""
+    """The gradients and recorded actions of one logical shard in one step."""
 
     gradients: dict[str, Tensor] = field(default_factory=dict)
     actions: list[Clip | Update] = field(default_factory=list)
 
 
 def refusal(what: str, advice: str = "Use distributed.strategy: data_parallel.") -> DistroMLError:
-    """The error for something that a worker cannot do."""
+    """Return the error for an operation that the ``parameter_server`` strategy does not support."""
     return DistroMLError(
         f"{what} With the strategy 'parameter_server' only the servers add up gradients and change weights, while the workers "
         f"continue. {advice}"
@@ -71,12 +71,12 @@ _USES_GRADIENTS = str(
 
 
 class PushRules(SoloRules):
-    """Turns a call of ``train_step`` into a ``Push``.
+    """Step rules that record a call of ``train_step`` as a ``Push`` instead of updating the weights.
 
     Args:
+        state: a newly built state.
         served: the model's parameters that the servers hold, by name.
-        state: a new one.
-        lock: held during a step.
+        lock: the lock on the model's parameters, held during a step.
     """
 
     def __init__(
@@ -108,35 +108,37 @@ class PushRules(SoloRules):
         self._guarded: dict[str, Tensor] = {}
         self._idle = {
             key: ShardedOptimizer(
-                one,
+                optimizer,
                 self._names,
                 dict.fromkeys(served, ()),
-                partial(self._note, key, one),
-                partial(self._forget, one),
+                partial(self._note, key, optimizer),
+                partial(self._forget, optimizer),
             )
-            for key, one in optimizers.items()
-            if not takes_stand_ins(one)
+            for key, optimizer in optimizers.items()
+            if not takes_stand_ins(optimizer)
         }
-        """Optimizers that may do more than pass over parameters without gradients. Here they hold no part of any."""
-        for one in self._idle.values():
-            one.hold({})
+        """Wrappers that hold no parameters, for optimizers that might act even on parameters without gradients."""
+        for wrapper in self._idle.values():
+            wrapper.hold({})
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
         with self._lock, ExitStack() as stack:
-            for one in self._idle.values():
-                stack.enter_context(one.set_aside())
+            for wrapper in self._idle.values():
+                stack.enter_context(wrapper.set_aside())
             yield
 
     @contextmanager
     def recording(self, state: TrainState) -> Iterator[Push]:
-        """Wraps the step of one shard."""
+        """Record the step of one shard in the yielded ``Push``."""
         self._push, self._guarded = Push(), {}
         with self._lock, ExitStack() as stack:
             stack.callback(self._guard.lift)
-            for key, one in optimizers_of(state).items():
+            for key, optimizer in optimizers_of(state).items():
                 if key not in self._idle:
-                    stack.enter_context(one.register_step_pre_hook(partial(self._update, key)))
+                    stack.enter_context(
+                        optimizer.register_step_pre_hook(partial(self._update, key))
+                    )
             yield self._push
             for parameter in self._names:
                 parameter.grad = None
@@ -167,37 +169,44 @@ class PushRules(SoloRules):
     def _update(
         self, key: str, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Torch's hook before a step, which then finds no gradient."""
-        if kwargs.get("closure") is not None or any(one is not None for one in args[1:]):
+        """Record an optimizer step from its pre-hook, and clear the gradients so that the step does nothing."""
+        if kwargs.get("closure") is not None or any(argument is not None for argument in args[1:]):
             raise refusal("optimizer.step was given a closure.")
         self._note(key, optimizer)
         self._forget(optimizer)
 
     def _note(self, key: str, optimizer: Optimizer) -> None:
-        """Write down the step that begins."""
+        """Record the optimizer step that is starting, with its current options."""
         self._guard.lift()
         parameters = parameters_of(optimizer)
-        same = {id(one): one for one in parameters}
+        same = {id(parameter): parameter for parameter in parameters}
         options = [
-            {name: copy.deepcopy(one, same) for name, one in group.items() if name != "params"}
+            {name: copy.deepcopy(value, same) for name, value in group.items() if name != "params"}
             for group in optimizer.param_groups
         ]
         if names := self._waiting(parameters):
             self._push.actions.append(Update(names, key, options))
 
     def _forget(self, optimizer: Optimizer, _changed: object = None) -> None:
-        """Its gradients have been used."""
+        """Clear an optimizer's gradients after its step was recorded, and guard the weights again."""
         for parameter in parameters_of(optimizer):
             parameter.grad = None
         if self._guarded:
             self._guard.protect(self._guarded)
 
     def _waiting(self, parameters: Iterable[nn.Parameter]) -> list[str]:
-        """The names of those whose gradients have been pushed, and neither used nor cleared."""
-        waiting = [one for one in parameters if one.grad is not None and one in self._names]
-        if any(not isinstance(one.grad, ShardedGradient) or one.grad.is_zeroed for one in waiting):
+        """Return the names of the ``parameters`` whose gradients were pushed, and neither used nor cleared since."""
+        waiting = [
+            parameter
+            for parameter in parameters
+            if parameter.grad is not None and parameter in self._names
+        ]
+        if any(
+            not isinstance(parameter.grad, ShardedGradient) or parameter.grad.is_zeroed
+            for parameter in waiting
+        ):
             raise DistroMLError(_USES_GRADIENTS)
-        return [self._names[one] for one in waiting]
+        return [self._names[parameter] for parameter in waiting]
 
 
 def _has_hooks(optimizer: Optimizer) -> bool:
@@ -206,4 +215,7 @@ def _has_hooks(optimizer: Optimizer) -> bool:
 
 
 def _optimized(state: TrainState) -> list[tuple[Optimizer, list[int]]]:
-    return [(one, [*map(id, parameters_of(one))]) for one in optimizers_of(state).values()]
+    return [
+        (optimizer, [*map(id, parameters_of(optimizer))])
+        for optimizer in optimizers_of(state).values()
+    ]

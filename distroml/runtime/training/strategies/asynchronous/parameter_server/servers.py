@@ -52,53 +52,59 @@ from distroml.spec import Compression, JobSpec
 
 
 class Servers:
-    """All ranks call ``push`` and ``pull`` together.
+    """One rank's share of the parameter servers, which sum gradients, run the optimizers and distribute weights.
+
+    All ranks must call ``push`` and ``pull`` together.
 
     Args:
-        state: a new one; its optimizers give up their state.
+        state: a newly built state, whose optimizers hand over their state.
 
     Raises:
-        DistroMLError: an optimizer cannot work on the servers.
+        DistroMLError: an optimizer cannot run on the servers.
     """
 
     def __init__(self, state: TrainState, spec: JobSpec, device: torch.device) -> None:
         optimizers, saved = optimizers_of(state), saved_names(state.model)
-        optimized = {one for each in optimizers.values() for one in parameters_of(each)}
+        optimized = {
+            parameter for optimizer in optimizers.values() for parameter in parameters_of(optimizer)
+        }
         self.served = {
-            name: one
-            for name, one in parameters_by_name(state.model).items()
-            if (one.requires_grad or one in optimized)
+            name: parameter
+            for name, parameter in parameters_by_name(state.model).items()
+            if (parameter.requires_grad or parameter in optimized)
             and MODEL_PREFIX + name in saved.get(name, ())
         }
-        """The model's own parameters."""
+        """The model's parameters that the servers update, by name."""
         if optimized.difference(self.served.values()):
             raise refusal("An optimizer has a parameter that is not in the model's state_dict.")
         # Only torch's elementwise optimizers, in full precision, are known to give bitwise identical results on parts of a tensor.
         whole = needing_whole(optimizers, self.served)
         known = all(map(is_known, optimizers.values()))
-        whole |= {name for name, one in self.served.items() if not known or one.itemsize == 2}
-        twins = {name: twin_of(one) for name, one in self.served.items()}
+        whole |= {
+            name for name, parameter in self.served.items() if not known or parameter.itemsize == 2
+        }
+        twins = {name: twin_of(parameter) for name, parameter in self.served.items()}
         by_parameter: dict[Tensor, nn.Parameter] = {self.served[n]: twins[n] for n in twins}
         self.twin_optimizers = {
-            key: TwinOptimizer(one, by_parameter)
-            for key, one in optimizers.items()
-            if not takes_stand_ins(one)
+            key: TwinOptimizer(optimizer, by_parameter)
+            for key, optimizer in optimizers.items()
+            if not takes_stand_ins(optimizer)
         }
         self._optimizers = {
             key: self.twin_optimizers[key].optimizer
             if key in self.twin_optimizers
-            else take_over(one, by_parameter)
-            for key, one in optimizers.items()
+            else take_over(optimizer, by_parameter)
+            for key, optimizer in optimizers.items()
         }
         self.model_lock = threading.RLock()
-        """Held by whoever uses the model's parameter objects: the step loop, or one of ``twin_optimizers`` in its step."""
+        """The lock on the model's parameter objects, held by the training loop or by a step of ``twin_optimizers``."""
         model = _module_of({alias: twins[name] for name in twins for alias in saved[name]})
         cut = balanced(twins, spec.distributed.servers, whole)
         self.pieces = Pieces(model, self._optimizers, cut, device, in_model=True)
         self._compression = spec.compression if spec.resources.workers > 1 else Compression()
 
     def join(self, rank_context: RankContext) -> None:
-        """The ranks of a generation have met."""
+        """Set up the exchanges for a new generation."""
         transport = Transport(rank_context.group, self.pieces.device, rank_context.layout.nodes)
         self._rank_context = rank_context
         self._sums = Sums(self.pieces, transport, rank_context.layout, self._compression)
@@ -109,9 +115,9 @@ class Servers:
         """Send the sum of all shards' gradients to all holders.
 
         Args:
-            pushes: of this rank, by logical shard.
+            pushes: this rank's pushes, by logical shard.
             used: the parameters for which any shard has a gradient.
-            excess: what the sums are divided by.
+            excess: the factor by which the sums are divided.
 
         Raises:
             CollectiveBroken: a rank is gone; the pieces are as they were.
@@ -129,12 +135,12 @@ class Servers:
         sums.send_to_buddies()
         if excess != 1:
             sums.divide(excess)
-        if any(isinstance(one, Clip) for push in pushes.values() for one in push.actions):
+        if any(isinstance(action, Clip) for push in pushes.values() for action in push.actions):
             sums.measure()
         sums.transport.finish()
 
     def update(self, actions: Sequence[Clip | Update]) -> set[str]:
-        """Use the sums, without other ranks. Returns the parameters that have changed on any server."""
+        """Apply the recorded clips and optimizer steps locally, and return the parameters changed on any server."""
         for action in actions:
             if isinstance(action, Clip):
                 self._sums.clip(action.names, action.norm)
@@ -144,7 +150,7 @@ class Servers:
         return set(self.pieces.changed)
 
     def pull(self) -> dict[str, Tensor]:
-        """Copies of the parameters that have changed since the last pull; all of them after a recovery."""
+        """Gather and return copies of the parameters changed since the last pull, or of all after a recovery."""
         changed = list(self.pieces.changed)
         self._weights.gather()
         return {name: self.pieces.parameters[name].detach().clone() for name in changed}
@@ -186,13 +192,13 @@ class Servers:
 
 
 def _are_tensors(slots: Any) -> bool:
-    return isinstance(slots, dict) and all(isinstance(one, Tensor) for one in slots.values())
+    return isinstance(slots, dict) and all(isinstance(value, Tensor) for value in slots.values())
 
 
 def _module_of(parameters: Mapping[str, nn.Parameter]) -> nn.Module:
-    """A module with nothing but these parameters, which are given by their names in a checkpoint."""
+    """Return a module that contains only ``parameters``, which are keyed by their checkpoint names."""
     module = nn.Module()
     torch_compat.parameter_table(module).update(
-        {name.removeprefix(MODEL_PREFIX): one for name, one in parameters.items()}
+        {name.removeprefix(MODEL_PREFIX): parameter for name, parameter in parameters.items()}
     )
     return module

@@ -42,15 +42,15 @@ class Contribution:
     """What one rank has computed in one step; the mappings are by logical shard."""
 
     step: int
-    """Steps completed with it."""
+    """The number of completed steps, including this one."""
     pushes: Mapping[int, Push]
     shards: dict[int, ShardReport]
     statistics: dict[int, bytes]
     assumed_samples: int
-    """Of the global batch; the gradients have been divided by it."""
+    """The assumed size of the global batch, by which the gradients have been divided."""
     requests: Requests
     answered: int
-    """The newest request for a checkpoint that needs no meeting any more."""
+    """The latest checkpoint request that has already been handled."""
 
 
 class PushReport(Struct, frozen=True, array_like=True):
@@ -59,9 +59,9 @@ class PushReport(Struct, frozen=True, array_like=True):
     shards: dict[int, ShardReport]
     statistics: dict[int, bytes]
     unused: list[int]
-    """Places of the parameters for which it has no gradient."""
+    """The indices of the parameters for which the rank has no gradient."""
     actions: list[int]
-    """A hash for each of its shards."""
+    """A hash of the recorded actions of each of the rank's shards."""
     requests: Requests
 
 
@@ -73,25 +73,27 @@ class Applied:
     statistics: list[bytes]
     requests: Requests
     calls_meeting: bool
-    """Whether the ranks have to meet after it, though they did not know that when they computed it."""
+    """Whether the ranks must synchronize after this step, for a reason that was unknown when they computed it."""
     changed: set[str]
     weights: dict[str, Tensor] = field(default_factory=dict)
     """The new values of ``changed``, unless the generation broke before they had come."""
     ready: torch.Event | None = None
-    """On a GPU, when ``weights`` have their values."""
+    """The GPU event after which ``weights`` are valid; None on the CPU."""
 
     def take_weights(self) -> dict[str, Tensor]:
-        """``weights``, for use on the current stream."""
+        """Return ``weights``, made safe to use on the current stream."""
         _take_over(self.weights.values(), self.ready)
         return self.weights
 
 
 class Serving:
-    """Serves from one meeting to the next. Meanwhile no other thread may use the group or the servers.
+    """A background thread that pushes, applies and pulls steps in order, from one meeting of the ranks to the next.
+
+    No other thread may use the group or the servers meanwhile.
 
     Args:
-        vote: see ``Strategy.vote``; it is given the steps that are complete.
-        screen: sees each step before the servers do.
+        vote: a callback like ``Strategy.vote`` that takes the number of completed steps.
+        screen: a callback that checks each step for a spike before the servers apply it.
     """
 
     def __init__(
@@ -104,17 +106,17 @@ class Serving:
         self._has_ended = False
 
     def submit(self, own: Contribution) -> Future[Applied | None]:
-        """Its result is None if an earlier step has failed or has called a meeting."""
+        """Queue a step for the servers. The future's result is None if an earlier step failed or required a meeting."""
         return self._thread.submit(self._serve, own, self._mark())
 
     def close(self) -> None:
-        """An exchange in progress ends with the group."""
+        """Cancel the queued steps without waiting. An exchange in progress ends when the group is aborted."""
         self._thread.shutdown(wait=False, cancel_futures=True)
-        if self._stream is not None:  # the pieces are the loop's again
+        if self._stream is not None:  # the training loop may use the pieces from now on
             torch.accelerator.current_stream().wait_stream(self._stream)
 
     def _mark(self) -> torch.Event | None:
-        """The end of what the calling thread has launched."""
+        """Record an event after the calling thread's queued GPU work; return None on the CPU."""
         return None if self._stream is None else torch.accelerator.current_stream().record_event()
 
     def _enter_thread(self) -> None:
@@ -127,7 +129,8 @@ class Serving:
             return None
         self._has_ended = True
         _take_over(
-            (one for push in own.pushes.values() for one in push.gradients.values()), computed
+            (gradient for push in own.pushes.values() for gradient in push.gradients.values()),
+            computed,
         )
         applied = self._apply(own)
         with suppress(CollectiveBroken):  # the step counts all the same
@@ -139,29 +142,31 @@ class Serving:
     def _apply(self, own: Contribution) -> Applied:
         names, pushes = list(self._servers.served), list(own.pushes.values())
         unused = [
-            at for at, name in enumerate(names) if not any(name in one.gradients for one in pushes)
+            at
+            for at, name in enumerate(names)
+            if not any(name in push.gradients for push in pushes)
         ]
-        digests = [_actions_digest(one) for one in pushes]
-        mine = PushReport(own.shards, own.statistics, unused, digests, own.requests)
-        reports = gather_values(self._group, mine, PushReport)
-        shards = in_shard_order(one.shards for one in reports)
+        digests = [_actions_digest(push) for push in pushes]
+        own_report = PushReport(own.shards, own.statistics, unused, digests, own.requests)
+        reports = gather_values(self._group, own_report, PushReport)
+        shards = in_shard_order(report.shards for report in reports)
         check_alike(shards, own.step)
         self._screen(own.step, shards)
-        if len({digest for one in reports for digest in one.actions}) > 1:
+        if len({digest for report in reports for digest in report.actions}) > 1:
             raise refusal(
                 f"The workers clipped or stepped their optimizers differently in step {own.step}.",
                 "Decide that from values that all workers share, such as dist.step.",
             )
-        nowhere = set(unused).intersection(*(one.unused for one in reports))
+        nowhere = set(unused).intersection(*(report.unused for report in reports))
         used = frozenset(name for at, name in enumerate(names) if at not in nowhere)
-        samples = sum(one.samples for one in shards)
+        samples = sum(report.samples for report in shards)
         _weigh(own, shards)
         self._servers.push(own.pushes, used, samples / own.assumed_samples)
         self._vote(own.step - 1)
         changed = self._servers.update(pushes[0].actions)
-        requests = combined([one.requests for one in reports])
-        ends = bool(requests.flags) or any(one.stop for one in shards)
-        statistics = in_shard_order(one.statistics for one in reports)
+        requests = combined([report.requests for report in reports])
+        ends = bool(requests.flags) or any(report.stop for report in shards)
+        statistics = in_shard_order(report.statistics for report in reports)
         calls_meeting = ends or requests.meeting or requests.save_request > own.answered
         return Applied(shards, statistics, requests, calls_meeting, changed)
 
@@ -177,20 +182,25 @@ def _take_over(tensors: Iterable[Tensor], ready: torch.Event | None) -> None:
 
 def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
     """Weight this rank's gradients by what their shards counted; so far they are weighted by samples."""
-    verdict, batch = judge_together([one.part for one in shards], is_first_step=own.step == 1)
+    verdict, batch = judge_together([report.part for report in shards], is_first_step=own.step == 1)
     announce(verdict, batch, is_logged=0 in own.pushes)
     if verdict.is_by_samples:
         return
-    samples, counted = sum(one.samples for one in shards), sum(one.counted for one in shards)
+    samples, counted = (
+        sum(report.samples for report in shards),
+        sum(report.counted for report in shards),
+    )
     for shard, push in own.pushes.items():
-        due, given = shards[shard].counted * samples, shards[shard].samples * counted
-        for gradient in push.gradients.values() if due != given else ():
-            gradient.mul_(due / given)
+        due, current = shards[shard].counted * samples, shards[shard].samples * counted
+        for gradient in push.gradients.values() if due != current else ():
+            gradient.mul_(due / current)
 
 
 def _actions_digest(push: Push) -> int:
     summary = [
-        one._replace(options=[*map(numbers_of, one.options)]) if isinstance(one, Update) else one
-        for one in push.actions
+        action._replace(options=[*map(numbers_of, action.options)])
+        if isinstance(action, Update)
+        else action
+        for action in push.actions
     ]
     return zlib.crc32(repr(summary).encode())

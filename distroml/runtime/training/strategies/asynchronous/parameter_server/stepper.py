@@ -38,7 +38,7 @@ from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
 from distroml.runtime.training.strategies.asynchronous.stepper import DecoupledStepper, Tentative
 
 AVERAGE_EVERY_N_STEPS = 50
-"""Each worker updates running statistics of its own. So often, and at evaluations, all continue from their mean."""
+"""The interval at which the workers' separate running statistics are averaged. Evaluations also average them."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class _Pushed:
     before: StateBlob
     requests: Requests
     meets: bool
-    """Whether all ranks know by themselves that they meet after it."""
+    """Whether every rank can tell, without communication, that a meeting follows this step."""
     applied: Future[Applied | None]
 
 
@@ -151,7 +151,7 @@ class ServerStepper(DecoupledStepper):
         return _Pushed(tentative, before, requests, self._meets_after(tentative), applied)
 
     def _assumed_samples(self, batches: dict[int, LocalBatch]) -> int:
-        """Of the global batch. A worker does not know what the others' data loaders have given them."""
+        """Return the global batch size, or the configured one if the other workers' loaders cannot be queried."""
         if self._staleness and isinstance(self.training.source, LoadedBatches):
             return self.spec.hyperparameters.batch_size
         return next(iter(batches.values())).batch_samples
@@ -183,7 +183,7 @@ class ServerStepper(DecoupledStepper):
         return pushed, applied
 
     def _come_to_rest(self) -> None:
-        """Give up the tentative steps."""
+        """Discard the tentative steps, and load the latest statistics and weights into the model."""
         if self._ahead:
             self.strategy.go_back(self.state, self._ahead[0].before)
             self._go_back_to(self._ahead[0].tentative.step - 1)
@@ -199,6 +199,7 @@ class ServerStepper(DecoupledStepper):
         return not self._staleness or self.training.has_reached(AVERAGE_EVERY_N_STEPS)
 
     def _deal_out_statistics(self) -> None:
+        """Give each of this rank's workers its own copy of the running statistics."""
         model, shards = self.state.model, self.dist.shards
         self._statistics = RunningStatistics(dict(model.named_modules()), places_of(model))
         # Sums need a further row: what all workers began with.
@@ -212,11 +213,14 @@ class ServerStepper(DecoupledStepper):
         self._own_statistics = {shard: rows[shard].clone() for shard in shards.mine}
 
     def _collect_statistics(self, last: Applied) -> None:
-        """The model gets their mean. A checkpoint or a failure must not change what each worker continues with."""
+        """Merge the workers' running statistics into the model, and store each worker's own until an average is due.
+
+        That way a checkpoint or a failure does not change the statistics that a worker continues with.
+        """
         packed = torch.frombuffer(bytearray().join(last.statistics), dtype=torch.uint8)
         rows = packed.view(len(last.statistics), -1)
-        samples = [float(one.samples) for one in last.shards]
+        samples = [float(report.samples) for report in last.shards]
         of_steps = self._staleness > 0 and arithmetic_flags.merges_state_by_update()
         self._statistics.combine(rows, samples, of_several_steps=of_steps)
-        kept = None if self._averages_statistics else torch.cat([rows, self._start])
-        self.strategy.pulled.statistics = kept
+        per_worker = None if self._averages_statistics else torch.cat([rows, self._start])
+        self.strategy.pulled.statistics = per_worker

@@ -1,4 +1,4 @@
-"""``strategy``: some ranks hold the parameters and the optimizer; all push gradients to them and pull weights."""
+"""``parameter_server``: some ranks hold the parameters and the optimizer; all push gradients and pull weights."""
 
 from __future__ import annotations
 
@@ -37,13 +37,17 @@ from distroml.runtime.training.strategies.sharding.pieces import saved_names
 
 
 class ParameterServer(DecoupledStrategy):
-    """One piece for each server. The model's parameters hold whichever version a step reads; at a meeting, the newest."""
+    """The strategy in which servers update the parameters while workers compute on slightly stale weights.
+
+    Each server is one piece. The model's parameters hold the version that the current step reads, and the latest
+    version whenever the ranks meet.
+    """
 
     servers: Servers
     pulled: Pulled
     push_rules: PushRules
     _parameters: dict[str, Tensor]
-    """All of the model's, by their names in a checkpoint."""
+    """All parameters of the model, by checkpoint name."""
 
     def new_state(self) -> TrainState:
         state = super().new_state()
@@ -75,12 +79,14 @@ class ParameterServer(DecoupledStrategy):
     def serialize_state(self, state: TrainState) -> StateBlob:
         with self.push_rules.set_aside():
             blob, served = super().serialize_state(state), self.servers.pieces.saved_as
-        common = {name: one for name, one in blob.tensors.items() if name not in served}
+        common = {name: tensor for name, tensor in blob.tensors.items() if name not in served}
         return StateBlob(common | self.pulled.dump(), blob.values)
 
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
         self.pulled.load(blob.tensors, self.adapter.device)
-        common = {n: one for n, one in blob.tensors.items() if not n.startswith(PULLED_PREFIX)}
+        common = {
+            n: tensor for n, tensor in blob.tensors.items() if not n.startswith(PULLED_PREFIX)
+        }
         with self.push_rules.set_aside():
             return super().restore_state(state, StateBlob(self._parameters | common, blob.values))
 
@@ -100,16 +106,16 @@ class ParameterServer(DecoupledStrategy):
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
         with self.push_rules.set_aside(), self.servers.pieces.set_aside():
-            for one in self.servers.twin_optimizers.values():
-                one.load()
+            for twin in self.servers.twin_optimizers.values():
+                twin.load()
         take_in_memory(self.servers.pieces.take, pieces)
 
     def before_saving(self, state: TrainState) -> None:
         if self.servers.twin_optimizers:
             self.servers.pieces.share_plain_slots(self.rank_context.group)
             with self.push_rules.set_aside(), self.servers.pieces.set_aside():
-                for one in self.servers.twin_optimizers.values():
-                    one.save()
+                for twin in self.servers.twin_optimizers.values():
+                    twin.save()
 
     # --- steps -------------------------------------------------------------------------------------------------
 
@@ -125,10 +131,12 @@ class ParameterServer(DecoupledStrategy):
                 self.servers.served[name].copy_(values)
 
     def snapshot(self, state: TrainState) -> StateBlob:
-        """A copy of all that ``train_step`` may change on a worker, which is all but the parameters."""
+        """Return a copy of the state without the parameters: everything that ``train_step`` may change on a worker."""
         with self.push_rules.set_aside():
             blob = self.adapter.serialize_state(state)
-        rest = {name: one for name, one in blob.tensors.items() if name not in self._parameters}
+        rest = {
+            name: tensor for name, tensor in blob.tensors.items() if name not in self._parameters
+        }
         return copy_of(StateBlob(rest, blob.values))
 
     def go_back(self, state: TrainState, snapshot: StateBlob) -> None:
@@ -139,21 +147,24 @@ class ParameterServer(DecoupledStrategy):
             )
 
     def skip_step(self, state: TrainState) -> None:
-        """It is no update, so the versions that later steps read stay as they are."""
+        """Vote on a skipped step. It makes no update, so the versions that later steps read stay unchanged."""
         self.vote_after(state.step)
 
     def vote_after(self, steps: int) -> None:
-        """``vote``, for the thread that serves: the state's own step is further on."""
+        """Vote on the update after ``steps`` steps, and copy the pieces if the vote fails.
+
+        The serving thread uses this instead of ``vote``, since the state's own step is ahead.
+        """
         if not all_will_update(self.rank_context.group):
             self.kept[steps] = spill_copies(self.servers.pieces.give())
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
         self.pulled.statistics = None
-        found = super().evaluate(state, dist)
+        result = super().evaluate(state, dist)
         for name, values in self.pulled.newest.items():
             if not torch.allclose(self.servers.served[name], values, 0, 0, equal_nan=True):
                 raise refusal(f"evaluate changed the parameter '{name}'.")
-        return found
+        return result
 
 
 def _warn_of_partial_sums(state: TrainState, workers: int) -> None:

@@ -21,20 +21,20 @@ from distroml.runtime.training.torch_compat import (
 
 
 class Backward:
-    """Leaves gradients in ``grad`` of the inputs and of the weights.
+    """One stage's backward pass for one micro-batch, optionally split into input and weight gradients.
 
     Args:
-        gradients: of the ``outputs``; None for one that the loss does not depend on.
+        gradients: the gradient of each output, or None if the loss does not depend on it.
     """
 
     def __init__(self, outputs: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
         pairs = zip(outputs, gradients, strict=True)
         self._roots = {output: gradient for output, gradient in pairs if gradient is not None}
         self._groups: list[dict[str, Any]] | None = None
-        """Where the way to each weight leaves the way to the inputs, and the gradient there."""
+        """The nodes where the paths to the weights branch off the paths to the inputs, with their gradients."""
 
     def to_inputs(self, inputs: list[Tensor], weights: Sequence[Any]) -> None:
-        """The first half."""
+        """Compute only the gradients of ``inputs``, the first half of a split backward pass."""
         is_limited = not _splits_any_graph()
         if is_limited:
             inputs = _leading_to(list(self._roots), inputs)
@@ -46,21 +46,23 @@ class Backward:
         # Torch's second half would miss weights on the way to an output that no input leads to, and can count those
         # twice that are used in several places. Nor does it call the hooks for accumulated gradients. Then ours begins at
         # the outputs again.
-        is_simple = all(len(one["intermediates"]) == 1 and "grads" in one for one in groups)
+        is_simple = all(len(group["intermediates"]) == 1 and "grads" in group for group in groups)
         if is_simple and is_limited:
-            arrived = (one["grads"][0] for one in groups)
-            is_simple = all(len(one) == 1 and one[0] is not None for one in arrived)
+            arrived = (group["grads"][0] for group in groups)
+            is_simple = all(len(grads) == 1 and grads[0] is not None for grads in arrived)
         has_hooks = any(map(accumulation_hooks, weights)) and arithmetic_flags.keeps_tensor_hooks()
         if is_simple and len(roots) == 1 and groups and not has_hooks:
             self._groups = groups
 
     def accumulates_once(self) -> bool:
-        """Whether no weight gets a second gradient, as it may if a custom function runs a backward pass of its own."""
+        """Return whether each weight gets only one gradient, which a custom function's nested backward pass could
+        break.
+        """
         custom = (node for node in _nodes(list(self._roots)) if isinstance(node, FunctionCtx))
         return all(map(is_exchange, custom))
 
     def finish(self, weights: Sequence[Any]) -> None:
-        """The second half, or all of it."""
+        """Compute the gradients of ``weights`` after ``to_inputs``, or else run the whole backward pass."""
         if self._groups is not None:
             backward_to_weights(weights, self._groups)
         elif self._roots:
@@ -97,15 +99,19 @@ class _TwoOutputs(torch.autograd.Function):
 def _leading_to(roots: list[Tensor], inputs: list[Tensor]) -> list[Tensor]:
     """Return the inputs on which any of the roots depends."""
     reached = _nodes(roots)
-    return [one for one in inputs if one.requires_grad and get_gradient_edge(one).node in reached]
+    return [
+        tensor
+        for tensor in inputs
+        if tensor.requires_grad and get_gradient_edge(tensor).node in reached
+    ]
 
 
 def _nodes(roots: list[Tensor]) -> set[Any]:
     """Return the nodes of the graph that leads to the roots."""
-    waiting = [get_gradient_edge(one).node for one in roots if one.requires_grad]
+    waiting = [get_gradient_edge(root).node for root in roots if root.requires_grad]
     reached = set(waiting)
     while waiting:
-        found = {node for node, _ in waiting.pop().next_functions if node is not None} - reached
-        reached |= found
-        waiting += found
+        new_nodes = {node for node, _ in waiting.pop().next_functions if node is not None} - reached
+        reached |= new_nodes
+        waiting += new_nodes
     return reached

@@ -1,7 +1,7 @@
-"""A model's buffers, and the attributes that shards merge, while micro-batches of several logical shards are in flight.
+"""Isolates a model's buffers and merged attributes while micro-batches of several logical shards are in flight.
 
-Each shard begins with the values that the step began with (``statistics``). So a pass works on copies, and what it changed
-goes to the rank that reports on the shard.
+Each shard starts from the values that the step started with (see ``step.running_stats``). So a pass works on copies,
+and its changes go to the rank that reports on the shard.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _STAYS_IN_STAGE = (
 
 
 class Buffers:
-    """Those that a model has at the beginning of a step or an evaluation.
+    """A model's buffers at the start of a step or evaluation, of which each pass gets its own copies.
 
     Raises:
         DistroMLError: a layer keeps state that cannot be reported, and the job is strict.
@@ -39,74 +39,79 @@ class Buffers:
         places = places_of(model)
         if places is not None:
             _warn_of_unreported(places)
-        found = shared_of(dict(model.named_modules()), places)
-        self._all = {one.path: one for one in found if not (one.place.is_checked or one.is_apart)}
-        self._starts = {path: one.present() for path, one in self._all.items()}
+        buffers = shared_of(dict(model.named_modules()), places)
+        self._all = {
+            buffer.path: buffer
+            for buffer in buffers
+            if not (buffer.place.is_checked or buffer.is_apart)
+        }
+        self._starts = {path: buffer.present() for path, buffer in self._all.items()}
 
     @contextmanager
     def copied(self, changed: dict[str, Tensor], *, is_part: bool = True) -> Iterator[None]:
-        """Let a pass continue from the ``changed`` values, and add its own changes to them.
+        """Run a pass on copies of the buffers that start from ``changed``, and add its own changes to ``changed``.
 
         Args:
-            is_part: it is one of a step, so it continues only from those whose rule requires it.
+            is_part: whether the pass is part of a step. If so, a buffer continues from ``changed`` only if its rule
+                requires it.
         """
         for path in list(changed) if is_part else ():
             if path in self._all and not self._all[path].rule.goes_on:
                 del changed[path]
-        before = {path: one.place.value for path, one in self._all.items()}
+        before = {path: buffer.place.value for path, buffer in self._all.items()}
         lent = {
-            path: _lend(one, changed.get(path, self._starts[path]))
-            for path, one in self._all.items()
+            path: _lend(buffer, changed.get(path, self._starts[path]))
+            for path, buffer in self._all.items()
         }
         try:
             yield
         finally:
-            for path, one in list(self._all.items()):
-                is_reported = one.place.is_saved_buffer and one.place.value is not None
-                if one.is_reshaped and not is_reported:
-                    if not one.may_be_cache:
-                        notices.warn_of_new_form(one.place, _STAYS_IN_STAGE)
+            for path, buffer in list(self._all.items()):
+                is_reported = buffer.place.is_saved_buffer and buffer.place.value is not None
+                if buffer.is_reshaped and not is_reported:
+                    if not buffer.may_be_cache:
+                        notices.warn_of_new_form(buffer.place, _STAYS_IN_STAGE)
                     del self._all[path]
                     continue
-                present = one.place.value if one.is_reshaped else one.present()
+                present = buffer.place.value if buffer.is_reshaped else buffer.present()
                 is_untouched = present is lent[path] and is_lazy_copy(present)
                 if path in changed or not (is_untouched or _is_same(present, self._starts[path])):
                     changed[path] = present.detach()
-                one.place.table[one.place.name] = before[path]
+                buffer.place.table[buffer.place.name] = before[path]
 
     def values(self) -> dict[str, Tensor]:
-        return {path: one.present() for path, one in self._all.items()}
+        return {path: buffer.present() for path, buffer in self._all.items()}
 
     def put(self, changed: Mapping[str, Tensor]) -> None:
-        """Make the changes to the model's own buffers."""
+        """Write the ``changed`` values to the model's own buffers."""
         for path in changed.keys() & self._all.keys():
-            one = self._all[path]
-            if form_of(changed[path]) == one.form and not one.is_reshaped:
-                one.put(changed[path])
-            elif one.place.is_saved_buffer:
-                one.lend(changed[path].to(one.first.device))
+            buffer = self._all[path]
+            if form_of(changed[path]) == buffer.form and not buffer.is_reshaped:
+                buffer.put(changed[path])
+            elif buffer.place.is_saved_buffer:
+                buffer.lend(changed[path].to(buffer.first.device))
 
 
-def _lend(one: Shared, values: Tensor) -> Tensor | None:
-    """Put a copy of ``values`` in its place. That of a large constant shares their memory until it is written, and is returned."""
+def _lend(buffer: Shared, values: Tensor) -> Tensor | None:
+    """Replace ``buffer`` with a copy of ``values``. For a large constant the copy is copy-on-write, and is returned."""
     if (
-        is_table(one)
-        and not one.place.changes_early
+        is_table(buffer)
+        and not buffer.place.changes_early
         and not isinstance(stamp_of(values), Unwatched)
     ):
-        copy = one.place.table[one.place.name] = lazy_clone(values)
+        copy = buffer.place.table[buffer.place.name] = lazy_clone(values)
         return copy
-    one.lend(values)
+    buffer.lend(values)
     return None
 
 
 def changes(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The values that are not as ``before``."""
-    return {path: one for path, one in now.items() if not _is_same(one, before[path])}
+    """Return the tensors in ``now`` that differ from those in ``before``."""
+    return {path: tensor for path, tensor in now.items() if not _is_same(tensor, before[path])}
 
 
 def merged(earlier: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The changes of earlier stages and of this one."""
+    """Merge the buffer changes of earlier stages with this stage's, and warn if they conflict."""
     for path in earlier.keys() & own.keys():
         if not _is_same(earlier[path], own[path]):
             guesses.unsure(
@@ -118,10 +123,12 @@ def merged(earlier: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> dict[str
     return {**earlier, **own}
 
 
-def _is_same(one: Tensor, other: Tensor) -> bool:
-    if form_of(one) != form_of(other):
+def _is_same(first: Tensor, second: Tensor) -> bool:
+    if form_of(first) != form_of(second):
         return False
-    return torch.equal(one, other) or torch.allclose(one, other, rtol=0, atol=0, equal_nan=True)
+    return torch.equal(first, second) or torch.allclose(
+        first, second, rtol=0, atol=0, equal_nan=True
+    )
 
 
 def _warn_of_unreported(places: Places) -> None:
@@ -134,7 +141,7 @@ def _warn_of_unreported(places: Places) -> None:
 
 
 class Constants:
-    """The numbers in the user's layers that no code is known to change. Nobody would report it if a stage did."""
+    """Watches numeric attributes of the user's layers that are assumed constant, since stages do not exchange them."""
 
     def __init__(self, model: nn.Module) -> None:
         places = places_of(model)
@@ -148,7 +155,7 @@ class Constants:
 
     @contextmanager
     def checked(self) -> Iterator[None]:
-        """Wrap the call of a stage."""
+        """Warn if the block, a call of a stage, changes one of the attributes."""
         before = [getattr(module, name, None) for _, module, name in self._unexplained]
         yield
         for (path, module, name), value in zip(self._unexplained, before, strict=True):

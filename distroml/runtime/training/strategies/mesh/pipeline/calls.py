@@ -21,11 +21,11 @@ _PLACE = ("rank", "world_size", "local_rank", "device", "shards")
 
 
 class StageDone(BaseException):
-    """Leaves ``train_step`` when this stage has done its share."""
+    """Raised to leave ``train_step`` once this stage has done its share."""
 
 
 class StageDist:
-    """What ``train_step`` gets as ``dist`` on a stage.
+    """The restricted ``dist`` that ``train_step`` receives on a pipeline stage.
 
     Args:
         facts: ``step``, ``shard``, ``samples`` and the like.
@@ -45,7 +45,7 @@ class StageDist:
 
 
 class UpdateDist:
-    """What it gets in its last call of a step, which continues to the optimizer."""
+    """The ``dist`` for a step's last call of ``train_step``, which continues to the optimizer."""
 
     def __init__(self, dist: Dist, backward: Callable[..., None]) -> None:
         self._dist, self.backward = dist, backward
@@ -62,7 +62,7 @@ def needs_one_pass(does: str) -> DistroMLError:
 
 
 def random_state(device: torch.device) -> list[Tensor]:
-    """Where torch's generators stand."""
+    """Return the states of torch's CPU generator and, on a GPU, of the device's generator."""
     on_gpu = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
     return [torch.get_rng_state(), *on_gpu]
 

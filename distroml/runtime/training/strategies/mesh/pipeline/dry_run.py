@@ -31,7 +31,7 @@ from distroml.runtime.training.torch_compat import (
 )
 
 TrainStep = Callable[[Callable[..., None]], None]
-"""Runs ``train_step`` with this in place of ``dist.backward``; same batch and seed each time."""
+"""A function that runs ``train_step``, always on the same batch and seed, with its argument as ``dist.backward``."""
 
 
 class _CheckFailed(BaseException):
@@ -47,7 +47,9 @@ class _Result:
 def check_stages(
     model: nn.Module, stages: list[Stage], train_step: TrainStep, device: torch.device
 ) -> None:
-    """Costs two forward passes through the whole model, and changes nothing.
+    """Check that the stages together compute what the model does.
+
+    This costs two forward passes through the whole model, and changes nothing.
 
     Raises:
         DistroMLError: the stages would not train what the model computes.
@@ -75,7 +77,11 @@ def _run(
     forward: Callable[..., Any],
     *contexts: AbstractContextManager[Any],
 ) -> _Result:
-    """The ``contexts`` begin with the call of the model: what ``train_step`` sets up before it, maybe only once, must last."""
+    """Run ``train_step`` up to the loss with ``forward`` as the model, and return the outputs and the loss.
+
+    The ``contexts`` are entered only when the model is called, since any setup that ``train_step`` does earlier must
+    persist.
+    """
     result, entered, waiting = _Result(), ExitStack(), list(contexts)
 
     def on_call(*args: Any, **kwargs: Any) -> Any:
@@ -83,7 +89,7 @@ def _run(
         while waiting:
             entered.enter_context(waiting.pop(0))
         outputs = forward(*args, **kwargs)
-        result.outputs = [one.clone() for one in _dense_leaves(outputs)]
+        result.outputs = [tensor.clone() for tensor in _dense_leaves(outputs)]
         return outputs
 
     def on_loss(loss: Tensor, **metrics: Any) -> None:
@@ -104,14 +110,14 @@ def _run(
 def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
     pairs = [("loss", *staged.loss, *whole.loss)]
     # The layers may leave out what the loss does not need.
-    if [one.shape for one in staged.outputs] == [one.shape for one in whole.outputs]:
+    if [tensor.shape for tensor in staged.outputs] == [tensor.shape for tensor in whole.outputs]:
         pairs += [("output", *both) for both in zip(staged.outputs, whole.outputs, strict=True)]
-    for what, found, expected in pairs:
+    for what, actual, expected in pairs:
         if not expected.is_floating_point():
             continue
         if what == "loss" and not expected.isfinite():
             raise FloatingPointError("the loss is not finite")
-        ours, theirs = (one.float().nan_to_num(0.0, 0.0, 0.0) for one in (found, expected))
+        ours, theirs = (tensor.float().nan_to_num(0.0, 0.0, 0.0) for tensor in (actual, expected))
         difference = float((ours - theirs).norm() / theirs.norm())
         if difference > epsilon**0.5:
             raise _CheckFailed(
@@ -128,15 +134,15 @@ class _Tracker(TorchDispatchMode):
     def __init__(self, model: nn.Module, stages: list[Stage]) -> None:
         super().__init__()
         self.epsilon = torch.finfo(torch.float32).eps
-        """Of the coarsest type that was computed in."""
+        """The machine epsilon of the least precise dtype used so far."""
         self._model, self._stages = model, stages
         self._weights: set[torch.UntypedStorage] = set()
         self._made_in: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
         self._stage: int | None = None
-        """None: outside of the model."""
+        """The running stage, or None outside the model."""
 
     def forward(self, /, *args: Any, **kwargs: Any) -> Any:
-        self._weights = {one.untyped_storage() for one in self._model.parameters()}
+        self._weights = {parameter.untyped_storage() for parameter in self._model.parameters()}
         args, kwargs = self._handed_to(0, (args, kwargs))
         for following, stage in enumerate(self._stages, 1):
             outputs = stage.forward(*args, **kwargs)
@@ -152,7 +158,7 @@ class _Tracker(TorchDispatchMode):
         return copy
 
     def _mark(self, tensors: list[Tensor]) -> None:
-        for storage in {one.untyped_storage() for one in tensors} - self._weights:
+        for storage in {tensor.untyped_storage() for tensor in tensors} - self._weights:
             self._made_in.pop(storage, None)
             if self._stage is not None:
                 self._made_in[storage] = self._stage
@@ -160,15 +166,17 @@ class _Tracker(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.overloadpacket.__name__
         reads_values = not (name.startswith("new_") or name.endswith("_like"))
-        read = [one.untyped_storage() for one in _dense_leaves((args, kwargs)) if reads_values]
+        read = [
+            tensor.untyped_storage() for tensor in _dense_leaves((args, kwargs)) if reads_values
+        ]
         for storage in read:
             if self._made_in.get(storage, self._stage) != self._stage:
                 raise _CheckFailed(self._went_around(storage))
         result = func(*args, **kwargs or {})
-        if any(one in self._made_in or one in self._weights for one in read):
-            self._mark(made := _dense_leaves(result))
-            for one in filter(torch.is_floating_point, made):
-                self.epsilon = max(self.epsilon, torch.finfo(one.dtype).eps)
+        if any(source in self._made_in or source in self._weights for source in read):
+            self._mark(outputs := _dense_leaves(result))
+            for tensor in filter(torch.is_floating_point, outputs):
+                self.epsilon = max(self.epsilon, torch.finfo(tensor.dtype).eps)
         return result
 
     def _went_around(self, storage: torch.UntypedStorage) -> str:
@@ -176,7 +184,7 @@ class _Tracker(TorchDispatchMode):
             "'" + f"{path}.{name}".lstrip(".") + "'"
             for path, module in self._model.named_modules()
             for name, value in {**buffer_table(module), **vars(module)}.items()
-            if any(one.untyped_storage() is storage for one in _dense_leaves(value))
+            if any(tensor.untyped_storage() is storage for tensor in _dense_leaves(value))
         )
         user = "train_step or the loss" if self._stage is None else "A later stage of the pipeline"
         return (
@@ -186,6 +194,6 @@ class _Tracker(TorchDispatchMode):
 
 
 def _dense_leaves(value: Any) -> list[Tensor]:
-    """Also those in containers that libraries have registered with torch."""
+    """Return the dense tensors in ``value``, including those in containers that libraries registered with torch."""
     leaves = tree_leaves(value)
-    return [one for one in leaves if isinstance(one, Tensor) and one.layout == torch.strided]
+    return [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.layout == torch.strided]

@@ -31,11 +31,11 @@ _END_OF_SERIES: Subject = ("end of series",)
 
 
 class Mailbox:
-    """The messages of one rank. Whatever waits raises ``CollectiveBroken`` when a rank is gone.
+    """Sends and receives one rank's messages by subject. Blocking calls raise ``CollectiveBroken`` if a rank is lost.
 
     Args:
-        device: where tensors go that were on the sender's accelerator.
-        side: on which they travel.
+        device: the destination of tensors that were on the sender's accelerator.
+        side: the stream on which those tensors are transferred.
     """
 
     def __init__(self, group: RankGroup, device: torch.device, side: SideStream) -> None:
@@ -49,9 +49,9 @@ class Mailbox:
         self._incoming: list[tuple[Tensor, int]] = []
         """The bytes on GPUs that the next ``deliver`` carries, each with the rank at the other end."""
         self._announced: list[Subject] = []
-        """Of those that it brings."""
+        """The subjects of the messages whose GPU data the next ``deliver`` receives."""
         self._tickets: dict[Subject, Ticket] = {}
-        """Of those that may still be arriving."""
+        """The tickets of the messages whose GPU data may still be arriving."""
         self._under_way: list[tuple[float, Callable[[], object]]] = []
         self._receivers: dict[int, Receiver[tuple[Subject, Packed]]] = {}
 
@@ -63,17 +63,17 @@ class Mailbox:
             self._receivers[rank].open()
 
     def send(self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf) -> None:
-        """Send a copy of ``value`` to each of these ranks, which must take it.
+        """Send a copy of ``value`` to each rank in ``to``, without blocking. Each of them must receive it.
 
         Args:
-            due: the turn by which they will have; see ``flush``.
+            due: the turn by which they will have received it; see ``flush``.
         """
         self._send(subject, pack(value), to, due)
 
     def hand_over(
         self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf
     ) -> None:
-        """As ``send``, but floating-point tensors on a GPU stay off the host. It can be taken after the next ``deliver``."""
+        """Send ``value``, moving floating-point GPU tensors directly. It can be taken after the next ``deliver``."""
         self._send(subject, pack(value, self._gpu), to, due)
 
     def deliver(self, turn: int, routes: Collection[tuple[int, int]]) -> None:
@@ -106,7 +106,7 @@ class Mailbox:
                 self._arrived[subject] = packed
             else:
                 sent = [self._group.send_async(part, rank) for part in parts if len(part)]
-                self._under_way += [(due, one.wait) for one in sent]
+                self._under_way += [(due, request.wait) for request in sent]
                 if on_gpu is not None:
                     self._outgoing.append((on_gpu, rank))
 
@@ -117,7 +117,7 @@ class Mailbox:
         return value
 
     def read(self, subject: Subject, source: int) -> Any:
-        """Wait for a message; each call gives a new copy."""
+        """Wait for a message, and return a new copy of its value without removing it."""
         began_s = time.monotonic()
         while subject not in self._arrived:
             self._read_next(source)
@@ -136,7 +136,7 @@ class Mailbox:
             self._arrived[about] = Packed(outline, data, self._expect(about, outline, source))
 
     def _expect(self, subject: Subject, outline: Outline, source: int) -> Tensor | None:
-        """Memory for the bytes of a message that follow on the GPU."""
+        """Allocate and register the buffer for a message's GPU data, if it has any."""
         if not outline.gpu_bytes:
             return None
         memory = torch.empty(outline.gpu_bytes, dtype=torch.uint8, device=self._device)
@@ -151,7 +151,7 @@ class Mailbox:
             if due <= turn:
                 wait()
         self.waited_s += time.monotonic() - began_s
-        self._under_way = [one for one in self._under_way if one[0] > turn]
+        self._under_way = [entry for entry in self._under_way if entry[0] > turn]
 
     def finish(self) -> None:
         """Wait until all messages have been received, and discard those that were only read."""

@@ -1,4 +1,4 @@
-"""Batches, activations and outputs as bytes, and back."""
+"""Serializes batches, activations and outputs for messages between stages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Outline(msgspec.Struct, array_like=True):
 
 
 class Packed(NamedTuple):
-    """A value as it travels."""
+    """A serialized value: its outline, and the bytes of its tensors on the host and on a GPU."""
 
     outline: Outline
     on_host: Tensor
@@ -46,36 +46,37 @@ class Packed(NamedTuple):
 
 
 def pack(value: Any, gpu: torch.device | None = None) -> Packed:
-    """A copy of ``value``, with the bytes of all its tensors in one on the host.
+    """Serialize ``value``, copying all its tensors into one host buffer.
 
     Args:
-        gpu: where its floating-point and complex tensors stay instead. Not its others: a stage computes on what an aborted
-            exchange has left, and a wrong index fails an assertion on the GPU, which that process cannot use again.
+        gpu: the device on which floating-point and complex GPU tensors stay instead. Other dtypes never do: a stage may
+            compute on the garbage of an aborted exchange, and a bad index fails a device assertion, after which the
+            process cannot use the GPU.
     """
     structure, tensors = flatten(value)
     forms, sizes_bytes = {}, {True: 0, False: 0}
-    for name, one in tensors.items():
-        dtype = str(one.dtype).removeprefix("torch.")
-        is_inexact = one.is_floating_point() or one.is_complex()
-        stays = gpu is not None and not one.is_cpu and is_inexact and one.numel() > 0
-        at, strides = sizes_bytes[stays], kept_strides(one)
+    for name, tensor in tensors.items():
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        is_inexact = tensor.is_floating_point() or tensor.is_complex()
+        stays = gpu is not None and not tensor.is_cpu and is_inexact and tensor.numel() > 0
+        at, strides = sizes_bytes[stays], kept_strides(tensor)
         forms[name] = Form(
-            at, dtype, tuple(one.shape), strides, one.is_cpu, one.requires_grad, stays
+            at, dtype, tuple(tensor.shape), strides, tensor.is_cpu, tensor.requires_grad, stays
         )
-        sizes_bytes[stays] += -(-one.nbytes // ALIGNMENT) * ALIGNMENT
+        sizes_bytes[stays] += -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
     gpu_bytes = sizes_bytes[True]
     packed = Packed(
         Outline(structure, forms, gpu_bytes),
         torch.zeros(sizes_bytes[False], dtype=torch.uint8),
         torch.zeros(gpu_bytes, dtype=torch.uint8, device=gpu) if gpu_bytes else None,
     )
-    for name, one in tensors.items():
-        _within(packed, forms[name]).copy_(one.detach())
+    for name, tensor in tensors.items():
+        _within(packed, forms[name]).copy_(tensor.detach())
     return packed
 
 
 def unpack(packed: Packed, device: torch.device) -> Any:
-    """A new copy of what was packed. Tensors that needed gradients are leaves that do."""
+    """Deserialize a value into new tensors. Those that required gradients become leaves that require them."""
     tensors = {}
     for name, form in packed.outline.forms.items():
         values = _within(packed, form)
@@ -93,7 +94,7 @@ def _within(packed: Packed, form: Form) -> Tensor:
 
 
 def cloned(value: Any) -> Any:
-    """A copy that gradients flow through. Unlike an unpacked leaf it may be changed in place."""
+    """Return a differentiable copy of ``value`` which, unlike an unpacked leaf, may be modified in place."""
     structure, tensors = flatten(value)
     return structures.unflatten(
         structure, {name: tensor.clone() for name, tensor in tensors.items()}
@@ -101,5 +102,7 @@ def cloned(value: Any) -> Any:
 
 
 def flatten(value: Any) -> tuple[Any, dict[str, Tensor]]:
-    """As ``structures.flatten``. Tensors in slices become whole, so all ranks that have slices of them call it together."""
+    """Split ``value`` into its structure and its tensors. Sliced tensors are gathered, so all their ranks must call
+    this.
+    """
     return structures.flatten(value, gathered)

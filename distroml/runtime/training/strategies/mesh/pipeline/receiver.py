@@ -20,7 +20,9 @@ Wait = Callable[[Request], None]
 
 
 class Receiver(Generic[Message]):
-    """A thread that lasts as long as its group. The schedule limits how many messages a neighbour can be ahead.
+    """A thread that receives one neighboring stage's messages ahead of their use, for the life of its group.
+
+    The schedule limits how many messages a neighbor can be ahead.
 
     Args:
         receive: returns the next message, using the given function to wait; None ends a series.
@@ -81,7 +83,7 @@ class Receiver(Generic[Message]):
         return message is not None
 
     def _wait(self, request: Request, timeout_s: float) -> None:
-        """Unlike ``request.wait`` it does not mark the rank as waiting for others, which would excuse a stage that hangs."""
+        """Wait for ``request`` without marking the rank as waiting for others, which would excuse a hanging stage."""
         assert isinstance(request, PendingMessages)
         request.end(error := request.block(timeout_s))
         if error is not None:

@@ -20,18 +20,18 @@ _SCHEDULES = {
     "interleaved": ("ScheduleInterleaved1F1B", 2),
     "zero_bubble": ("ScheduleInterleavedZeroBubble", 2),
 }
-"""Torch's class, and the stages of each position."""
+"""The name of torch's class and the number of stages per pipeline position, by schedule."""
 
 
 class Kind(StrEnum):
-    """What an action computes; the letters are torch's."""
+    """The type of a pipeline action, named by the letters that torch uses."""
 
     FORWARD = "F"
     BACKWARD = "B"
     BACKWARD_INPUT = "I"
     """The half of a backward pass that the stage before waits for."""
     BACKWARD_WEIGHT = "W"
-    """The other half, which fills time that would be idle."""
+    """The half of a backward pass that computes the weights' gradients, in time that would otherwise be idle."""
 
 
 _WHOLE: tuple[Kind, ...] = Kind.FORWARD, Kind.BACKWARD
@@ -39,7 +39,7 @@ _IN_HALVES = Kind.FORWARD, Kind.BACKWARD_INPUT, Kind.BACKWARD_WEIGHT
 
 
 class Action(NamedTuple):
-    """Stage s is computed by position ``s % positions``."""
+    """One forward or backward pass of a micro-batch on a stage. Stage s runs on position ``s % positions``."""
 
     kind: Kind
     stage: int
@@ -47,12 +47,12 @@ class Action(NamedTuple):
 
 
 def stage_count(schedule: str, positions: int) -> int:
-    """Into how many stages the model is cut for a pipeline of so many positions."""
+    """Return the number of stages that ``schedule`` needs for a pipeline of ``positions`` positions."""
     return 1 if positions == 1 else positions * _SCHEDULES[schedule][1]
 
 
 def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action, int]:
-    """All actions of a step in order, each with its turn. Those of one turn can run at the same time.
+    """Return all actions of a step in order, each mapped to its turn. Actions of one turn can run concurrently.
 
     Args:
         micro_batches: a multiple of ``positions``.
@@ -62,7 +62,7 @@ def timetable(schedule: str, positions: int, micro_batches: int) -> dict[Action,
     """
     if positions == 1:
         work = product(range(micro_batches), _WHOLE)
-        return {Action(kind, 0, one): turn for turn, (one, kind) in enumerate(work)}
+        return {Action(kind, 0, micro_batch): turn for turn, (micro_batch, kind) in enumerate(work)}
     stages = stage_count(schedule, positions)
     with torch_compat.trying_pipelining(schedule):
         turns = _merged(_orders(schedule, positions, micro_batches), stages)
@@ -87,9 +87,9 @@ def _merged(waiting: list[deque[Action]], stages: int) -> dict[Action, int]:
 
 
 def _orders(schedule: str, positions: int, micro_batches: int) -> list[deque[Action]]:
-    """The actions of each position, as torch orders them."""
-    name, each = _SCHEDULES[schedule]
-    table = torch_compat.schedule_orders(name, each, positions, micro_batches)
+    """Return the actions of each pipeline position, in torch's order."""
+    name, stages_per_position = _SCHEDULES[schedule]
+    table = torch_compat.schedule_orders(name, stages_per_position, positions, micro_batches)
     orders: list[deque[Action]] = [deque() for _ in range(positions)]
     # Counted here: torch's table of 1F1B numbers the last stage's forward passes from 1.
     taken: Counter[tuple[Kind, int]] = Counter()
@@ -102,7 +102,7 @@ def _orders(schedule: str, positions: int, micro_batches: int) -> list[deque[Act
 
 
 def _is_ready(action: Action, done: dict[Action, int], stages: int) -> bool:
-    """Whether the neighbouring stage has made what ``action`` begins with."""
+    """Return whether the neighboring stage has produced the input of ``action``."""
     if action.kind is Kind.BACKWARD_WEIGHT:
         return True
     source = action.stage + (-1 if action.kind is Kind.FORWARD else 1)

@@ -1,4 +1,4 @@
-"""Stops code that uses a parameter outside of its stage. Whether this rank happens to have its values must not matter."""
+"""Raises an error if a parameter is used outside its stage, whether or not this rank happens to have its values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_CLASSES = 4096
 
 
 def elsewhere(name: str) -> type[nn.Parameter]:
-    """The class that the parameter of this name has while it must not be used. Other tensors pay nothing for the check."""
+    """Return a ``Parameter`` subclass that rejects any use of the values of ``name``, at no cost to other tensors."""
     return type("Parameter", (_Elsewhere,), {"path": name})
 
 
@@ -27,7 +27,9 @@ class _Elsewhere(nn.Parameter):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if uses_values(func):
-            used = next(one for one in tree_leaves((args, kwargs)) if isinstance(one, _Elsewhere))
+            used = next(
+                leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, _Elsewhere)
+            )
             raise DistroMLError(
                 f"The parameter '{used.path}' is used outside of its layer's forward pass in a call of the model, but other workers "
                 "have its values. Call the model itself, not a part of it. Each layer of pipeline_layers must have all that it "
@@ -39,13 +41,13 @@ class _Elsewhere(nn.Parameter):
 
 @lru_cache(MAX_CLASSES)
 def _guarded(guard: Any, own: Any) -> type[nn.Parameter]:
-    """A guard that is still of the user's subclass of ``Parameter``."""
+    """Return a guard class that also derives from ``own``, the user's subclass of ``Parameter``."""
     return guard if issubclass(own, _Elsewhere) else type(own.__name__, (guard, own), {})
 
 
 @contextmanager
 def with_classes(classes: Mapping[nn.Parameter, type[nn.Parameter]]) -> Iterator[None]:
-    """Meanwhile the parameters are of these classes."""
+    """Change the class of each parameter for the duration of the block."""
     before: dict[nn.Parameter, Any] = {parameter: type(parameter) for parameter in classes}
     try:
         for parameter, kind in classes.items():

@@ -17,27 +17,27 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 
 @dataclass(frozen=True)
 class Stage:
-    """Consecutive layers."""
+    """A pipeline stage: consecutive layers of the model, and their parameters."""
 
     forward: Callable[..., Any]
-    """The first stage takes the model's arguments, each other one what the stage before it returned."""
+    """A function that runs the layers, on the model's arguments or on the previous stage's output."""
     parameters: frozenset[nn.Parameter]
-    """Tied ones are in several stages."""
+    """The stage's parameters. Tied parameters belong to several stages."""
 
 
 def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[Stage]:
     """Cut ``model`` into ``count`` stages with about as many parameters each.
 
     Raises:
-        DistroMLError: it cannot be cut so; the message has advice.
+        DistroMLError: the model cannot be split that way. The message suggests a fix.
     """
     _refuse_extra_state(model)
     if count == 1:
         return [Stage(model.forward, frozenset(model.parameters()))]
     layers = _checked(adapter.pipeline_layers(model), model, count)
-    sizes = [sum(one.numel() for one in layer.parameters()) for layer in layers]
+    sizes = [sum(weight.numel() for weight in layer.parameters()) for layer in layers]
     groups = [layers[begin:end] for begin, end in pairwise(boundaries(sizes, count))]
-    used = [{one for layer in group for one in layer.parameters()} for group in groups]
+    used = [{weight for layer in group for weight in layer.parameters()} for group in groups]
     unused = set(model.parameters()).difference(*used)
     for name, parameter in model.named_parameters():
         if parameter in unused and parameter.requires_grad:
@@ -52,7 +52,7 @@ def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[S
 
 
 def boundaries(sizes: Sequence[int], count: int) -> list[int]:
-    """Where each of ``count`` stages begins, and the last one ends, so that the largest is as small as it can be."""
+    """Return the ``count + 1`` layer indices that delimit the stages, chosen to minimize the largest stage."""
 
     def filled_up_to(limit: int) -> list[int]:
         begins, size = [0], sizes[0]
@@ -80,13 +80,13 @@ def _in_turn(layers: Sequence[nn.Module], /, *args: Any, **kwargs: Any) -> Any:
     return args[0]
 
 
-def _checked(given: Any, model: nn.Module, count: int) -> list[nn.Module]:
-    if not isinstance(given, list | tuple | nn.Sequential | nn.ModuleList):
+def _checked(returned: Any, model: nn.Module, count: int) -> list[nn.Module]:
+    if not isinstance(returned, list | tuple | nn.Sequential | nn.ModuleList):
         raise DistroMLError(
             f"A pipeline needs the layers of the {type(model).__name__}. Define pipeline_layers(self, model) in the adapter: it "
             "returns a list of modules that, called one after the other, compute what the model does."
         )
-    layers, known = list(given), {*model.parameters(), *model.buffers()}
+    layers, known = list(returned), {*model.parameters(), *model.buffers()}
     for number, layer in enumerate(layers):
         which = f"Layer {number} of pipeline_layers, a {type(layer).__name__},"
         if not isinstance(layer, nn.Module) or layer is model:

@@ -18,8 +18,10 @@ SHIFT = 16
 
 @contextmanager
 def standing_in(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Meanwhile the model has random weights, the same each time. Afterwards its modules' attributes are as before."""
-    copies: dict[int, Any] = {id(one): other for one, other in _random_weights(model, device)}
+    """Give the model deterministic random weights for the block, and restore its modules' attributes afterwards."""
+    copies: dict[int, Any] = {
+        id(parameter): other for parameter, other in _random_weights(model, device)
+    }
 
     def copied(value: Any) -> Any:
         if isinstance(value, Tensor) and id(value) not in copies:
@@ -28,8 +30,13 @@ def standing_in(model: nn.Module, device: torch.device) -> Iterator[None]:
 
     tables = [vars(module) for module in model.modules()]
     # Changed and put back in place, since hooks and other modules may refer to them.
-    inner = [one for table in tables for one in table.values() if type(one) in (dict, list)]
-    before = [(one, copy.copy(one)) for one in (*tables, *inner)]
+    inner = [
+        attribute
+        for table in tables
+        for attribute in table.values()
+        if type(attribute) in (dict, list)
+    ]
+    before = [(collection, copy.copy(collection)) for collection in (*tables, *inner)]
     try:
         for container, items in before:
             for key in items if isinstance(items, dict) else range(len(items)):
@@ -42,23 +49,23 @@ def standing_in(model: nn.Module, device: torch.device) -> Iterator[None]:
 
 
 def _random_weights(model: nn.Module, device: torch.device) -> Iterator[tuple[Tensor, Tensor]]:
-    """Weights of one distribution are overlapping views of the same numbers."""
-    alike: dict[tuple[torch.dtype, float, float], list[Tensor]] = defaultdict(list)
-    for name, one in model.named_parameters():
-        alike[one.dtype, *_mean_and_std(name, one.shape)].append(one)
+    """Yield each parameter with a random replacement. Those of one distribution are overlapping views of one buffer."""
+    by_distribution: dict[tuple[torch.dtype, float, float], list[Tensor]] = defaultdict(list)
+    for name, parameter in model.named_parameters():
+        by_distribution[parameter.dtype, *_mean_and_std(name, parameter.shape)].append(parameter)
     generator = torch.Generator(device).manual_seed(0)
-    for (dtype, mean, std), parameters in alike.items():
-        size = max(one.numel() for one in parameters) + SHIFT * len(parameters)
+    for (dtype, mean, std), parameters in by_distribution.items():
+        size = max(parameter.numel() for parameter in parameters) + SHIFT * len(parameters)
         numbers = torch.zeros(size, dtype=dtype, device=device)
         if dtype.is_floating_point or dtype.is_complex:
             numbers.normal_(mean, std, generator=generator)
-        for number, one in enumerate(parameters):
-            values = numbers[SHIFT * number :][: one.numel()].view(one.shape)
-            yield one, nn.Parameter(values, one.requires_grad)
+        for number, parameter in enumerate(parameters):
+            values = numbers[SHIFT * number :][: parameter.numel()].view(parameter.shape)
+            yield parameter, nn.Parameter(values, parameter.requires_grad)
 
 
 def _mean_and_std(name: str, shape: torch.Size) -> tuple[float, float]:
-    """Such that activations keep about their size from layer to layer. Rounded, so that there are few distributions."""
+    """Return a mean and deviation that keep activations at a stable scale, rounded so that few distributions occur."""
     if len(shape) < 2:
         return (0.0, 0.02) if "bias" in name else (1.0, 0.1)
     return 0.0, 0.5 ** math.floor(math.log2(max(1, shape[1:].numel())) / 2)

@@ -29,7 +29,7 @@ from distroml.runtime.training.torch_compat import DisableTorchFunctionSubclass,
 
 
 class TensorAxis:
-    """Cuts the layers that the adapter's ``plan`` names into ``degree`` slices.
+    """Splits the layers that the adapter's ``tensor_plan`` names into ``degree`` slices.
 
     Raises:
         DistroMLError: the plan does not fit the model.
@@ -68,7 +68,9 @@ class TensorAxis:
                 undo.enter_context(layer.register_forward_pre_hook(lambda *_: None))
             yield
         with DisableTorchFunctionSubclass():  # the parameters are guarded
-            hooked = [self._names[one] for one in self.regions if backward_hooks(one)]
+            hooked = [
+                self._names[parameter] for parameter in self.regions if backward_hooks(parameter)
+            ]
         if hooked:
             raise DistroMLError(
                 f"The parameter '{hooked[0]}' has a hook, but no worker has all of its gradient. Leave its layer out of "
@@ -85,38 +87,40 @@ class _Layers:
     slices: Mapping[nn.Parameter, Mapping[int, Tensor]]
 
     def forward(self, style: str, layer: nn.Module, input: Tensor) -> Tensor:
-        """``input`` is what torch's layers call their argument."""
+        """Run ``layer`` in the given style. The argument is named ``input`` as in torch's layers."""
         outputs: Tensor = getattr(self, style)(layer, input)
         return outputs
 
     def colwise(self, layer: nn.Module, inputs: Tensor) -> Sliced:
-        """Each slice computes some of the outputs."""
+        """Run a linear layer in which each slice computes some of the output features."""
         weight, bias = layer.get_parameter("weight"), layer.bias
         parts = [
             functional.linear(
-                one, self.slices[weight][t], None if bias is None else self.slices[bias][t]
+                part, self.slices[weight][t], None if bias is None else self.slices[bias][t]
             )
-            for t, one in zip(self.group.mine, self.group.spread(gathered(inputs)), strict=True)
+            for t, part in zip(self.group.mine, self.group.spread(gathered(inputs)), strict=True)
         ]
-        return Sliced.of(self.group, parts, [one.sizes[0] for one in self.regions[weight]])
+        return Sliced.of(self.group, parts, [region.sizes[0] for region in self.regions[weight]])
 
     def colwise_gather(self, layer: nn.Module, inputs: Tensor) -> Tensor:
         return self.colwise(layer, inputs).whole()
 
     def rowwise(self, layer: nn.Module, inputs: Tensor) -> Tensor:
-        """Each slice computes what some of the inputs add to all outputs."""
+        """Run a linear layer in which each slice handles some input features, and sum the results."""
         weight, bias = layer.get_parameter("weight"), layer.bias
-        widths = [one.sizes[1] for one in self.regions[weight]]
+        widths = [region.sizes[1] for region in self.regions[weight]]
         if isinstance(inputs, Sliced) and is_in_slices(inputs, widths):
             parts = inputs.parts
         else:
             parts = self.group.split(gathered(inputs), widths)
         pairs = zip(self.group.mine, parts, strict=True)
-        total = self.group.add([functional.linear(one, self.slices[weight][t]) for t, one in pairs])
+        total = self.group.add(
+            [functional.linear(part, self.slices[weight][t]) for t, part in pairs]
+        )
         return total if bias is None else total + bias.to(total.dtype)
 
     def embedding(self, layer: nn.Embedding, tokens: Tensor) -> Tensor:
-        """Each slice looks up a range of the vocabulary, and gives zeros for other tokens."""
+        """Run an embedding in which each slice looks up one range of the vocabulary, and sum the results."""
         if ((tokens < 0) | (tokens >= layer.num_embeddings)).any():
             raise IndexError(f"index out of range in an embedding of {layer.num_embeddings} rows")
         weight, parts = layer.get_parameter("weight"), []
@@ -125,17 +129,17 @@ class _Layers:
             first, rows = region.offsets[0], region.sizes[0]
             padding = -1 if layer.padding_idx is None else layer.padding_idx - first
             is_here = (tokens >= first) & (tokens < first + rows)
-            found = functional.embedding(
+            vectors = functional.embedding(
                 torch.where(is_here, tokens - first, 0),
                 self.slices[weight][t],
                 padding if 0 <= padding < rows else None,
             )
-            parts.append(torch.where(is_here.unsqueeze(-1), found, 0))
+            parts.append(torch.where(is_here.unsqueeze(-1), vectors, 0))
         return self.group.add(parts)
 
 
 def _slices(name: str, shape: Sequence[int], dimension: int, degree: int) -> list[Region]:
-    """Slices whose widths differ by one at most."""
+    """Split a shape along ``dimension`` into ``degree`` regions whose widths differ by at most one."""
     length = shape[dimension]
     if length < degree:
         raise DistroMLError(

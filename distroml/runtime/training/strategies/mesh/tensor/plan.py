@@ -19,11 +19,11 @@ LAYER_OF: dict[str, type[nn.Module]] = {
     EMBEDDING: nn.Embedding,
 }
 MAX_SHOWN = 8
-"""Layers that an error names."""
+"""The maximum number of layers that an error lists."""
 
 
 def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]:
-    """The style of each layer that ``plan`` names, in the model's order.
+    """Return the tensor-parallel style of each layer that ``plan`` names, in the model's order.
 
     Raises:
         DistroMLError: the plan does not fit the model; the message names the place.
@@ -31,7 +31,9 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
     plain = plain_names(model)
     paths = dict(model.named_modules())
     modules = {plain(path): module for path, module in paths.items()}
-    layers = [name for name, one in modules.items() if isinstance(one, (nn.Linear, nn.Embedding))]
+    layers = [
+        name for name, layer in modules.items() if isinstance(layer, (nn.Linear, nn.Embedding))
+    ]
     known = f"Layers of the model: {', '.join(layers[:MAX_SHOWN]) or 'none that can be sharded'}"
     if not isinstance(plan, Mapping) or not plan:
         raise _refused(
@@ -44,7 +46,7 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
             raise _refused(f"gives '{pattern}' the style {style!r}; use {', '.join(LAYER_OF)}")
         matches = re.compile(re.escape(str(pattern)).replace(r"\*", "[^.]*")).fullmatch
         # A plan may spell out what a wrapper puts into names.
-        names = list(filter(matches, modules)) or [plain(one) for one in paths if matches(one)]
+        names = list(filter(matches, modules)) or [plain(path) for path in paths if matches(path)]
         if not names:
             raise _refused(f"names '{pattern}', which the model does not have. {known}")
         for name in names:
@@ -56,7 +58,7 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
 
 
 def dimension_of(style: str | None, leaf: str) -> int | None:
-    """Along which dimension a layer's parameter is cut; None: it stays whole."""
+    """Return the dimension along which a layer's parameter ``leaf`` is split, or None if it stays whole."""
     if style is None or leaf not in ("weight", "bias"):
         return None
     if style == ROWWISE:
@@ -84,8 +86,8 @@ def _check_tied(modules: Mapping[str, nn.Module], styles: Mapping[nn.Module, str
     for name, module in modules.items():
         for leaf, parameter in module.named_parameters(recurse=False):
             dimension = dimension_of(styles.get(module), leaf)
-            other, theirs = seen.setdefault(parameter, (name, dimension))
-            if theirs != dimension:
+            other, other_dimension = seen.setdefault(parameter, (name, dimension))
+            if other_dimension != dimension:
                 raise _refused(
                     f"shards '{other}' and '{name}' in different ways, but they share their {leaf}. Name both or neither; "
                     f"{EMBEDDING} goes with {COLWISE}"

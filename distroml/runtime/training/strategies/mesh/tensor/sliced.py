@@ -34,7 +34,7 @@ ELEMENTWISE = frozenset(
         for name in ("relu", "tanh", "sigmoid", "square", "add", "sub", "mul", "div", "pow")
     ]
 )
-"""Functions that are applied to each slice where it is."""
+"""Elementwise functions, which are applied to each slice without gathering."""
 _WITHOUT_ELEMENTS = frozenset(
     [Tensor.size, Tensor.dim]
     + [getattr(Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device")]
@@ -43,11 +43,11 @@ _WITHOUT_ELEMENTS = frozenset(
 
 @dataclass
 class SliceWatch:
-    """Hears of a rank's exchanges between slices, in forward and backward passes."""
+    """An observer of a rank's exchanges between tensor slices, in forward and backward passes."""
 
     waited_s: float = 0.0
     on_parts: Callable[[Mapping[int, Tensor]], None] | None = None
-    """Is given what the rank hands to the others, by slice."""
+    """A callback that receives the tensors this rank sends, by slice."""
 
 
 @dataclass(frozen=True)
@@ -63,19 +63,19 @@ class SliceGroup:
         return [number for number, rank in enumerate(self.ranks) if rank == self.group.rank]
 
     def spread(self, whole: Tensor) -> Sequence[Tensor]:
-        """An input of all slices, once for each of this rank's."""
+        """Return ``whole`` once for each of this rank's slices. The backward pass sums the gradients of all slices."""
         return _Paired.apply(self._repeat, self._add, whole)
 
     def add(self, parts: Sequence[Tensor]) -> Tensor:
-        """The sum over all slices, of which ``parts`` are this rank's."""
+        """Return the sum over all slices, given this rank's ``parts``."""
         return _Paired.apply(self._add, self._repeat, *parts)[0]
 
     def split(self, whole: Tensor, widths: Sequence[int]) -> Sequence[Tensor]:
-        """This rank's slices of the last dimension."""
+        """Split the last dimension of ``whole``, and return this rank's slices."""
         return _Paired.apply(*self._split_and_join(widths), whole)
 
     def join(self, parts: Sequence[Tensor], widths: Sequence[int]) -> Tensor:
-        """All slices side by side, of which ``parts`` are this rank's."""
+        """Concatenate all slices along the last dimension, given this rank's ``parts``."""
         split, join = self._split_and_join(widths)
         return _Paired.apply(join, split, *parts)[0]
 
@@ -97,7 +97,7 @@ class SliceGroup:
         return split, lambda *parts: [torch.cat(self._all(parts, widths), -1)]
 
     def _all(self, parts: Sequence[Tensor], widths: Sequence[int]) -> list[Tensor]:
-        """The parts of all slices, in order."""
+        """Gather the parts of all slices, in slice order."""
         own = {t: part.contiguous() for t, part in zip(self.mine, parts, strict=True)}
         every = [
             own[t] if t in own else parts[0].new_empty((*parts[0].shape[:-1], width))
@@ -134,13 +134,16 @@ class _Paired(Function):
 
 
 def is_exchange(node: object) -> bool:
-    """Whether a node of autograd's graph is an exchange between slices."""
+    """Return whether a node of the autograd graph is an exchange between slices."""
     return type(node).__name__ == f"{_Paired.__name__}Backward"
 
 
 class Sliced(Tensor):
-    """The output of a column-wise layer. It stays in slices through activation functions, so that a row-wise layer can continue
-    with them; whatever else uses it gets the whole. So any plan is right for any model, and a good one sends less."""
+    """The output of a column-wise layer, which is gathered only when needed.
+
+    It stays sliced through activation functions, so that a row-wise layer can use the slices directly. Any other
+    operation gathers it first. So every plan is correct for every model, and a good plan just sends less.
+    """
 
     group: SliceGroup
     widths: Sequence[int]
@@ -151,18 +154,18 @@ class Sliced(Tensor):
     @staticmethod
     def of(group: SliceGroup, parts: Sequence[Tensor], widths: Sequence[int]) -> Sliced:
         like = parts[0]
-        made: Sliced = make_wrapper_subclass(
+        sliced: Sliced = make_wrapper_subclass(
             Sliced,
             (*like.shape[:-1], sum(widths)),
             dtype=like.dtype,
             device=like.device,
             requires_grad=like.requires_grad,
         )
-        made.group, made.parts, made.widths = group, parts, widths
+        sliced.group, sliced.parts, sliced.widths = group, parts, widths
         if like.requires_grad:
             with DisableTorchFunctionSubclass():
-                made.register_hook(_refuse_bypass)
-        return made
+                sliced.register_hook(_refuse_bypass)
+        return sliced
 
     def whole(self) -> Tensor:
         if self.parts:
@@ -181,8 +184,8 @@ class Sliced(Tensor):
         if function is functional.dropout and not (kwargs["training"] and kwargs["p"]):
             return args[0]
         if function in ELEMENTWISE and not kwargs.get("inplace") and "out" not in kwargs:
-            tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, Tensor)]
-            if all(is_in_slices(one, getattr(tensors[0], "widths", ())) for one in tensors):
+            tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+            if all(is_in_slices(tensor, getattr(tensors[0], "widths", ())) for tensor in tensors):
                 return tensors[0]._each(function, args, kwargs)
         return function(*gathered(args), **gathered(kwargs))
 
@@ -192,20 +195,22 @@ class Sliced(Tensor):
 
     def _each(self, function: Any, args: Any, kwargs: Any) -> Sliced:
         def at(place: int) -> Any:
-            given, named = tree_map_only(Sliced, lambda one: one.parts[place], (args, kwargs))
-            return function(*given, **named)
+            positional, named = tree_map_only(
+                Sliced, lambda tensor: tensor.parts[place], (args, kwargs)
+            )
+            return function(*positional, **named)
 
         return Sliced.of(self.group, [at(place) for place in range(len(self.parts))], self.widths)
 
 
 def is_in_slices(tensor: Tensor, widths: Sequence[int]) -> bool:
-    """Whether it still is in slices, of these widths."""
+    """Return whether ``tensor`` is still split into slices of these ``widths``."""
     return isinstance(tensor, Sliced) and bool(tensor.parts) and tensor.widths == widths
 
 
 def gathered(values: Any) -> Any:
-    """``values`` with whole tensors in place of sliced ones. All ranks that have slices call it together."""
-    if not any(isinstance(one, Sliced) for one in tree_leaves(values)):
+    """Return ``values`` with every sliced tensor gathered. All ranks that hold slices must call this together."""
+    if not any(isinstance(leaf, Sliced) for leaf in tree_leaves(values)):
         return values
     return tree_map_only(Sliced, Sliced.whole, values)
 

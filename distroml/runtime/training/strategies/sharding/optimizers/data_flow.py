@@ -1,9 +1,9 @@
-"""Checks, in each step of an optimizer of which nothing is known, that it does what sharding relies on.
+"""Checks that each step of an unknown optimizer is safe to shard, by tracing its data flow.
 
-It follows from which parameters each tensor was computed. No update may come from another parameter, a slice may only be used
-element by element, and nothing may be drawn at random. The step computes what it would compute unobserved.
+The trace records which parameters each tensor was computed from. An update must not depend on another parameter, a
+slice may only be used elementwise, and nothing may be drawn at random. Tracing does not change the step's result.
 
-Numbers cannot be followed through Python, so reading them only gives a warning.
+Python numbers cannot be traced, so reading one from a tensor only causes a warning.
 """
 
 from __future__ import annotations
@@ -47,37 +47,37 @@ _BY_ELEMENT = frozenset(
         "xor", "zero",
     )
 )  # fmt: skip
-"""Beside the operators that torch tags as pointwise; without underscores at the ends, and without _foreach and _fused."""
+"""Elementwise operators that torch does not tag as pointwise, without outer underscores, _foreach or _fused."""
 _TAKING_APART = frozenset(("unbind", "split", "__getitem__"))
 _SIZES = frozenset(("shape", "size", "numel", "nelement", "__len__"))
 
 
 class Share(NamedTuple):
-    """What a rank has of a parameter during a step."""
+    """The portion of a parameter that this rank holds during an optimizer step."""
 
     name: str
     piece: int | None
-    """None: nothing."""
+    """The piece that the portion belongs to, or None if the rank holds nothing of the parameter."""
     slice_of: torch.Size | None = None
     """The shape of the parameter, if this is only a part of it."""
 
 
 @dataclass
 class _Memory:
-    """A tensor and its views."""
+    """The provenance of a tensor, shared with its views."""
 
     sources: frozenset[Share]
     step: int
-    """The last one that wrote to it."""
+    """The last optimizer step that wrote to the tensor."""
     weights_of: Share | None = None
     outside: frozenset[int] = frozenset()
-    """The ids of those that it was computed from and that outlive a step outside of the optimizer's ``state``."""
+    """The ids of the tensor's inputs that outlive a step outside the optimizer's ``state``."""
     entries: list[frozenset[Share]] | None = None
     """The sources of each element of a vector, such as the stacked norms of all parameters."""
 
 
 class DataFlow(TorchFunctionMode):
-    """For one optimizer, as long as the rank holds the same pieces.
+    """A torch function mode that traces one optimizer's steps, for as long as the rank holds the same pieces.
 
     Args:
         layers: the optimizer and those inside of it.
@@ -88,34 +88,36 @@ class DataFlow(TorchFunctionMode):
         self._layers, self._step = layers, 0
         self._memories = WeakIdKeyDictionary()
         self._read: dict[Share, Share | None] = {}
-        """Those of which Python has a number, until their next update; with another one that was updated meanwhile."""
+        """The shares read into Python numbers since their last update, each mapped to a share updated in between."""
         self._has_read = False
         self._sizes: list[tuple[torch.Size, torch.Size]] = []
-        """Shapes that were reported in this step, with those of the slices."""
+        """The full shapes reported to the optimizer in this step, each with the real shape of the slice."""
         self._has_slices = self._has_entries = False
         self._written: dict[int, str] = {}
-        """What this step has changed outside of ``state``, with the parameter that it is of."""
+        """The ids of tensors outside ``state`` that this step wrote, mapped to the parameter they derive from."""
         self._used: set[int] = set()
-        """What it has used from there for updates."""
+        """The ids of tensors outside ``state`` that this step used for updates."""
         self.kept_outside: str | None = None
         """A parameter for which the optimizer has used a tensor of an earlier step that is not in its ``state``."""
 
     def add(self, share: Share, parameter: Tensor, slots: object) -> None:
-        """Before ``step``: the parameter has this share, with this state."""
+        """Register a parameter, its gradient and its state ``slots`` as belonging to ``share``, before ``step``."""
         sources, step = frozenset((share,)), self._step + 1
         self._memories[parameter] = _Memory(sources, step, share)
         self._has_slices |= share.slice_of is not None
-        for one in _tensors((parameter.grad, slots)):
+        for tensor in _tensors((parameter.grad, slots)):
             # Torch's own code reads the counts of steps for all parameters at once.
-            may_count = one.numel() == 1 and one is not parameter.grad
-            self._memories[one] = _Memory(self._sources([one]) if may_count else sources, step)
+            may_count = tensor.numel() == 1 and tensor is not parameter.grad
+            self._memories[tensor] = _Memory(
+                self._sources([tensor]) if may_count else sources, step
+            )
 
     @contextmanager
     def step(self) -> Iterator[None]:
-        """Wraps a step.
+        """Trace the optimizer step that runs in the block.
 
         Raises:
-            DistroMLError: it would not give the weights that it gives with all parameters.
+            DistroMLError: the step's result would differ from that of an unsharded step.
         """
         self._step += 1
         self._read, self._has_read, self._sizes = {}, False, []
@@ -124,7 +126,7 @@ class DataFlow(TorchFunctionMode):
         with self:
             yield
         for key, name in self._written.items():
-            if key not in self._used:  # it is for others to read, as an average is
+            if key not in self._used:  # it is only kept for other code to read, like an average
                 warn_of(self._layers[0], _kept_outside(name))
         if generators != _generators():
             raise self._is_random("random or numpy.random")
@@ -133,27 +135,27 @@ class DataFlow(TorchFunctionMode):
                 warn_of(self._layers[0], f"its step reads parameters and changes its own {name}")
 
     def check_common(self, common: object) -> None:
-        """Raises ``DistroMLError`` if what all ranks save alike was computed from the parameters of this one."""
+        """Raise ``DistroMLError`` if state that is saved as common to all ranks derives from this rank's parameters."""
         for share in self._sources(_tensors(common)):
             raise self.keeps_outside(share.name)
 
     def keeps_outside(self, name: str) -> DistroMLError:
-        """The error for state that no piece has."""
+        """Return the error for optimizer state of parameter ``name`` that is stored outside ``state``."""
         return refusal(self._layers[0], _kept_outside(name))
 
     def _numbers(self) -> dict[str, str]:
-        """The floats that belong to no parameter, as text, in which NaN equals itself."""
-        found: dict[str, str] = {}
+        """Return the optimizer's floats that belong to no parameter, as strings so that NaN equals itself."""
+        numbers: dict[str, str] = {}
         for at, layer in enumerate(self._layers):
             common = {k: v for k, v in getattr(layer, "state", {}).items() if isinstance(k, str)}
             attributes = {k: v for k, v in vars(layer).items() if isinstance(v, float)}
             groups = (item for group in layer.param_groups for item in group.items())
             for key, value in chain(attributes.items(), common.items(), groups):
                 leaves = tree_leaves(value) if key != "params" else ()
-                if floats := [one for one in leaves if isinstance(one, float)]:
+                if floats := [leaf for leaf in leaves if isinstance(leaf, float)]:
                     name = f"'{key}'" + " (inner)" * bool(at)
-                    found[name] = found.get(name, "") + repr(floats)
-        return found
+                    numbers[name] = numbers.get(name, "") + repr(floats)
+        return numbers
 
     # --- each call of torch ------------------------------------------------------------------------------------
 
@@ -167,15 +169,16 @@ class DataFlow(TorchFunctionMode):
             return reported
         if self._sizes:  # as in torch.zeros(parameter.shape)
             args = [
-                next((own for reported, own in self._sizes if reported is one), one) for one in args
+                next((own for reported, own in self._sizes if reported is argument), argument)
+                for argument in args
             ]
         if _has_tag(name, torch.Tag.nondeterministic_seeded):
             raise self._is_random(name)
         result = func(*args, **kwargs)
         if name.startswith(FOR_MANY_TENSORS):
             for at in range(len(args[0])):
-                made = result[at] if isinstance(result, list | tuple) else None
-                self._follow(name, [_at(one, at) for one in args], {}, made)
+                output = result[at] if isinstance(result, list | tuple) else None
+                self._follow(name, [_at(argument, at) for argument in args], {}, output)
         elif name.startswith("new_"):
             self._follow(name, (), {}, result)
         else:
@@ -185,40 +188,40 @@ class DataFlow(TorchFunctionMode):
     def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
         is_in_place = name in _IN_PLACE or (name.endswith("_") and not name.endswith("__"))
         written = _tensors(kwargs.get("out", args[:1] if is_in_place else ()))
-        made = [one for one in _tensors(result) if one not in self._memories]
-        if not (written or made or name in _TO_PYTHON):
+        created = [tensor for tensor in _tensors(result) if tensor not in self._memories]
+        if not (written or created or name in _TO_PYTHON):
             return
-        options = [one for key, one in kwargs.items() if key != "out"]
+        options = [value for key, value in kwargs.items() if key != "out"]
         read = _tensors((args[1:] if name in _OVERWRITING else args, options))
         sources, outside = self._note_read(read)
         if self._has_slices:
-            self._check_slices(name, args, read, [*written, *made])
+            self._check_slices(name, args, read, [*written, *created])
         if name in _TO_PYTHON and sources:
             self._has_read = True
             self._read = dict.fromkeys(sources) | self._read
-        entries = self._entries(name, args, read, [*written, *made])
+        entries = self._entries(name, args, read, [*written, *created])
         if entries is not None and name in _TAKING_APART:
-            for one, own in zip(made, entries, strict=True):
-                self._memories[one] = _Memory(own, self._step, outside=outside)
+            for tensor, own in zip(created, entries, strict=True):
+                self._memories[tensor] = _Memory(own, self._step, outside=outside)
             return
-        for one in made:
-            viewed = next((other for other in read if _is_view(one, other)), None)
+        for tensor in created:
+            viewed = next((other for other in read if _is_view(tensor, other)), None)
             new = _Memory(sources, self._step, outside=outside, entries=entries)
-            self._memories[one] = new if viewed is None else self._memory(viewed)
-        for one in written if name != "requires_grad_" else ():
-            memory = self._memory(one)
+            self._memories[tensor] = new if viewed is None else self._memory(viewed)
+        for tensor in written if name != "requires_grad_" else ():
+            memory = self._memory(tensor)
             memory.entries = entries
             if memory.weights_of is not None:
                 self._update(memory.weights_of, sources, outside)
                 continue
-            if memory.step < self._step and sources and one.numel() > 1:
+            if memory.step < self._step and sources and tensor.numel() > 1:
                 self._written[id(memory)] = next(iter(sources)).name
                 memory.outside = frozenset((id(memory),))
             memory.sources, memory.step = sources, self._step
             memory.outside |= outside
 
     def _note_read(self, tensors: list[Tensor]) -> tuple[frozenset[Share], frozenset[int]]:
-        """Returns ``sources`` and ``outside`` for what is computed from these."""
+        """Record that ``tensors`` are read, and return the ``sources`` and ``outside`` of a result computed from them."""
         sources, outside = frozenset[Share](), frozenset[int]()
         for memory in map(self._memory, tensors):
             sources, outside = sources | memory.sources, outside | memory.outside
@@ -231,32 +234,34 @@ class DataFlow(TorchFunctionMode):
     def _entries(
         self, name: str, args: Sequence[Any], read: list[Tensor], changed: list[Tensor]
     ) -> list[frozenset[Share]] | None:
-        """The sources of each element of a vector that is made or taken apart; None if they are not told apart."""
+        """Return the sources of each element of a vector being built or split, or None if they are not tracked."""
         if name in ("stack", "cat"):
-            is_vector = changed[0].shape == (len(read),) and all(one.numel() == 1 for one in read)
+            is_vector = changed[0].shape == (len(read),) and all(
+                tensor.numel() == 1 for tensor in read
+            )
             self._has_entries |= is_vector
-            return [self._sources([one]) for one in read] if is_vector else None
+            return [self._sources([tensor]) for tensor in read] if is_vector else None
         if not self._has_entries:
             return None
-        known = [self._memory(one).entries if one.dim() == 1 else None for one in read]
+        known = [self._memory(tensor).entries if tensor.dim() == 1 else None for tensor in read]
         entries = next(filter(None, known), None)
         if entries is None or any(
-            one and len(one) != len(t) for one, t in zip(known, read, strict=True)
+            vector and len(vector) != len(t) for vector, t in zip(known, read, strict=True)
         ):
             return None
         if name == "__getitem__":
             return [entries[args[1]]] if isinstance(args[1], int) else None
         if name in _TAKING_APART:
             return entries if len(changed) == len(entries) else None
-        if not _is_by_element(name) or any(one.shape != (len(entries),) for one in changed):
+        if not _is_by_element(name) or any(tensor.shape != (len(entries),) for tensor in changed):
             return None
-        vectors = [one for one in known if one and len(one) == len(entries)]
-        others = (one for one, own in zip(read, known, strict=True) if own not in vectors)
+        vectors = [vector for vector in known if vector and len(vector) == len(entries)]
+        others = (tensor for tensor, own in zip(read, known, strict=True) if own not in vectors)
         common = self._sources(others)
-        return [common.union(*some) for some in zip(*vectors, strict=True)]
+        return [common.union(*sources) for sources in zip(*vectors, strict=True)]
 
     def _update(self, share: Share, sources: frozenset[Share], outside: frozenset[int]) -> None:
-        """The weights of a share are written."""
+        """Check that a write to the weights of ``share`` depends on no other share."""
         self._used |= outside
         for other in sources - {share}:
             if other.name == share.name:
@@ -272,14 +277,14 @@ class DataFlow(TorchFunctionMode):
     def _check_slices(
         self, name: str, args: Sequence[Any], read: list[Tensor], changed: list[Tensor]
     ) -> None:
-        for one in read:
-            if self._whole_shape(one) is None:
+        for tensor in read:
+            if self._whole_shape(tensor) is None:
                 continue
             is_masked = name == "__setitem__" and getattr(args[1], "dtype", None) is torch.bool
             # ``max`` of one tensor has the tag too.
-            is_reduced = any(other.dim() < one.dim() for other in changed)
+            is_reduced = any(other.dim() < tensor.dim() for other in changed)
             if not (is_masked or _is_by_element(name)) or (is_reduced and "complex" not in name):
-                share = next(iter(self._sources([one])))
+                share = next(iter(self._sources([tensor])))
                 raise refusal(
                     self._layers[0],
                     f"it applies {name} to '{share.name}', of which each worker has a slice",
@@ -287,19 +292,19 @@ class DataFlow(TorchFunctionMode):
                 )
 
     def _memory(self, tensor: Tensor) -> _Memory:
-        """One that no step has made is older than this one."""
-        found: _Memory | None = self._memories.get(tensor)
-        if found is None:
-            found = self._memories[tensor] = _Memory(frozenset(), 0)
-        return found
+        """Return a tensor's provenance. An unknown tensor counts as older than the current step."""
+        memory: _Memory | None = self._memories.get(tensor)
+        if memory is None:
+            memory = self._memories[tensor] = _Memory(frozenset(), 0)
+        return memory
 
     def _sources(self, tensors: Iterable[Tensor]) -> frozenset[Share]:
         memories = filter(None, map(self._memories.get, tensors))
-        return frozenset().union(*(one.sources for one in memories))
+        return frozenset().union(*(memory.sources for memory in memories))
 
     def _whole_shape(self, tensor: Tensor) -> torch.Size | None:
-        """Of the parameter, if the tensor was computed from a slice."""
-        return next((one.slice_of for one in self._sources([tensor]) if one.slice_of), None)
+        """Return the parameter's full shape if ``tensor`` was computed from a slice of it, else None."""
+        return next((share.slice_of for share in self._sources([tensor]) if share.slice_of), None)
 
     def _looks_across(self, how: str) -> DistroMLError:
         reason = f"{how}, and each worker has only some of the parameters"
@@ -318,7 +323,7 @@ def _kept_outside(name: str) -> str:
 
 
 def _name_of(func: Any) -> str:
-    """That of a function or property; ``data=`` for an assignment."""
+    """Return the name of a torch function or property, with ``=`` appended for an assignment."""
     name = getattr(func, "__name__", "")
     if name in ("__get__", "__set__"):
         return getattr(func.__self__, "__name__", "") + "=" * (name == "__set__")
@@ -329,7 +334,7 @@ def _name_of(func: Any) -> str:
 def _has_tag(name: str, tag: torch.Tag) -> bool:
     operator: Any = getattr(torch.ops.aten, name, None)
     overloads = operator.overloads() if hasattr(operator, "overloads") else ()
-    return any(tag in getattr(operator, one).tags for one in overloads)
+    return any(tag in getattr(operator, overload).tags for overload in overloads)
 
 
 @cache
@@ -339,18 +344,18 @@ def _is_by_element(name: str) -> bool:
 
 
 def _at(argument: Any, place: int) -> Any:
-    """What a call for many tensors passes for one of them."""
+    """Return the part of a foreach or fused call's argument that applies to the tensor at index ``place``."""
     return argument[place : place + 1] if isinstance(argument, list | tuple) else argument
 
 
 def _tensors(values: Any) -> list[Tensor]:
-    """Several times as fast as ``tree_leaves``."""
+    """Return all tensors in nested containers, several times faster than ``tree_leaves``."""
     if isinstance(values, Tensor):
         return [values]
     if isinstance(values, dict):
         values = list(values.values())
     is_nested = isinstance(values, list | tuple | deque)
-    return [one for value in values for one in _tensors(value)] if is_nested else []
+    return [tensor for value in values for tensor in _tensors(value)] if is_nested else []
 
 
 def _is_view(tensor: Tensor, other: Tensor) -> bool:
@@ -359,7 +364,10 @@ def _is_view(tensor: Tensor, other: Tensor) -> bool:
 
 
 def _generators() -> object:
-    """Where those of Python and numpy stand. A step in another thread cannot be told from the main thread's draws."""
+    """Return the states of Python's and numpy's generators.
+
+    Outside the main thread this returns None, since the optimizer's draws could not be told from the main thread's.
+    """
     if threading.current_thread() is not threading.main_thread():
         return None
     _, keys, *others = np.random.get_state()

@@ -1,6 +1,7 @@
-"""How much an optimizer must see at once. That is known of some classes, and users may declare it of others.
+"""Classifies optimizers by how much of a parameter they must see at once: an element, a row or all of it.
 
-One that is neither gets whole parameters wherever there is a choice, and ``data_flow`` checks each of its steps.
+This is known for some classes, and users can declare it for others. Any other optimizer gets whole parameters wherever
+possible, and ``data_flow`` checks each of its steps.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ ELEMENTWISE = (
     optim.ASGD, optim.Adadelta, optim.Adagrad, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam,
     optim.RMSprop, optim.Rprop, optim.SGD,
 )  # fmt: skip
-"""With any options. They keep nothing but tensors for a parameter."""
+"""Torch's optimizers that are elementwise under all options, and store only tensors per parameter."""
 BY_PARAMETER = tuple(
     filter(None, (optim.Adafactor, getattr(optim, "Muon", None), optim.SparseAdam))
 )
-"""Torch 2.8 has no Muon."""
+"""Torch's optimizers that need whole parameters. Torch 2.8 has no Muon."""
 BY_PARAMETER_ELSEWHERE = ("transformers.optimization.Adafactor",)
 
 
 class UpdatesBy(StrEnum):
-    """What the update of one element depends on."""
+    """The extent of a parameter on which the update of one element depends."""
 
     ELEMENT = "element"
     ROW = "row"
@@ -42,12 +43,12 @@ class UpdatesBy(StrEnum):
 
 
 def is_known(optimizer: Optimizer) -> bool:
-    """Whether it is one of torch's own elementwise optimizers. A subclass may do anything."""
+    """Return whether ``optimizer`` is exactly one of torch's elementwise classes. A subclass may do anything."""
     return type(optimizer) in ELEMENTWISE
 
 
 def takes_stand_ins(optimizer: Optimizer) -> bool:
-    """Whether it is given other tensors in the place of its parameters, which is the cheapest way to update parts."""
+    """Return whether the optimizer's parameters can simply be replaced by their parts, the cheapest way to shard it."""
     return (
         type(optimizer) in (*ELEMENTWISE, *BY_PARAMETER)
         or not arithmetic_flags.shards_custom_optimizers()
@@ -55,10 +56,10 @@ def takes_stand_ins(optimizer: Optimizer) -> bool:
 
 
 def updates_by(optimizer: Optimizer) -> UpdatesBy | None:
-    """What is known or declared of it.
+    """Return the known or declared granularity of an optimizer's updates, or None if it is unknown.
 
     Raises:
-        DistroMLError: it cannot be sharded at all, or its declaration is none of the choices.
+        DistroMLError: the optimizer cannot be sharded at all, or its declaration is invalid.
     """
     kind = type(optimizer)
     if kind in ELEMENTWISE:
@@ -76,9 +77,9 @@ def updates_by(optimizer: Optimizer) -> UpdatesBy | None:
 
 
 def _declared(optimizer: Optimizer) -> UpdatesBy | None:
-    """A subclass with a ``step`` of its own does not inherit the declaration."""
+    """Return the optimizer's declared granularity, if any. A subclass that overrides ``step`` does not inherit it."""
     kind = type(optimizer)
-    declaring = next((one for one in kind.__mro__ if DECLARATION in vars(one)), None)
+    declaring = next((base for base in kind.__mro__ if DECLARATION in vars(base)), None)
     # Torch wraps the inherited ``step`` again in each class that has an instance.
     step = unwrap(kind.step)
     is_inherited = declaring is not None and unwrap(getattr(declaring, "step", step)) is step
@@ -88,44 +89,52 @@ def _declared(optimizer: Optimizer) -> UpdatesBy | None:
     if value not in list(UpdatesBy):
         raise DistroMLError(
             f"{DECLARATION} of the optimizer {type(optimizer).__name__} is {value!r}. Make it one of "
-            f"{', '.join(repr(one.value) for one in UpdatesBy)}."
+            f"{', '.join(repr(choice.value) for choice in UpdatesBy)}."
         )
     return UpdatesBy(value)
 
 
 def needing_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]) -> set[str]:
-    """The names of the parameters that their optimizers can only update uncut.
+    """Return the names of the parameters that their optimizers can only update unsplit.
 
     Raises:
         DistroMLError: see ``updates_by``.
     """
-    whole = [one for one in optimizers.values() if updates_by(one) is UpdatesBy.PARAMETER]
+    whole = [
+        optimizer
+        for optimizer in optimizers.values()
+        if updates_by(optimizer) is UpdatesBy.PARAMETER
+    ]
     return _names_in(whole, named)
 
 
 def of_other_optimizers(
     optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]
 ) -> set[str]:
-    """The names of the parameters whose optimizers are not torch's elementwise ones."""
-    return _names_in([one for one in optimizers.values() if not is_known(one)], named)
+    """Return the names of the parameters whose optimizers are not torch's elementwise ones."""
+    return _names_in(
+        [optimizer for optimizer in optimizers.values() if not is_known(optimizer)], named
+    )
 
 
 def sensitive_to_splitting(
     optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]
 ) -> set[str]:
-    """The names of the parameters whose updates might round differently if they were cut."""
-    by_sgd = _names_in([one for one in optimizers.values() if type(one) is optim.SGD], named)
+    """Return the names of the parameters whose updates might round differently if they were split."""
+    by_sgd = _names_in(
+        [optimizer for optimizer in optimizers.values() if type(optimizer) is optim.SGD], named
+    )
     half = {name for name in by_sgd if named[name].element_size() == 2}  # for its fused kernel
     return half | of_other_optimizers(optimizers, named)
 
 
 def _names_in(optimizers: list[Optimizer], named: Mapping[str, Tensor]) -> set[str]:
-    held = {id(parameter) for one in optimizers for parameter in parameters_of(one)}
+    held = {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
     return {name for name, parameter in named.items() if id(parameter) in held}
 
 
 def check_region(optimizer: Optimizer, by: UpdatesBy | None, name: str, region: Region) -> None:
-    """Raises ``DistroMLError`` if an optimizer that updates ``by`` this cannot update a region of a parameter by itself."""
+    """Raise ``DistroMLError`` if an optimizer of granularity ``by`` cannot update ``region`` on its own."""
     first = {UpdatesBy.PARAMETER: 0, UpdatesBy.ROW: 1}.get(by) if by else None
     if first is not None and region.sizes[first:] != region.shape[first:]:
         raise DistroMLError(
@@ -135,7 +144,7 @@ def check_region(optimizer: Optimizer, by: UpdatesBy | None, name: str, region: 
 
 
 def warn_of(optimizer: object, sign: str) -> None:
-    """Warn of something that an optimizer may do for its updates, but may as well do for a log."""
+    """Warn about optimizer behavior that would break sharding if it affects updates, but may only serve logging."""
     kind = type(optimizer).__name__
     guesses.unsure(
         f"the optimizer {kind}",
@@ -146,10 +155,10 @@ def warn_of(optimizer: object, sign: str) -> None:
 
 
 def refusal(optimizer: object, reason: str, unless: UpdatesBy | None = None) -> DistroMLError:
-    """The error for an optimizer that cannot work on pieces.
+    """Return the error for an optimizer that cannot be sharded.
 
     Args:
-        unless: the declaration that would let it, if that is true of it.
+        unless: the declaration to suggest, which would allow sharding if it is true of the optimizer.
     """
     kind = type(optimizer).__name__
     return DistroMLError(

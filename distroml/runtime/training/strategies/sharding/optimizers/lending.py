@@ -34,11 +34,11 @@ from distroml.runtime.training.strategies.sharding.optimizers.rehearsal import R
 
 
 class Lending:
-    """The steps of one optimizer.
+    """Runs a custom optimizer's steps by pointing the model's parameters at this rank's parts.
 
     Args:
-        layers: the optimizer and those inside of it. Between steps their states are by the values of parts.
-        names, parts: as for ``ShardedOptimizer``.
+        layers: the optimizer and those nested in it. Between steps their states are keyed by the parts' tensors.
+        names, parts: see ``ShardedOptimizer``.
     """
 
     def __init__(
@@ -51,22 +51,23 @@ class Lending:
         self._by, self._owners = updates_by(layers[0]), owners_of_states(layers)
         self.flow = DataFlow(layers)
         self._copies: list[Copy] = []
-        """A parameter object holds one part at a time. These update the further ones, as other ranks would."""
+        """Optimizer copies that update any additional parts, since a parameter object holds one part at a time."""
         self._outlines: dict[str, dict[Tensor, Slots]] = {prefix: {} for prefix in self._owners}
-        """The state of parameters that are elsewhere, without memory. An optimizer may expect what its constructor made."""
+        """Meta-tensor states of parameters held elsewhere, since an optimizer may expect what its constructor created.
+        """
         self._needs_all: bool | None = None
         self.is_checked = False
         """Whether ``flow`` has seen a step."""
 
     def note_outline(self, prefix: str, parameter: Tensor, slots: Slots) -> None:
-        """The optimizer has this state for a whole parameter."""
+        """Record the structure of the optimizer's state for a whole parameter."""
         self._outlines[prefix][original_of(parameter)] = outline_of(slots)
 
     def start_anew(self) -> None:
-        """The rank has been given its pieces.
+        """Reset the data flow trace and the optimizer copies after the rank has received new pieces.
 
         Raises:
-            DistroMLError: some of the optimizer's state is in none of them.
+            DistroMLError: some of the optimizer's state is not in any piece.
         """
         if self.flow.kept_outside is not None:
             raise self.flow.keeps_outside(self.flow.kept_outside)
@@ -76,15 +77,15 @@ class Lending:
     def step(
         self, parameters: Sequence[Tensor], call: Callable[[Optimizer], object]
     ) -> Iterator[None]:
-        """Wraps the optimizer's step. The values of the parts have their gradients.
+        """Lend the parts, which must have their gradients, to the parameters for the optimizer step in the block.
 
         Args:
-            parameters: those of its parameters that are sharded.
-            call: makes the same step with a copy of it.
+            parameters: the optimizer's sharded parameters.
+            call: runs the same step on a copy of the optimizer.
         """
-        parts = {one: self._parts[self._names[one]] for one in parameters}
-        for parameter, some in parts.items():
-            for part in some:
+        parts = {weight: self._parts[self._names[weight]] for weight in parameters}
+        for parameter, own_parts in parts.items():
+            for part in own_parts:
                 check_region(self._layers[0], self._by, self._names[parameter], part.region)
         turns = max(map(len, parts.values()), default=0)
         for turn in range(1, turns):
@@ -104,15 +105,19 @@ class Lending:
     def _turn(
         self, layers: Sequence[Optimizer], parts: Mapping[Tensor, Sequence[Part]], turn: int
     ) -> Iterator[None]:
-        held = {one: some[turn] for one, some in parts.items() if turn < len(some)}
-        absent = [one for one in parts if one not in held]
-        sliced = {one: part for one, part in held.items() if part.region.sizes != part.region.shape}
-        # What has all that it would have in one process may do anything, unless it is a server: workers do not follow it.
-        is_on_server = any(original_of(one) is not one for one in parts)
+        held = {
+            weight: own_parts[turn] for weight, own_parts in parts.items() if turn < len(own_parts)
+        }
+        absent = [weight for weight in parts if weight not in held]
+        sliced = {
+            weight: part for weight, part in held.items() if part.region.sizes != part.region.shape
+        }
+        # An optimizer with all its parameters may do anything, except on a server, since the workers do not follow it.
+        is_on_server = any(original_of(weight) is not weight for weight in parts)
         is_checked = self._by is None and bool(absent or sliced or is_on_server)
         self.is_checked |= is_checked
         memory = scratch(absent, self._with_dummy_gradients(list(parts), held))
-        memory |= {one: (part.values.data, part.values.grad) for one, part in held.items()}
+        memory |= {weight: (part.values.data, part.values.grad) for weight, part in held.items()}
         with ExitStack() as stack:
             stack.enter_context(pointing(layers, memory))
             states = stack.enter_context(self._states(layers, held, absent))
@@ -120,7 +125,7 @@ class Lending:
                 part, lent = held.get(parameter), original_of(parameter)
                 whole = torch.Size(part.region.shape) if part and parameter in sliced else None
                 share = Share(self._names[parameter], None if part is None else part.piece, whole)
-                self.flow.add(share, lent, [one.get(lent) for one in states])
+                self.flow.add(share, lent, [state.get(lent) for state in states])
             try:
                 with self.flow.step() if is_checked else ExitStack():
                     yield
@@ -138,9 +143,9 @@ class Lending:
     def _states(
         self, layers: Sequence[Optimizer], held: Mapping[Tensor, Part], absent: Sequence[Tensor]
     ) -> Iterator[list[StepState]]:
-        """Meanwhile the states are by parameter."""
+        """Key the optimizer's states by parameter instead of by part for the block, and yield them."""
         elsewhere, swapped = set(map(original_of, absent)), []
-        of_parts = {part.values for some in self._parts.values() for part in some}
+        of_parts = {part.values for own_parts in self._parts.values() for part in own_parts}
         for prefix, places in self._owners.items():
             own, state = layers[places[0]].state, StepState(elsewhere, self._outlines[prefix])
             by_part = self._layers[places[0]].state
@@ -167,14 +172,14 @@ class Lending:
     def _with_dummy_gradients(
         self, parameters: Sequence[Tensor], held: Mapping[Tensor, Part]
     ) -> set[Tensor]:
-        """Those of the absent parameters that the optimizer gets to update in vain."""
-        absent = (one for one in parameters if one not in held)
-        trained = sorted((one for one in absent if one.grad is not None), key=Tensor.numel)
+        """Return the absent parameters that get dummy gradients, and whose updates are discarded."""
+        absent = (weight for weight in parameters if weight not in held)
+        trained = sorted((weight for weight in absent if weight.grad is not None), key=Tensor.numel)
         if trained and self._needs_all is None:
             rehearsal = Rehearsal(self._copy, parameters, self._owners, self._outlines)
             self._needs_all = rehearsal.needs_all_gradients(checks=self._by is None)
         if self._needs_all:
             return set(trained)
-        # It takes two to show that one depends on another, and some optimizers do not count a step without gradients.
+        # Detecting a dependency takes two parameters, and some optimizers do not count a step without gradients.
         missing = 2 - sum(part.values.grad is not None for part in held.values())
         return set(trained[: max(0, missing)] if self._by is None else ())

@@ -1,4 +1,4 @@
-"""What a parameter object and its optimizer state hold during the step of an optimizer that is lent the rank's parts."""
+"""Temporary memory and state for parameters, used while a custom optimizer steps on this rank's parts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from torch.optim import Optimizer
 from distroml.runtime.training.torch_compat import tree_map_only
 
 Slots = dict[str, Any]
-"""What an optimizer keeps for one parameter."""
+"""An optimizer's state for one parameter."""
 ORIGINAL = "distroml_original"
 """The attribute of a parameter server's twin that holds the model's parameter."""
 
 
 class StepState(defaultdict[Any, Any]):
-    """An optimizer's ``state`` during a step. Of the ``absent`` parameters it keeps only that of the last one."""
+    """An optimizer's ``state`` during a step, which materializes the state of only one ``absent`` parameter at a time."""
 
     def __init__(self, absent: Collection[Tensor], outlines: dict[Tensor, Slots]) -> None:
         super().__init__(dict)
@@ -39,33 +39,35 @@ class StepState(defaultdict[Any, Any]):
         super().__setitem__(key, slots)
 
     def drop_absent(self) -> None:
-        """Keep only its outline."""
+        """Free the state of the last absent parameter that was used, keeping only its outline."""
         if self._last is not None:
             self._outlines[self._last], self._last = outline_of(self.pop(self._last, {})), None
 
 
 def outline_of(slots: Slots) -> Slots:
-    """The same without memory, except for single numbers."""
+    """Return ``slots`` with all non-scalar tensors replaced by meta tensors."""
 
     def outlined(tensor: Tensor) -> Tensor:
         return torch.empty_like(tensor, device="meta") if tensor.dim() else tensor
 
-    made: Slots = tree_map_only(Tensor, outlined, slots)
-    return made
+    outline: Slots = tree_map_only(Tensor, outlined, slots)
+    return outline
 
 
 def filled(outline: Slots, parameter: Tensor) -> Slots:
-    """Undo ``outline_of``, with zeros."""
+    """Materialize the result of ``outline_of`` with zeros, on the parameter's device."""
 
-    def zeros(one: Tensor) -> Tensor:
-        return torch.zeros_like(one, device=parameter.device) if one.is_meta else one.clone()
+    def zeros(tensor: Tensor) -> Tensor:
+        return (
+            torch.zeros_like(tensor, device=parameter.device) if tensor.is_meta else tensor.clone()
+        )
 
-    made: Slots = tree_map_only(Tensor, zeros, outline)
-    return made
+    slots: Slots = tree_map_only(Tensor, zeros, outline)
+    return slots
 
 
 def original_of(parameter: Tensor) -> Tensor:
-    """The object that the user's code knows."""
+    """Return the model's own parameter for a server's twin, and any other parameter unchanged."""
     original: Tensor = vars(parameter).get(ORIGINAL, parameter)
     return original
 
@@ -76,19 +78,23 @@ Memory = dict[Tensor, tuple[Tensor, Tensor | None]]
 
 @contextmanager
 def pointing(layers: Sequence[Optimizer], memory: Memory) -> Iterator[None]:
-    """Meanwhile the parameters have this memory, and the groups have the originals of twins."""
-    before: Memory = {one: (original_of(one).data, original_of(one).grad) for one in memory}
-    lists = {id(group["params"]): group["params"] for one in layers for group in one.param_groups}
-    listed = [(some, list(some)) for some in lists.values()]
+    """Point the parameters at ``memory`` for the block, and replace twins in the groups with their originals."""
+    before: Memory = {
+        weight: (original_of(weight).data, original_of(weight).grad) for weight in memory
+    }
+    lists = {
+        id(group["params"]): group["params"] for layer in layers for group in layer.param_groups
+    }
+    listed = [(params, list(params)) for params in lists.values()]
     try:
         _point(memory)
-        for some, parameters in listed:
-            some[:] = map(original_of, parameters)
+        for params, parameters in listed:
+            params[:] = map(original_of, parameters)
         yield
     finally:
         _point(before)
-        for some, parameters in listed:
-            some[: len(parameters)] = parameters
+        for params, parameters in listed:
+            params[: len(parameters)] = parameters
 
 
 def _point(memory: Memory) -> None:
@@ -102,15 +108,22 @@ def _point(memory: Memory) -> None:
 def scratch(
     parameters: Sequence[Tensor], with_gradients: Collection[Tensor], seed: int = 0
 ) -> Memory:
-    """Memory that all of them share. Those with gradients get random numbers, on which any decomposition works."""
+    """Return throwaway values and gradients for ``parameters``, all backed by shared buffers.
+
+    Those in ``with_gradients`` get random numbers, on which any matrix decomposition works.
+    """
     blocks: dict[tuple[torch.dtype, bool], Tensor] = {}
     memory: Memory = {}
-    for one in sorted(parameters, key=Tensor.numel, reverse=True):
-        is_used, size = one in with_gradients, one.numel()
-        if (one.dtype, is_used) not in blocks:
-            blocks[one.dtype, is_used] = _random(one, seed) if is_used else _zeros(one)
-        values, *gradient = (row[:size].view(one.shape) for row in blocks[one.dtype, is_used])
-        memory[one] = values, next(iter(gradient), None)
+    for parameter in sorted(parameters, key=Tensor.numel, reverse=True):
+        is_used, size = parameter in with_gradients, parameter.numel()
+        if (parameter.dtype, is_used) not in blocks:
+            blocks[parameter.dtype, is_used] = (
+                _random(parameter, seed) if is_used else _zeros(parameter)
+            )
+        values, *gradient = (
+            row[:size].view(parameter.shape) for row in blocks[parameter.dtype, is_used]
+        )
+        memory[parameter] = values, next(iter(gradient), None)
     return memory
 
 
@@ -122,7 +135,7 @@ def _random(like: Tensor, seed: int) -> Tensor:
 
 
 def _zeros(like: Tensor) -> Tensor:
-    """Numpy's take no memory until they are written to."""
+    """Return a row of zeros the size of ``like``. On the CPU, numpy's zeros take no memory until they are written."""
     if like.device.type != "cpu" or not like.numel():
         return torch.zeros((1, like.numel()), dtype=like.dtype, device=like.device)
     return torch.from_numpy(np.zeros((1, like.nbytes), np.uint8)).view(like.dtype)

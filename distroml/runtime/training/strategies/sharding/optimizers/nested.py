@@ -14,25 +14,25 @@ from distroml.runtime.training.state.optimizer_state import FURTHER_STATE
 from distroml.runtime.training.torch_compat import HOOKS_SUFFIX, tree_leaves
 
 _WRAPPED_METHODS = ("step", "add_param_group")
-"""Schedulers and the runtime put these into an instance, bound to it."""
+"""Methods that schedulers and the runtime replace with wrappers bound to the instance, which must not be copied."""
 
 
 def layers_of(optimizer: Optimizer) -> list[Optimizer]:
-    """The optimizer, and then all that it has in attributes."""
+    """Return ``optimizer``, followed by all optimizers nested in its attributes."""
     layers = [optimizer]
     for layer in layers:
         for name, value in vars(layer).items():
-            for one in tree_leaves(value) if name not in ("state", "param_groups") else ():
-                if isinstance(one, Optimizer) and not any(one is known for known in layers):
-                    layers.append(one)
+            for leaf in tree_leaves(value) if name not in ("state", "param_groups") else ():
+                if isinstance(leaf, Optimizer) and not any(leaf is known for known in layers):
+                    layers.append(leaf)
     return layers
 
 
 def owners_of_states(layers: Sequence[Optimizer]) -> dict[str, list[int]]:
-    """The places of the layers that share each ``state``, by the prefix of its slots.
+    """Return the indices of the layers that share each ``state``, keyed by the prefix of its slot names.
 
-    The state that ``state_dict`` returns has none, so that checkpoints are those of ``data_parallel``. A wrapper with a
-    ``state_dict`` of its own is taken to return that of the inner optimizer.
+    The state that ``state_dict`` returns has an empty prefix, so that checkpoints match those of ``data_parallel``. A
+    wrapper that overrides ``state_dict`` is assumed to return the inner optimizer's.
     """
     sharing: dict[int, list[int]] = {}
     for place, layer in enumerate(layers):
@@ -45,15 +45,18 @@ def owners_of_states(layers: Sequence[Optimizer]) -> dict[str, list[int]]:
 
 
 class Copy:
-    """An optimizer like another one, with no state for any parameter and without hooks around its own step.
+    """A copy of an optimizer and those nested in it, without per-parameter state or hooks on the outermost step.
 
     Args:
         parameters: the model's, which it shares with the original.
     """
 
     def __init__(self, layers: Sequence[Optimizer], parameters: Iterable[Tensor]) -> None:
-        self._originals, self._shared = layers, {id(one): one for one in parameters}
-        self.layers: list[Optimizer] = [object.__new__(type(one)) for one in layers]
+        self._originals, self._shared = (
+            layers,
+            {id(parameter): parameter for parameter in parameters},
+        )
+        self.layers: list[Optimizer] = [object.__new__(type(layer)) for layer in layers]
         self.follow()
 
     def follow(self, *, keeps_tensors: bool = True) -> None:
@@ -67,7 +70,7 @@ class Copy:
         for original in self._originals:
             state = vars(original).get("state")
             if isinstance(state, Mapping) and id(state) not in memo:
-                common = {key: one for key, one in state.items() if not isinstance(key, Tensor)}
+                common = {key: value for key, value in state.items() if not isinstance(key, Tensor)}
                 memo[id(state)] = defaultdict(dict, copy.deepcopy(common, memo))
             for module in vars(original).values():
                 if isinstance(module, nn.Module) and self._is_of_model(module):
@@ -82,8 +85,8 @@ class Copy:
                     vars(own)[name] = copy.deepcopy(value, memo)
 
     def _is_of_model(self, module: nn.Module) -> bool:
-        return any(id(one) in self._shared for one in module.parameters())
+        return any(id(parameter) in self._shared for parameter in module.parameters())
 
     def _has_own_tensors(self, name: str, value: object) -> bool:
         leaves = tree_leaves(value) if name not in ("state", "param_groups", "defaults") else ()
-        return any(isinstance(one, Tensor) and id(one) not in self._shared for one in leaves)
+        return any(isinstance(leaf, Tensor) and id(leaf) not in self._shared for leaf in leaves)

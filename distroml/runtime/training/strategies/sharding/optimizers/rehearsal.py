@@ -1,7 +1,7 @@
-"""Finds out what an optimizer does in Python with the parameters that other workers hold, which ``data_flow`` cannot see.
+"""Probes how an optimizer's Python code depends on parameters held elsewhere, which ``data_flow`` cannot see.
 
-Copies of it take a few steps in which two small parameters are always the same, and some others change. That allows nothing: it
-can refuse an optimizer, or have it update in vain what it would otherwise pass over.
+Copies of the optimizer take a few steps in which two small parameters stay the same while others vary. This never
+proves an optimizer safe. It can only reject one, or show that it needs dummy gradients for absent parameters.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from distroml.runtime.training.torch_compat import HOOKS_SUFFIX
 
 STEPS = 3
 MIN_LR = 0.01
-"""A warm-up begins at 0."""
+"""The minimum learning rate of a rehearsal, since a warm-up starts at 0."""
 LARGE = 1e3
 """A factor for gradients. An optimizer that clips them shows that only on large ones."""
 TOLERANCE = 1e-4
-"""Of an update: not all kernels give bitwise identical results twice."""
+"""The relative tolerance for comparing updates, since some kernels are not deterministic."""
 
 
 class Rehearsal:
-    """Leaves the optimizer and the parameters as they were.
+    """Test steps on copies of an optimizer, which leave the optimizer and the parameters unchanged.
 
     Args:
-        parameters: in the order of the groups; those that are trained have a ``grad``.
+        parameters: the parameters in group order. Those being trained have a ``grad``.
         owners: see ``owners_of_states``.
-        outlines: of the parameters' states, by the same prefixes.
+        outlines: the outlines of the parameters' states, under the same prefixes.
     """
 
     def __init__(
@@ -52,16 +52,16 @@ class Rehearsal:
     ) -> None:
         self._make_copy, self._parameters = make_copy, parameters
         self._owners, self._outlines = owners, outlines
-        self._trained = [one for one in parameters if one.grad is not None]
-        kinds = [_smallest(self._trained, matrices=one) for one in (False, True)]
-        self._few = [one for some in kinds for one in some]
-        self._subjects = [some[len(some) // 2] for some in kinds if some][: len(self._few) - 1]
+        self._trained = [weight for weight in parameters if weight.grad is not None]
+        kinds = [_smallest(self._trained, matrices=matrices) for matrices in (False, True)]
+        self._few = [weight for kind in kinds for weight in kind]
+        self._subjects = [kind[len(kind) // 2] for kind in kinds if kind][: len(self._few) - 1]
 
     def needs_all_gradients(self, *, checks: bool) -> bool:
-        """Whether it fails without the gradients of other parameters, or goes by how many have one.
+        """Return whether the optimizer fails, or updates differently, when other parameters have no gradients.
 
         Raises:
-            DistroMLError: if it ``checks``: the optimizer goes by their values.
+            DistroMLError: ``checks`` is set, and an update depends on the values of other gradients.
         """
         alone = self._updates((), 1)
         others = self._trained if alone is None else self._few
@@ -78,63 +78,68 @@ class Rehearsal:
     def _updates(
         self, others: Collection[Tensor], seed: int, scale: float = 1.0
     ) -> list[Tensor] | None:
-        """How far the subjects move if these others have random gradients; None if that fails."""
+        """Return the updates of the test parameters when ``others`` have random gradients, or None if a step fails."""
         subjects = set(self._subjects)
         memory = scratch(
-            [one for one in self._parameters if one not in subjects], set(others), seed
+            [weight for weight in self._parameters if weight not in subjects], set(others), seed
         )
-        for one in memory.keys() & self._few:
-            values, gradient = memory[one]
-            memory[one] = values, None if gradient is None else gradient * scale
+        for parameter in memory.keys() & self._few:
+            values, gradient = memory[parameter]
+            memory[parameter] = values, None if gradient is None else gradient * scale
         absent = set(map(original_of, memory))
-        for one in self._subjects:
-            memory |= scratch([one], {one})
-        before = [memory[one][0].clone() for one in self._subjects]
+        for parameter in self._subjects:
+            memory |= scratch([parameter], {parameter})
+        before = [memory[weight][0].clone() for weight in self._subjects]
         try:
             with ExitStack() as stack:
                 layers = self._prepared(absent, stack).layers
                 stack.enter_context(pointing(layers, memory))
                 for _ in range(STEPS):
                     layers[0].step()
-                moved = [original_of(one).data for one in self._subjects]
+                moved = [original_of(weight).data for weight in self._subjects]
         except Exception:  # the user's code may fail in any way
             return None
         return [(now - start).nan_to_num() for now, start in zip(moved, before, strict=True)]
 
     def _prepared(self, absent: set[Tensor], stack: ExitStack) -> Copy:
-        made = self._make_copy()
-        for layer in made.layers:
+        duplicate = self._make_copy()
+        for layer in duplicate.layers:
             vars(layer).update({name: {} for name in vars(layer) if name.endswith(HOOKS_SUFFIX)})
             for group in layer.param_groups:
                 if isinstance(group.get("lr"), float):
                     group["lr"] = max(group["lr"], MIN_LR)
         for prefix, places in self._owners.items():
             state = StepState(absent, dict(self._outlines[prefix]))
-            state.update(made.layers[places[0]].state)
-            for one in map(original_of, self._subjects):
-                if one in self._outlines[prefix]:
-                    state[one] = filled(self._outlines[prefix][one], one)
+            state.update(duplicate.layers[places[0]].state)
+            for parameter in map(original_of, self._subjects):
+                if parameter in self._outlines[prefix]:
+                    state[parameter] = filled(self._outlines[prefix][parameter], parameter)
             for place in places:
-                made.layers[place].state = state
-        for one in map(original_of, self._parameters):  # it may keep its state in their attributes
-            own = one.__dict__
-            one.__dict__ = {
+                duplicate.layers[place].state = state
+        for parameter in map(
+            original_of, self._parameters
+        ):  # it may keep its state in their attributes
+            own = parameter.__dict__
+            parameter.__dict__ = {
                 k: v.clone() if isinstance(v, Tensor) else copy.copy(v) for k, v in own.items()
             }
-            stack.callback(setattr, one, "__dict__", own)
-        return made
+            stack.callback(setattr, parameter, "__dict__", own)
+        return duplicate
 
 
 def _smallest(parameters: Sequence[Tensor], *, matrices: bool) -> list[Tensor]:
-    """Three of this kind, in their order."""
+    """Return the three smallest matrices, or non-matrices, among ``parameters``, in their original order."""
     chosen = set(
-        sorted((one for one in parameters if (one.dim() > 1) == matrices), key=Tensor.numel)[:3]
+        sorted(
+            (parameter for parameter in parameters if (parameter.dim() > 1) == matrices),
+            key=Tensor.numel,
+        )[:3]
     )
-    return [one for one in parameters if one in chosen]
+    return [parameter for parameter in parameters if parameter in chosen]
 
 
-def _differ(some: list[Tensor], others: list[Tensor] | None) -> bool:
+def _differ(updates: list[Tensor], others: list[Tensor] | None) -> bool:
     if others is None:
         return True
-    pairs = zip(some, others, strict=True)
-    return any(torch.dist(one, other) > TOLERANCE * one.norm() for one, other in pairs)
+    pairs = zip(updates, others, strict=True)
+    return any(torch.dist(update, other) > TOLERANCE * update.norm() for update, other in pairs)

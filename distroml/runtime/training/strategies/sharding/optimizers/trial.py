@@ -1,4 +1,4 @@
-"""How jobs of the first arithmetic find out what an optimizer needs. Later jobs do not go by a trial."""
+"""Classifies an optimizer by trial steps. Only jobs of the first arithmetic version use this."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ TRIAL_SIDE = 32
 TRIAL_STEPS = 8
 TRIAL_LR = 0.01
 TRIAL_SCALES = (1.0, 1e6)
-"""Of the gradients. An optimizer that clips them shows that only on large ones."""
+"""The scale factors of the trial gradients. Gradient clipping shows only on large ones."""
 
 
 def is_elementwise(optimizer: Optimizer, refusal: Callable[[object, str], Exception]) -> bool:
-    """Copies of the optimizer take a few steps on small matrices, whole and in parts."""
-    wraps = any(isinstance(one, Optimizer) for one in vars(optimizer).values())
+    """Return whether an optimizer is elementwise, by comparing trial steps on whole and on split matrices."""
+    wraps = any(isinstance(value, Optimizer) for value in vars(optimizer).values())
     if wraps or not hasattr(optimizer, STEP_PRE_HOOKS):
         raise refusal(optimizer, "it wraps another optimizer, or is not a torch.optim.Optimizer")
     first, second = slice(0, TRIAL_SIDE), slice(TRIAL_SIDE, None)
@@ -47,7 +47,7 @@ def _trials(optimizer: Optimizer, ranks: Sequence[Sequence[slice]]) -> Tensor:
 
 
 def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]], scale: float) -> Tensor:
-    """How far one matrix for each parameter group moves if each of ``ranks`` has these rows of it as its parameters."""
+    """Return the update of one test matrix per parameter group, when each of ``ranks`` optimizes its own rows."""
     generator = torch.Generator().manual_seed(0)
     shape = (len(optimizer.param_groups), 2 * TRIAL_SIDE, TRIAL_SIDE)
     device = parameters_of(optimizer)[0].device
@@ -64,8 +64,8 @@ def _trial(optimizer: Optimizer, ranks: Sequence[Sequence[slice]], scale: float)
         # With a lasting direction: optimizers that adapt their rate do not respond to noise.
         torch.add(lasting, torch.randn(shape, generator=generator).to(device), out=gradients)
         gradients.mul_(scale)
-        for one in copies:
-            one.step()
+        for duplicate in copies:
+            duplicate.step()
     return weights - start
 
 
@@ -76,13 +76,13 @@ def _with_gradient(values: Tensor, gradient: Tensor) -> Tensor:
 
 
 def _copy_for(optimizer: Optimizer, groups: Sequence[list[Tensor]]) -> Optimizer:
-    """An optimizer like this one for other parameters, without its hooks and its scheduler's wrapper of ``step``."""
+    """Return a copy of ``optimizer`` for other parameters, without its hooks or its scheduler's ``step`` wrapper."""
     other = object.__new__(type(optimizer))
-    shared: dict[int, Any] = {id(one): one for one in parameters_of(optimizer)}
+    shared: dict[int, Any] = {id(weight): weight for weight in parameters_of(optimizer)}
     for name, value in vars(optimizer).items():
         if name not in ("step", "state"):
             vars(other)[name] = {} if name.endswith(HOOKS_SUFFIX) else copy.deepcopy(value, shared)
-    general = {key: one for key, one in optimizer.state.items() if not isinstance(key, Tensor)}
+    general = {key: value for key, value in optimizer.state.items() if not isinstance(key, Tensor)}
     other.state = defaultdict(dict, copy.deepcopy(general))
     for group, parameters in zip(other.param_groups, groups, strict=True):
         example = next(chain(group["params"], parameters))
@@ -93,6 +93,6 @@ def _copy_for(optimizer: Optimizer, groups: Sequence[list[Tensor]]) -> Optimizer
             vars(parameter).update(vars(example))
             for slot, value in optimizer.state.get(example, {}).items():
                 by_element = isinstance(value, Tensor) and value.shape == example.shape
-                made = torch.zeros_like(parameter) if by_element else copy.deepcopy(value)
-                other.state[parameter][slot] = made
+                initial = torch.zeros_like(parameter) if by_element else copy.deepcopy(value)
+                other.state[parameter][slot] = initial
     return other

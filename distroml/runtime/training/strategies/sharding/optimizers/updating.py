@@ -48,17 +48,17 @@ from distroml.runtime.training.strategies.sharding.optimizers.nested import (
 )
 
 _USUAL_KEYS = frozenset(("state", "param_groups"))
-"""Of a ``state_dict``."""
+"""The keys of a standard optimizer ``state_dict``."""
 
 
 class ShardedOptimizer:
-    """The hooks on one optimizer, and the way to its state.
+    """Hooks an optimizer so that it updates only this rank's parts, and gives access to their state.
 
     Args:
-        names: of the parameters that are sharded; any others are updated whole.
-        parts: this rank's parts of each. The caller keeps both up to date.
-        before: called when a step begins.
-        after: called when it has ended, with the names of the parameters that it has changed on any rank.
+        names: the names of the sharded parameters. Any others are updated whole.
+        parts: this rank's parts of each parameter. The caller keeps ``names`` and ``parts`` up to date.
+        before: called when a step starts.
+        after: called when a step has finished, with the names of the parameters that it changed on any rank.
     """
 
     def __init__(
@@ -72,13 +72,14 @@ class ShardedOptimizer:
         self.optimizer, self._names, self._parts = optimizer, names, parts
         self._before, self._after = before, after
         self.plain: dict[str, Slots] = {}
-        """The slots that are no tensors, of all parameters: a checkpoint has them in its common part."""
+        """The non-tensor state of all parameters, which a checkpoint stores in its common part."""
         layers = layers_of(optimizer)
         self._owners = {
             prefix: [layers[place] for place in places]
             for prefix, places in owners_of_states(layers).items()
         }
-        """Those that have each state, by the prefix of its slots; a wrapper may have another one than what it wraps."""
+        """The optimizers that share each ``state``, by slot prefix. A wrapper's state may differ from the inner one's.
+        """
         if not self._owners:
             raise refusal(
                 optimizer, "it is not a torch.optim.Optimizer, and has none in an attribute"
@@ -86,21 +87,21 @@ class ShardedOptimizer:
         self._lending = None if takes_stand_ins(optimizer) else Lending(layers, names, parts)
         self._has_stepped = False
         self._step = ExitStack()
-        """Ends the step in progress."""
+        """The cleanup callbacks of the step in progress."""
         self._depth = 0
-        """Hooks run again if ``step`` calls that of its base class."""
+        """The nesting depth of ``step``, since hooks run again if it calls its base class's ``step``."""
         self._attached, self._is_closed = ExitStack(), False
         self._has_hooks = torch_compat.runs_hooks(optimizer)
-        """False for a wrapper that does not call the constructor of ``Optimizer``."""
+        """Whether the optimizer runs hooks, which a wrapper that skips ``Optimizer.__init__`` does not."""
         self._attach()
 
     def close(self) -> None:
-        """Let go of the optimizer."""
+        """Remove the hooks from the optimizer."""
         self._is_closed = True  # a scheduler may have wrapped ``step`` in turn, so that stays
         self._attached.close()
 
     def _attach(self) -> None:
-        """Hooks of the user's expect the model's parameters, so these are the innermost ones."""
+        """Install the step hooks as the innermost ones, since the user's hooks expect the model's parameters."""
         optimizer, attached = self.optimizer, self._attached.enter_context
         has_hooks = self._has_hooks
         if has_hooks:
@@ -122,8 +123,8 @@ class ShardedOptimizer:
                 stack.push(self._end_failed_step)
                 if has_hooks:
                     return inner(*args, **kwargs)
-                given = self._begin_step(optimizer, (optimizer, *args), kwargs)
-                loss = inner(**given[1]) if given else inner(*args, **kwargs)
+                replaced = self._begin_step(optimizer, (optimizer, *args), kwargs)
+                loss = inner(**replaced[1]) if replaced else inner(*args, **kwargs)
                 self._end_step()
                 return loss
 
@@ -133,11 +134,11 @@ class ShardedOptimizer:
 
     @property
     def is_cut(self) -> bool:
-        """False while its state is by whole parameters: at first, and after the user's code has replaced it."""
+        """Whether the optimizer's state is sharded. It is not initially, or after the user's code has replaced it."""
         return all(isinstance(self._state(prefix), ShardedSlots) for prefix in self._owners)
 
     def hold(self, given: Mapping[Part, Slots]) -> None:
-        """Keep state for the present parts only: what is ``given``, else their share of what it has for whole parameters.
+        """Keep state only for the current parts, taken from ``given`` or else sliced from the whole parameters' state.
 
         Raises:
             DistroMLError: the optimizer has state that the parts do not include.
@@ -152,34 +153,34 @@ class ShardedOptimizer:
                     self._lending.note_outline(prefix, parameter, state[parameter])
                 for part in self._parts.get(name, ()):
                     slots = _with_prefix(given.get(part, {}), prefix)
-                    for slot, one in state.get(parameter, {}).items():
+                    for slot, value in state.get(parameter, {}).items():
                         if slot not in slots:
-                            is_tensor = isinstance(one, Tensor)
-                            slots[slot] = part.slot_of(one).clone() if is_tensor else copy.copy(one)
+                            is_tensor = isinstance(value, Tensor)
+                            slots[slot] = (
+                                part.slot_of(value).clone() if is_tensor else copy.copy(value)
+                            )
                     if slots:
                         entries[part.values] = _placed(slots, part, owners[-1])
             self._set_state(prefix, ShardedSlots(self._names, entries.items()))
 
     def tensors_of(self, name: str, part: Part) -> dict[str, Tensor]:
-        """A part's slots that are tensors.
+        """Return the tensors in a part's optimizer state.
 
         Raises:
-            DistroMLError: one of them is no region of a slot of the whole parameter.
+            DistroMLError: a tensor cannot be stored as a region of the whole parameter's state.
         """
-        tensors = {slot: one for slot, one in self._slots(part).items() if isinstance(one, Tensor)}
+        tensors = {
+            slot: value for slot, value in self._slots(part).items() if isinstance(value, Tensor)
+        }
         is_whole = part.region.sizes == part.region.shape
-        for slot, one in tensors.items():
-            fits = is_whole or one.shape == part.region.sizes or one.numel() == 1
+        for slot, tensor in tensors.items():
+            fits = is_whole or tensor.shape == part.region.sizes or tensor.numel() == 1
             if not fits or not isinstance(slot, str) or "." in slot:
                 raise refusal(self.optimizer, f"its {slot!r} of '{name}' cannot be sharded")
         return tensors
 
     def values_of(self, name: str, part: Part) -> Any:
-        """Its other slots, as plain values.
-
-        Raises:
-            DistroMLError: they have no plain form.
-        """
+        """Return a part's non-tensor optimizer state as plain values; raise ``DistroMLError`` if that is impossible."""
         aside = Aside()
         values = to_plain(_no_tensors(self._slots(part)), name, aside)
         if aside.tensors or aside.problems:
@@ -188,7 +189,9 @@ class ShardedOptimizer:
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Meanwhile ``state_dict`` and ``load_state_dict`` deal with the common part of its state."""
+        """Hide the sharded state for the block, so that ``state_dict`` and ``load_state_dict`` see only the common
+        part.
+        """
         states = {prefix: self._state(prefix) for prefix in self._owners}
         for prefix, state in states.items():
             common = self._unsharded(prefix)
@@ -215,10 +218,15 @@ class ShardedOptimizer:
                 self._set_state(prefix, state)
 
     def _check_nothing_is_lost(self) -> None:
-        """A ``state_dict`` of another form than torch's is saved as one value, unless the state was sharded then."""
+        """Raise an error if per-parameter tensors were loaded from a custom ``state_dict``, since they would be lost.
+
+        An unsharded job saves such a ``state_dict`` as a single value, which cannot be split into pieces.
+        """
         states = [self._state(prefix) for prefix in self._owners] if self._lending else []
-        loaded = [slots for one in states for key, slots in one.items() if key in self._names]
-        tensors = (one for slots in loaded for one in slots.values() if isinstance(one, Tensor))
+        loaded = [slots for state in states for key, slots in state.items() if key in self._names]
+        tensors = (
+            value for slots in loaded for value in slots.values() if isinstance(value, Tensor)
+        )
         # Else ``load_state_dict`` has made up for what it missed.
         if any(map(Tensor.dim, tensors)) and self.optimizer.state_dict().keys() != _USUAL_KEYS:
             reason = (
@@ -234,15 +242,19 @@ class ShardedOptimizer:
             owner.state = state
 
     def _slots(self, part: Part) -> Slots:
-        found = (_prefixed(self._state(one).get(part.values, {}), one) for one in self._owners)
-        return {slot: value for slots in found for slot, value in slots.items()}
+        by_state = (
+            _prefixed(self._state(prefix).get(part.values, {}), prefix) for prefix in self._owners
+        )
+        return {slot: value for slots in by_state for slot, value in slots.items()}
 
     def _unsharded(self, prefix: str) -> dict[Any, Any]:
-        """Its state for parameters that are not sharded, and for none in particular."""
+        """Return the state entries of unsharded parameters, and those that belong to no parameter."""
         owner = self._owners[prefix][-1]
-        others = {one for one in parameters_of(owner) if one not in self._names}
-        found = owner.state.items()
-        return {key: one for key, one in found if key in others or not isinstance(key, Tensor)}
+        others = {parameter for parameter in parameters_of(owner) if parameter not in self._names}
+        entries = owner.state.items()
+        return {
+            key: value for key, value in entries if key in others or not isinstance(key, Tensor)
+        }
 
     def _refuse_state_dict(self, optimizer: Optimizer) -> None:
         if self.is_cut:
@@ -251,7 +263,7 @@ class ShardedOptimizer:
     # --- its step ----------------------------------------------------------------------------------------------
 
     def _begin_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> Any:
-        """Torch's hook; what it returns takes the place of the arguments."""
+        """Swap this rank's parts into the optimizer. As a step pre-hook, it may return replacement arguments."""
         if self._depth:
             self._depth += 1
             return None
@@ -266,7 +278,7 @@ class ShardedOptimizer:
         if not self.is_cut:
             self.hold({})
         if self._lending:
-            sharded = [one for one in parameters_of(optimizer) if one in self._names]
+            sharded = [weight for weight in parameters_of(optimizer) if weight in self._names]
             for parameter in sharded:
                 self._with_gradients(parameter)
             step = self._lending.step(sharded, lambda other: other.step(*args[1:], **kwargs))
@@ -283,14 +295,14 @@ class ShardedOptimizer:
             key: group[key] for key in ("params", "param_names") if key in group
         }
         parts = [self._with_gradients(parameter) for parameter in group["params"]]
-        group["params"] = [one for some in parts for one in some]
+        group["params"] = [tensor for tensors in parts for tensor in tensors]
         if "param_names" in group:
             named = zip(group["param_names"], parts, strict=True)
-            group["param_names"] = [name for name, some in named for _ in some]
+            group["param_names"] = [name for name, tensors in named for _ in tensors]
         return displaced
 
     def _with_gradients(self, parameter: Tensor) -> list[Tensor]:
-        """What is updated in the place of a parameter."""
+        """Return the tensors to update in place of ``parameter``, with their gradients set."""
         name, whole = self._names.get(parameter), parameter.grad
         if name is None:
             return [parameter]
@@ -334,31 +346,31 @@ class ShardedOptimizer:
 
 
 def _placed(slots: Slots, part: Part, optimizer: Optimizer) -> Slots:
-    """Tensors on the device, and in the memory format, that the optimizer would have given them."""
+    """Return ``slots`` with their tensors on the device, and in the layout, that the optimizer would have used."""
     options = getattr(optimizer, "defaults", {})
     counts_on_host = not (options.get("fused") or options.get("capturable"))
     placed = dict(slots)
-    for slot, one in slots.items():
-        if isinstance(one, Tensor):
+    for slot, value in slots.items():
+        if isinstance(value, Tensor):
             device = "cpu" if slot == "step" and counts_on_host else part.values.device
-            if one.shape == part.values.shape:
-                placed[slot] = laid_out(one.to(device), part.values.stride())
+            if value.shape == part.values.shape:
+                placed[slot] = laid_out(value.to(device), part.values.stride())
             else:  # several parts may have been given the same one
-                placed[slot] = one.to(device, copy=True)
+                placed[slot] = value.to(device, copy=True)
     return placed
 
 
 def _prefixed(slots: Slots, prefix: str) -> Slots:
-    return {f"{prefix}{slot}": one for slot, one in slots.items()} if prefix else slots
+    return {f"{prefix}{slot}": value for slot, value in slots.items()} if prefix else slots
 
 
 def _with_prefix(slots: Slots, prefix: str) -> Slots:
-    """Undo ``_prefixed`` for one of several states."""
+    """Return the slots that belong to the state with ``prefix``, with the prefix removed."""
     if prefix:
         own = (slot for slot in slots if str(slot).startswith(prefix))
         return {slot.removeprefix(prefix): slots[slot] for slot in own}
-    return {slot: one for slot, one in slots.items() if not str(slot).startswith(FURTHER_STATE)}
+    return {slot: value for slot, value in slots.items() if not str(slot).startswith(FURTHER_STATE)}
 
 
 def _no_tensors(slots: Slots) -> Slots:
-    return {slot: one for slot, one in slots.items() if not isinstance(one, Tensor)}
+    return {slot: value for slot, value in slots.items() if not isinstance(value, Tensor)}

@@ -25,10 +25,10 @@ from distroml.spec import Compression
 
 
 class FastSums(Sums):
-    """The gradients of one generation under ``reduction: fast``.
+    """The sharded gradient sums of one generation under ``reduction: fast``.
 
     Args:
-        micro_batches: the most that a logical shard has in a step.
+        micro_batches: the maximum number of micro-batches per logical shard and step.
     """
 
     def __init__(
@@ -48,7 +48,10 @@ class FastSums(Sums):
         self.passes = shards.most * micro_batches
         """How often each bucket is added up in a step. A rank that has fewer micro-batches sends zeros."""
         self.replicas: dict[tuple[int, ...], Sequence[int]] = {}
-        """For the ranks of each replica, the one that accumulates each piece. Too few ranks for the mesh are one replica."""
+        """A map from each replica's ranks to the rank that accumulates each piece.
+
+        If there are fewer ranks than mesh positions, all ranks form one replica.
+        """
         if shards.most == 1:
             for first in range(0, shards.count, width):
                 ranks = tuple(map(shards.owner_of, range(first, first + width)))
@@ -62,7 +65,7 @@ class FastSums(Sums):
         by_dtype: dict[torch.dtype, list[str]] = {}
         for name in names:
             by_dtype.setdefault(self.pieces.forms[name].dtype, []).append(name)
-        return [PackedSum(self, alike) for alike in by_dtype.values()]
+        return [PackedSum(self, same_dtype) for same_dtype in by_dtype.values()]
 
     def _norms_of(self, names: Sequence[str]) -> Tensor:
         """Combine the norms of the parts, so that no gradient travels."""
@@ -108,7 +111,10 @@ class PackedSum:
         """The row of each held piece, from the first pass of a step to its last."""
 
     def _takes_one_launch(self) -> bool:
-        """Whether GPUs can reduce-scatter directly. NCCL connects only all ranks, so several replicas must each be on one node."""
+        """Return whether the GPUs can reduce-scatter directly.
+
+        NCCL's communicator spans all ranks, so if there are several replicas, each must be on a single node.
+        """
         replicas, nodes = self._sums.replicas, self._sums.layout.nodes
         are_local = all(nodes[rank] == nodes[ranks[0]] for ranks in replicas for rank in ranks)
         return (

@@ -92,7 +92,7 @@ class PackedGather:
         self._spans = rows.spans(without=gathers.held)
 
     def start(self) -> Callable[[Mapping[str, Tensor]], None]:
-        """Launch it on the side stream, and return what makes the current stream wait for it and fill whole tensors.
+        """Launch the gather on the side stream, and return a function that awaits it and fills the full tensors.
 
         The parts that this rank holds are left out. They may be the pieces themselves, and an aborted exchange leaves garbage.
         """

@@ -62,7 +62,7 @@ class Rows:
         self._parts: dict[str, dict[int, tuple[Tensor, int]]] = {}
         """The form of each part and its offset in its row, by parameter and piece."""
         self.length_bytes = dict.fromkeys(order, 0)
-        """Of each piece's row."""
+        """The length of each piece's row."""
         # Parameters that all pieces share come first, where they have the same offset in each row.
         for name in sorted(forms, key=lambda name: -len(cut[name])):
             self._append(name, forms[name])
@@ -101,7 +101,7 @@ class Rows:
         }
 
     def spans(self, without: Collection[int] = ()) -> list[Span]:
-        """Cover the parts of all pieces but those ``without`` with few spans."""
+        """Return a short list of spans that cover the parts of all pieces except those in ``without``."""
         spans: list[Span] = []
         for name, parts in self._parts.items():
             for piece in sorted(parts.keys() - without):

@@ -16,7 +16,7 @@ from distroml.runtime.training.strategies.sharding.weights import Weights
 
 
 class PackedWeights(Weights):
-    """Gathers about ``bucket_bytes`` at a time. What cannot be packed travels as it does between CPUs."""
+    """Gathers updated weights on GPUs in packed buckets of about ``bucket_bytes``, falling back to ``Weights``."""
 
     def __init__(
         self,
