@@ -154,10 +154,12 @@ def _withdrawn_pass(
     context: CheckContext, shards: Sequence[LocalBatch], recorder: Recorder
 ) -> list[ShardResult]:
     withdrawal = _Withdrawal(recorder)
-    with closing(recorder), suppress(StepRepeated):
-        observers = context.backups, recorder, withdrawal
-        context.runner.try_once(context.run.state, shards, observers, is_trial=True)
-    context.runner.discard()
+    observers = context.backups, recorder, withdrawal
+    try:
+        with closing(recorder):
+            context.runner.try_once(context.run.state, shards, observers, is_trial=True)
+    except StepRepeated:
+        context.runner.discard()
     return withdrawal.results
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.health.divergence.skipping import Passed, pass_over
+from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.health.repeats.backup import has_own_step
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.evaluation.outcome import stop_reason
@@ -53,7 +53,9 @@ class SynchronousStepper(Stepper):
     def advance(self) -> Boundary | None:
         training, began_s = self.training, time.perf_counter()
         if training.next_step_is_skipped:
-            return training.skip(pass_over(training.source, training.state.step, training.dist))
+            return training.skip(
+                skipping.pass_over(training.source, training.state.step, training.dist)
+            )
 
         batches = training.read_batches(training.dist)
         read_s = time.perf_counter() - began_s
@@ -132,7 +134,7 @@ class SynchronousStepper(Stepper):
         for observer in training.observers:
             observer.before_skip(training.save_and_wait)
         training.skips.add(training.state.step + 1)
-        return training.skip(Passed(batch.epoch, batch.ends_epoch))
+        return training.skip(skipping.Passed(batch.epoch, batch.ends_epoch))
 
     def _record(self, attempt: AttemptResult, batch: LocalBatch) -> StepResult:
         """Make a completed step part of the run, without any other rank."""

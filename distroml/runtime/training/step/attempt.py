@@ -232,6 +232,8 @@ class StepAttempt:
         self.undo.clear()
         state.exchanges_after_moving |= passes.exchanged_after_change
         self.context.end_attempt(is_complete=True)
+        for observer in self._observers:
+            observer.after_finish()
         gradients.check_optimizers()
         state.gradients = gradients.for_next_step(state, passes.versions)
         return AttemptResult(state, self._totals, self._returned, passes.counted, passes.is_busy)

@@ -45,6 +45,9 @@ class AttemptObserver:
             StepSkipped: to have the step left out.
         """
 
+    def after_finish(self) -> None:
+        """Called when the step's last attempt has ended, so that no rollback can follow. It must not use collectives."""
+
     def after_discard(self) -> None:
         """Called when an attempt has been rolled back, and training continues without it."""
 

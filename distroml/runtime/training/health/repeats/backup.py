@@ -26,7 +26,6 @@ from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.state.values.variables import native
 from distroml.runtime.training.step.context import StepContext
-from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.observer import StepObserver
 from distroml.runtime.training.step.undo.log import Restore, UndoLog
 from distroml.runtime.training.step.undo.state_copy import copy_state
@@ -65,7 +64,7 @@ class StepBackups(StepObserver):
     def before_skip(self, save: Callable[[], None]) -> None:
         self.clear()
 
-    def after_step(self, totals: StepTotals) -> None:
+    def after_finish(self) -> None:
         self.clear()
 
     def close(self) -> None:

@@ -306,7 +306,8 @@ def _ours(job, depth, param_dtype=None, **distributed):
 def _step(job, strategy, state, exchange):
     strategy.outdate()
     strategy.refresh(state)
-    with strategy.stepping(state, SimpleNamespace(before_exchange=None)):
+    dist = SimpleNamespace(intercepting_collectives=nullcontext)
+    with strategy.stepping(SimpleNamespace(state=state, dist=dist)):
         for part in range(job.accumulate):
             with computing_in(job.precision, "cpu"):
                 loss, last = loss_of(state.model), part == job.accumulate - 1
