@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
 from pathlib import Path
 
 import grimp
@@ -47,10 +48,18 @@ def test_each_folder_says_what_belongs_in_it() -> None:
 
 @pytest.mark.integration
 def test_no_import_runs_in_a_circle() -> None:
-    """Imports within functions count too; those for type checkers do not."""
-    graph = grimp.build_graph("distroml", exclude_type_checking_imports=True, cache_dir=None)
+    """Imports within functions and for type checkers count too. Only the lazy public facade is exempt."""
+    graph = grimp.build_graph("distroml", cache_dir=None)
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+    imports["distroml"] = set()
     assert len(list(graphlib.TopologicalSorter(imports).static_order())) == len(imports)
+
+
+def test_docstrings_and_variables_name_their_subject() -> None:
+    """A docstring such as "Of one server." needs its context, and a variable ``one`` does not say what it holds."""
+    vague = re.compile(r'"""(?:It|Of|Those) .*|(?:for|lambda) one(?: in |:).*')
+    sources = {name_of(path): path.read_text() for path in PACKAGE.rglob("*.py")}
+    assert not [(name, line) for name, text in sources.items() for line in vague.findall(text)]
 
 
 def test_the_tests_of_the_package_mirror_its_folders() -> None:
