@@ -35,7 +35,7 @@ def missing_for_objects() -> str:
     """Why there can be no object store, with what helps; empty where there can."""
     missing = [pack for module, pack in _PACKAGES.items() if find_spec(module) is None]
     if missing:
-        return f"an object store needs {', '.join(missing)} (pip install 'distroml[dev]')"
+        return f"an object store needs {', '.join(missing)} (pip install '.[dev]' in DistroML's repository)"
     return ""
 
 

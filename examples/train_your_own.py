@@ -5,7 +5,7 @@ Start the nodes in a directory from which this file can be imported, then submit
     distroml submit examples/own.json --follow
 
 The data are real: 569 breast tumours, 30 measurements each, benign or malignant (Street, Wolberg and
-Mangasarian, 1993), as they come with scikit-learn (``pip install 'distroml[digits]'``).
+Mangasarian, 1993), as they come with scikit-learn (``pip install '.[digits]'`` in DistroML's repository).
 """
 
 import torch

@@ -47,7 +47,7 @@ async def test_a_client_and_a_node_without_slots_import_none_of_them(
 async def test_a_node_that_is_to_train_without_them_starts_and_says_what_is_missing(
     tmp_path: Path, environ: dict[str, str]
 ) -> None:
-    told = "torch is not installed: pip install distroml"
+    told = "torch is not installed: pip install . in DistroML's repository"
     async with (
         LocalCluster(tmp_path / "n", nodes=1, slots=1, environ=environ) as cluster,
         cluster.client() as client,
@@ -76,7 +76,10 @@ async def test_a_node_for_scripts_runs_one_and_imports_none_of_them(
 
 def test_an_adapter_says_what_is_missing(environ: dict[str, str]) -> None:
     done = _run("from distroml import FrameworkAdapter", environ=environ)
-    assert "distroml.FrameworkAdapter: torch is not installed: pip install distroml" in done.stderr
+    assert (
+        "distroml.FrameworkAdapter: torch is not installed: pip install . in DistroML's repository"
+        in done.stderr
+    )
 
 
 def _run(

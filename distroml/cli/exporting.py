@@ -42,7 +42,7 @@ def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[
         export: Callable[[Export], None] = importlib.import_module(exporter.module).export
     except ModuleNotFoundError as error:
         raise InvalidRequest(
-            f"Writing {output} needs {error.name} on this machine: pip install 'distroml[{framework}]'. "
+            f"Writing {output} needs {error.name} on this machine: pip install '.[{framework}]' in DistroML's repository. "
             "Plain weights, FILE.safetensors, need nothing.",
             field="--output",
         ) from None

@@ -17,7 +17,7 @@ FOR_FRAMEWORKS: Final = {
 def advice(error: BaseException) -> str:
     """Return an installation hint if ``error`` is a failed import of a training package, otherwise ""."""
     if isinstance(error, ModuleNotFoundError) and error.name in FOR_TRAINING:
-        return f"{error.name} is not installed: pip install distroml"
+        return f"{error.name} is not installed: pip install . in DistroML's repository"
     return ""
 
 
@@ -29,10 +29,10 @@ def missing_for_framework(framework: str) -> str:
 
 def lack_of(framework: str, missing: list[str], where: str) -> str:
     """Format the message that a framework's packages are missing on the machine described by ``where``."""
-    return f"framework '{framework}' needs {', '.join(missing)} on {where}: pip install 'distroml[{framework}]'"
+    return f"framework '{framework}' needs {', '.join(missing)} on {where}: pip install '.[{framework}]' in DistroML's repository"
 
 
 def install_hint(module: str | None) -> str:
     """Return a parenthesized pip command for the extra that provides ``module``, or "" if none does."""
     extras = (extra for extra, modules in FOR_FRAMEWORKS.items() if module in modules)
-    return next((f" (pip install 'distroml[{extra}]')" for extra in extras), "")
+    return next((f" (pip install '.[{extra}]' in DistroML's repository)" for extra in extras), "")

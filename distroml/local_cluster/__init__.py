@@ -166,7 +166,7 @@ class LocalCluster:
         module: the Python module to run instead of ``distroml-node``.
         auth: enable accounts. The attribute ``token`` is then an admin token.
         tls: enable TLS for the API and between nodes. The attribute ``ca_file`` is then the CA certificate. Requires
-            ``distroml[tls]``.
+            the extra ``tls``.
     """
 
     def __init__(

@@ -32,7 +32,7 @@ CLOCK_SKEW: Final = timedelta(minutes=10)
 """The time by which certificates are backdated to tolerate clock skew."""
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 EXTRA_HINT: Final = (
-    "certificates need the package 'cryptography': pip install 'distroml[tls]' (only where they are made; "
+    "certificates need the package 'cryptography': pip install '.[tls]' in DistroML's repository (only where they are made; "
     "nodes do not need it)."
 )
 

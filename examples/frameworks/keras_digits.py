@@ -1,6 +1,6 @@
 """A Keras model that reads handwritten digits.
 
-pip install 'distroml[tensorflow,digits]'
+pip install '.[tensorflow,digits]'  # in DistroML's repository
 distroml submit keras_digits.yaml --follow
 distroml checkpoint export keras-digits --output digits.keras
 """

@@ -46,7 +46,7 @@ def test_no_other_folder_is_replaced(tmp_path: Path) -> None:
         ("pytorch", [], "must end in .safetensors or .pt"),
         ("tensorflow", [], "must end in .keras"),
         ("jax", ["merge"], "--merge is not for"),
-        ("huggingface", [], r"needs not_installed .* pip install 'distroml\[huggingface\]'"),
+        ("huggingface", [], r"needs not_installed .* pip install '\.\[huggingface\]'"),
     ],
 )
 def test_what_cannot_be_written_is_refused(

@@ -70,7 +70,9 @@ def drill(
     if ctx.url:
         raise InvalidRequest("A drill starts its own nodes on this machine; leave --url out.")
     if sys.platform != "linux" or not all(map(find_spec, FOR_TRAINING)):
-        raise ConfigError("A drill trains here, so it needs Linux and 'pip install distroml'.")
+        raise ConfigError(
+            "A drill trains here, so it needs Linux and the full package: pip install . in DistroML's repository."
+        )
     job = Options(
         script=script, workers=workers, on_restart=on_restart, env=env, code=code, no_code=no_code
     )

@@ -149,7 +149,9 @@ def _errors() -> Iterator[None]:
     try:
         from botocore.exceptions import BotoCoreError, ClientError
     except ImportError:
-        raise ConfigError("AWS needs botocore on each voter: pip install 'distroml[s3]'.") from None
+        raise ConfigError(
+            "AWS needs botocore on each voter: pip install '.[s3]' in DistroML's repository."
+        ) from None
     try:
         yield
     except ClientError as error:

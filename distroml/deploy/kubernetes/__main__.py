@@ -72,7 +72,9 @@ def run(
             f"--min-learners ({min_learners}) must not exceed --max-learners ({max_learners})."
         )
     if importlib.util.find_spec("kopf") is None:
-        raise ConfigError("The operator needs kopf: pip install 'distroml[kubernetes]'")
+        raise ConfigError(
+            "The operator needs kopf: pip install '.[kubernetes]' in DistroML's repository"
+        )
     from distroml.deploy.kubernetes.operator import operate
 
     bounds = Bounds(learner_slots, min_learners, max_learners, scale_down_delay_s)

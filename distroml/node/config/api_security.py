@@ -97,7 +97,8 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
         )
     if not all(map(importlib.util.find_spec, ("jwt", "cryptography"))):
         raise ConfigError(
-            "oidc_issuer needs PyJWT: pip install 'distroml[oidc]'.", field="oidc_issuer"
+            "oidc_issuer needs PyJWT: pip install '.[oidc]' in DistroML's repository.",
+            field="oidc_issuer",
         )
     grants = tuple(
         _grant(entry.strip()) for entry in settings.oidc_roles.split(",") if entry.strip()

@@ -34,7 +34,8 @@ def check_database(settings: NodeSettings) -> None:
         raise ConfigError(f"database_url {problem}.", field="database_url")
     if importlib.util.find_spec("asyncpg") is None:
         raise ConfigError(
-            "database_url needs asyncpg: pip install 'distroml[postgres]'.", field="database_url"
+            "database_url needs asyncpg: pip install '.[postgres]' in DistroML's repository.",
+            field="database_url",
         )
     password_of(settings)
 

@@ -424,7 +424,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     oidc_issuer: Annotated[
         str,
         Meta(
-            description="URL of an OpenID Connect provider whose tokens are accepted; implies --auth; requires distroml[oidc]"
+            description="URL of an OpenID Connect provider whose tokens are accepted; implies --auth; requires the extra 'oidc'"
         ),
     ] = ""
     oidc_client_id: Annotated[
@@ -506,7 +506,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         str,
         Meta(
             description="PostgreSQL database that receives a copy of all runs, such as postgresql://distroml@db/runs, "
-            "without a password; requires distroml[postgres]"
+            "without a password; requires the extra 'postgres'"
         ),
     ] = ""
     database_password_file: Annotated[
@@ -520,7 +520,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         Meta(
             description="OpenTelemetry collector (OTLP over HTTP) that receives traces of requests, jobs and "
             "recoveries, such as http://127.0.0.1:4318, or 'env' to use OTEL_EXPORTER_OTLP_ENDPOINT; "
-            "empty: no traces; requires distroml[tracing]"
+            "empty: no traces; requires the extra 'tracing'"
         ),
     ] = ""
     log_level: Annotated[str, Meta(description="debug, info, warning or error")] = "info"

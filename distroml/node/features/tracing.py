@@ -20,7 +20,7 @@ PROTOCOL: Final = "http/protobuf"
 _PROTOCOL_VARIABLES = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
 EXTRA_HINT: Final = (
     "otlp_endpoint is set, and traces need OpenTelemetry, which is not installed here: "
-    "pip install 'distroml[tracing]', or leave otlp_endpoint out."
+    "pip install '.[tracing]' in DistroML's repository, or leave otlp_endpoint out."
 )
 
 

@@ -33,7 +33,7 @@ def check_machine(framework: str) -> None:
         raise ConfigError("A replay computes as a worker does, and so needs Linux.")
     if missing := sorted(name for name in FOR_TRAINING if find_spec(name) is None):
         raise ConfigError(
-            f"A replay computes on this machine, which lacks {', '.join(missing)}: pip install distroml"
+            f"A replay computes on this machine, which lacks {', '.join(missing)}: pip install . in DistroML's repository"
         )
     if missing := [name for name in FOR_FRAMEWORKS.get(framework, ()) if find_spec(name) is None]:
         raise ConfigError(lack_of(framework, missing, "this machine"))

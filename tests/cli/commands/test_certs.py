@@ -192,7 +192,7 @@ def test_without_the_extra_it_is_named(
     monkeypatch.setitem(sys.modules, "cryptography.x509", None)
     refused = cli("certs", "init", "--dir", tmp_path / "pki")
     assert refused.code == 2
-    assert "pip install 'distroml[tls]'" in refused.err
+    assert "pip install '.[tls]' in DistroML's repository" in refused.err
     assert cli("certs", "key", "--out", tmp_path / "key").code == 0
 
 

@@ -45,5 +45,5 @@ async def test_the_refusal_has_the_command_that_installs_it(
     if lacking:
         assert (
             reply.json["detail"]
-            == f"framework 'jax' needs flax on {lacking}: pip install 'distroml[jax]'"
+            == f"framework 'jax' needs flax on {lacking}: pip install '.[jax]' in DistroML's repository"
         )

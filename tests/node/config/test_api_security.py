@@ -78,7 +78,7 @@ def test_groups_are_mapped_to_roles() -> None:
 @pytest.mark.integration
 def test_pyjwt_is_needed_only_with_a_provider(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "jwt", None)
-    assert "distroml[oidc]" in refusal(*OIDC).detail
+    assert ".[oidc]" in refusal(*OIDC).detail
     script = "import sys; sys.modules['jwt'] = None; import distroml.node.composition, distroml.cli.commands.login"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
 

@@ -113,7 +113,7 @@ def test_a_node_without_the_extra_does_not_start_and_names_it(tmp_path: Path) ->
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == 2, done.stderr
-    assert "pip install 'distroml[tracing]'" in done.stderr.splitlines()[-1]
+    assert "pip install '.[tracing]' in DistroML's repository" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize(

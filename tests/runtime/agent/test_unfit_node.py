@@ -111,7 +111,7 @@ async def test_a_forkserver_that_dies_of_its_imports_is_tried_again(started: Sta
 
 def test_a_client_that_is_to_train_is_told_what_to_install() -> None:
     missing = ModuleNotFoundError("No module named 'torch'", name="torch")
-    assert why_unfit(missing) == "torch is not installed: pip install distroml"
+    assert why_unfit(missing) == "torch is not installed: pip install . in DistroML's repository"
     other = ModuleNotFoundError("No module named 'mine'", name="mine")
     assert why_unfit(other) == "ModuleNotFoundError: No module named 'mine'"
 

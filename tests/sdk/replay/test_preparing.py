@@ -52,7 +52,10 @@ def test_only_the_code_of_others_needs_trust(spec: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     ("missing", "advice"),
-    [("torch", "lacks torch: pip install distroml"), ("flax", r"pip install 'distroml\[jax\]'")],
+    [
+        ("torch", "lacks torch: pip install . in DistroML's repository"),
+        ("flax", r"pip install '\.\[jax\]'"),
+    ],
 )
 def test_missing_packages_are_named(
     monkeypatch: pytest.MonkeyPatch, missing: str, advice: str

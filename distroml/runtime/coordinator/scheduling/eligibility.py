@@ -249,7 +249,7 @@ def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
         yield _NO_TORCH
     for name in sorted(needs.packages - {TORCH_FOR_ADAPTERS}):
         if has.packages.get(name) is False:
-            wanted = f"'distroml[{EXTRAS[name]}]'" if name in EXTRAS else name
+            wanted = f"'.[{EXTRAS[name]}]' in DistroML's repository" if name in EXTRAS else name
             yield f"no package {name} on {{}} (pip install {wanted})"
     if needs.gpu and has.gpus == 0:
         yield "no GPU on {}"

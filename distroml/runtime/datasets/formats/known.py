@@ -27,7 +27,7 @@ def format_named(name: str) -> Format:
         if library is None:
             raise
         raise InvalidDataset(
-            f"The format {name} needs {library}, which is not installed: pip install 'distroml[data]'"
+            f"The format {name} needs {library}, which is not installed: pip install '.[data]' in DistroML's repository"
         ) from None
     except OSError as error:  # soundfile, where its wheel includes no libsndfile
         raise InvalidDataset(

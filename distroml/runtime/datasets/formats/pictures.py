@@ -208,5 +208,5 @@ def _need_pillow() -> None:
         import PIL  # noqa: F401
     except ModuleNotFoundError:
         raise InvalidDataset(
-            "Images need pillow, which is not installed: pip install 'distroml[data]'"
+            "Images need pillow, which is not installed: pip install '.[data]' in DistroML's repository"
         ) from None

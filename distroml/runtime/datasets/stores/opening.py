@@ -51,7 +51,7 @@ def open_store(
             from distroml.runtime.datasets.stores.s3.store import S3DataStore
         except ImportError:
             raise InvalidDataset(
-                "s3:// needs the package aiobotocore wherever it is read: pip install 'distroml[s3]'."
+                "s3:// needs the package aiobotocore wherever it is read: pip install '.[s3]' in DistroML's repository."
             ) from None
         return S3DataStore(place, settings or StoreSettings())
     from distroml.runtime.datasets.stores.fsspec_store import FsspecDataStore

@@ -292,7 +292,7 @@ def load_tokenizer(path: Path) -> Any:
         from tokenizers import Tokenizer
     except ImportError:
         raise InvalidDataset(
-            "A tokenizer needs the package tokenizers on all nodes: pip install 'distroml[data]'."
+            "A tokenizer needs the package tokenizers on all nodes: pip install '.[data]' in DistroML's repository."
         ) from None
     try:
         tokenizer = Tokenizer.from_file(str(path))

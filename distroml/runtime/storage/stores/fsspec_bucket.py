@@ -151,7 +151,7 @@ def connected(url: StoreUrl) -> Any:
     except ImportError:
         raise StoreError(
             f"{url.scheme}:// needs a package that is not installed on this node: "
-            f"pip install 'distroml[{extra}]'."
+            f"pip install '.[{extra}]' in DistroML's repository."
         ) from None
 
 

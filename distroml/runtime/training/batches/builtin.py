@@ -172,7 +172,7 @@ def _digits_table() -> NDArray[np.float64]:
     module_spec = importlib.util.find_spec("sklearn")
     if module_spec is None or module_spec.origin is None:
         raise InvalidSpec(
-            "Dataset 'digits' needs scikit-learn on each node: pip install 'distroml[digits]'.",
+            "Dataset 'digits' needs scikit-learn on each node: pip install '.[digits]' in DistroML's repository.",
             field="dataset",
         )
     file = Path(module_spec.origin).parent / "datasets" / "data" / "digits.csv.gz"

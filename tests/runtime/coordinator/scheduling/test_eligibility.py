@@ -50,7 +50,7 @@ class Kinds(Scene):
         ({"secrets": ("KEY",)}, "no secret KEY for project 'default' on a"),
         (
             {"checkpointing": Checkpointing(store="s3://bucket")},
-            "on a (pip install 'distroml[s3]')",
+            "on a (pip install '.[s3]' in DistroML's repository)",
         ),
         ({"image": "train"}, "no Podman for the job's image on a"),
         ({"dataset": "digits"}, "no package sklearn on a"),

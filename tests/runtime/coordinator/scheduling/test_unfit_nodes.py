@@ -13,7 +13,7 @@ from distroml.runtime.coordinator.monitoring.worker_versions import for_others, 
 from distroml.runtime.coordinator.scheduling.occupancy import leftover_workers
 from tests.runtime.coordinator.scenes import Scene, only, reasons, why_waiting
 
-WHY = "torch is not installed: pip install distroml"
+WHY = "torch is not installed: pip install . in DistroML's repository"
 
 
 def test_ranks_go_where_workers_can_start() -> None:

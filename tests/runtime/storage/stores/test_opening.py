@@ -75,7 +75,7 @@ def test_a_package_that_is_missing_is_named_with_its_extra(
     monkeypatch.setitem(sys.modules, package, None)
     store = Stores(tmp_path).of(name)
     for use in (lambda: store.size("x"), lambda: store.put_if_absent("x", [b"1"]), store.health):
-        with pytest.raises(StoreError, match=rf"pip install 'distroml\[{extra}\]'") as caught:
+        with pytest.raises(StoreError, match=rf"pip install '\.\[{extra}\]'") as caught:
             use()
         assert not isinstance(caught.value, MissingFile)
 

@@ -79,7 +79,7 @@ def test_digits_are_those_of_scikit_learn() -> None:
 
 def test_missing_scikit_learn_names_the_extra(monkeypatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(DistroMLError, match=r"pip install 'distroml\[digits\]'"):
+    with pytest.raises(DistroMLError, match=r"pip install '\.\[digits\]'"):
         digits(0.2)
 
 

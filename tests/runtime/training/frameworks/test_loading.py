@@ -92,5 +92,5 @@ def test_an_installed_adapter_and_its_bases_are_user_code(
 
 @pytest.mark.parametrize("framework", ["jax", "tensorflow"])
 def test_a_missing_framework_is_refused_with_the_command_that_installs_it(framework: str) -> None:
-    with pytest.raises(InvalidSpec, match=rf"on this node: pip install 'distroml\[{framework}\]'"):
+    with pytest.raises(InvalidSpec, match=rf"on this node: pip install '\.\[{framework}\]'"):
         load(framework, "Any")

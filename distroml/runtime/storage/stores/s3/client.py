@@ -190,7 +190,7 @@ def library() -> tuple[Any, Any]:
         from aiobotocore.session import AioSession
     except ImportError:
         raise StoreError(
-            "s3:// needs the package aiobotocore on every node: pip install 'distroml[s3]'."
+            "s3:// needs the package aiobotocore on every node: pip install '.[s3]' in DistroML's repository."
         ) from None
     return AioConfig, AioSession
 
