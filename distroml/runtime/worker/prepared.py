@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from distroml.model import Checkpoint
 from distroml.runtime.control.messages import WorkerPlan
@@ -39,7 +40,6 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.initial_weights import (
-    OnBuilt,
     OtherWeights,
     first_weights_of,
 )
@@ -156,7 +156,7 @@ def prepare(
     plan: WorkerPlan,
     tell: Callable[[], None],
     of_job: OtherWeights | None = None,
-    on_built: OnBuilt | None = None,
+    on_built: Callable[[FrameworkAdapter, nn.Module], None] | None = None,
 ) -> Prepared:
     """Load the user's code, its data and its model; everything slow that needs no other rank.
 
@@ -193,7 +193,7 @@ def prepare(
     strategy = strategy_of(adapter)
     seed_build(seed, "model")
     first_weights_of(adapter).of_job = of_job
-    first_weights_of(adapter).on_built = on_built
+    first_weights_of(adapter).on_built = partial(on_built, adapter) if on_built else None
     fresh = strategy.new_state()
     keep_generators(adapter=adapter, model=fresh.model)
     roots = {"dataset": dataset, "holdout": holdout, "self": adapter}

@@ -53,7 +53,7 @@ CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
 OURS = "_distroml_"
 """The name prefix of the attributes that the runtime adds to an adapter."""
-OnBuilt = Callable[[ModelBuilder, nn.Module], None]
+OnBuilt = Callable[[nn.Module], None]
 """A callback that inspects a new model before it is moved to its device or its meta tensors are allocated."""
 OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
 """A callback that returns lazily read weights for a model, keyed by ``state_dict`` name."""
@@ -117,7 +117,7 @@ class FirstWeights:
         if (start := adapter.spec.init_from) is not None and start.file is not None:
             untie(model, start.file)
         if self.on_built is not None:
-            self.on_built(adapter, model)
+            self.on_built(model)
         self._forget(model)
         self.origins = origins
         if arithmetic_flags.tracks_derived_state():
