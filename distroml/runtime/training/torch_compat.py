@@ -609,7 +609,9 @@ def flat_shard(module: Any) -> Tensor | None:
 
 
 def is_of_fsdp(owner: Any, name: str) -> bool:
-    """Whether FSDP1 makes an attribute by itself: the state of its wrapper, or a view of its flattened parameters."""
+    """Return whether FSDP1 makes an attribute by itself: the state of its wrapper, or a view of its flattened
+    parameters.
+    """
     if not issubclass(type(owner), nn.Module):
         return False
     if _is_of_class(owner, "FullyShardedDataParallel"):
@@ -619,7 +621,7 @@ def is_of_fsdp(owner: Any, name: str) -> bool:
 
 
 def is_flattened(parameter: Tensor) -> bool:
-    """Whether FSDP1 manages a parameter."""
+    """Return whether FSDP1 manages a parameter."""
     return _is_of_class(parameter, "FlatParameter") or (
         _FSDP1 in sys.modules and not missing(Part.FSDP1) and hasattr(parameter, _flattened_flag())
     )

@@ -105,7 +105,7 @@ class WeightGuard(TorchFunctionMode):
 
 
 def uses_values(func: Any) -> bool:
-    """Whether a function that ``__torch_function__`` is given may read or change a tensor's elements."""
+    """Return whether a function that ``__torch_function__`` is given may read or change a tensor's elements."""
     called = getattr(func, "__name__", "")
     if called in ("__get__", "__set__", "__delete__"):
         called = getattr(func.__self__, "__name__", "")
@@ -146,7 +146,7 @@ class ShardedSlots(defaultdict[Any, Any]):
 
 
 def state_is_sharded(used: str) -> DistroMLError:
-    """The error for code that wants an optimizer's whole state."""
+    """Return the error for code that wants an optimizer's whole state."""
     return DistroMLError(
         f"{used} cannot be used: each worker has only a part of the optimizer's state. Checkpoints have all of it; if the "
         "training itself needs it, use distributed.strategy: data_parallel."

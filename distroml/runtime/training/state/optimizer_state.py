@@ -224,7 +224,7 @@ def _plain_group(group: dict[str, Any], names: list[str], aside: Aside) -> dict[
 def _group(
     entries: dict[str, Any], index_of: Mapping[str, int], decode: Callable[[Any], Any]
 ) -> dict[str, Any]:
-    """Undo ``_plain_group``."""
+    """Rebuild a parameter group from the output of ``_plain_group``."""
     group: dict[str, Any] = {
         option: tuple(decode(value)) if isinstance(value, list) else decode(value)
         for option, value in entries.items()
@@ -234,7 +234,7 @@ def _group(
 
 
 def _strides_beside(parameter: Tensor, slot: Tensor) -> tuple[int, ...]:
-    """A slot's default strides: those of its parameter, if the shapes match."""
+    """Return a slot's default strides: its parameter's if the shapes match, else contiguous ones."""
     return parameter.stride() if parameter.shape == slot.shape else usual_strides(slot.shape)
 
 

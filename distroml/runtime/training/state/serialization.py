@@ -199,7 +199,7 @@ def to_store(blob: StateBlob) -> dict[str, Any]:
 
 
 def from_store(values: dict[str, Any]) -> dict[str, Any]:
-    """Undo ``to_store``."""
+    """Decode a blob's values from the stored form that ``to_store`` produces."""
     return {
         name: from_plain(value) if isinstance(value, dict) and value.keys() == {EXACT} else value
         for name, value in values.items()
@@ -207,7 +207,7 @@ def from_store(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def model_sha256(state: TrainState) -> bytes:
-    """SHA-256 of the names, shapes and types of the model's tensors as it was built, not of their values.
+    """Return the SHA-256 of the initial names, shapes and dtypes of the model's tensors, without values.
 
     Raises:
         DistroMLError: one of them cannot be saved; names it.
@@ -238,7 +238,7 @@ def _load_schedulers(
 
 
 def optimizer_prefix(optimizer: str) -> str:
-    """Prefix of the names of an optimizer's tensors."""
+    """Return the checkpoint name prefix of an optimizer's tensors."""
     return f"{OPTIMIZER_PREFIX}{optimizer}/" if optimizer else OPTIMIZER_PREFIX
 
 

@@ -143,5 +143,5 @@ def _attributes_and_items(variable: Variable) -> list[tuple[object, object]]:
 
 
 def generators_of_module(module: ModuleType) -> dict[str, object]:
-    """A module's global generators by name."""
+    """Return the random generators among a module's globals, by name."""
     return {name: value for name, value in vars(module).items() if isinstance(value, GENERATORS)}

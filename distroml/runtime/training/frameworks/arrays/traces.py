@@ -64,7 +64,7 @@ class Traces:
         return result
 
     def _is_spent(self, before: Place, after: Place) -> bool:
-        """Whether a generator was drawn from, or an array, such as a key, has become a value of the graph."""
+        """Return whether a generator was drawn from, or an array, such as a key, has become a value of the graph."""
         if isinstance(before.value, GENERATORS):
             return before.value is after.value
         return self._kept.is_array(before.value) and after.mark is None

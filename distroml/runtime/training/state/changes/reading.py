@@ -437,7 +437,7 @@ class _Reader:
         return replace(terms.opaque(parts), memory=memory)
 
     def _note_factor(self, factor: ast.expr, other: Term) -> None:
-        """Note a product with the number of workers, by which code estimates a sum over all of them."""
+        """Record a multiplication by the number of workers, which estimates a sum over all of them."""
         is_count = other.over is Over.SUM or not other.needs
         if is_count and _NUMBER_OF_RANKS.search(getattr(factor, "attr", getattr(factor, "id", ""))):
             self._reach |= Reach.TIMES_RANKS
@@ -534,7 +534,7 @@ class _Reader:
     def _note_unread_call(
         self, node: ast.Call, name: str, called: object, arguments: list[Term]
     ) -> None:
-        """Note what a call that is not followed may do to its arguments."""
+        """Record what a call that is not analyzed may do to its arguments."""
         if isinstance(called, nn.Module):
             if arguments and arguments[0].reach & _EXCHANGED:
                 self.found.fed_from_all_ranks.update(map(id, called.modules()))
@@ -558,7 +558,7 @@ class _Reader:
             self._note_collective(name, arguments, Reach.MAYBE_ALL_RANKS)
 
     def _note_collective(self, name: str, arguments: list[Term], reach: Reach) -> None:
-        """Note that a call combines ``arguments`` across ranks, or may do so."""
+        """Record that a call combines, or may combine, ``arguments`` across ranks."""
         for argument in arguments:
             if argument.needs or argument.reach or (argument.place and _COLLECTIVE.search(name)):
                 self._reach |= reach

@@ -100,7 +100,7 @@ def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
 
 
 def is_cache(key: Key, new: Term, *, is_conditional: bool, is_tensor: bool) -> bool:
-    """Whether a value that depends on the batch could be recomputed by any worker, like a table of positions."""
+    """Return whether a value that depends on the batch could be recomputed by any worker, like a table of positions."""
     use = new.uses.get(key)
     if use is None:
         return new.needs is Needs.SHAPE or (is_conditional and new.over is Over.EACH)
@@ -110,7 +110,7 @@ def is_cache(key: Key, new: Term, *, is_conditional: bool, is_tensor: bool) -> b
 
 
 def joined(rules: set[Rule]) -> Rule:
-    """The rule for a value that several functions change."""
+    """Return the rule for a value that several functions change."""
     if len(rules) > 1 and Rule.SUM in rules:  # what was added cannot be told from the rest
         return Rule.UNFIT
     others = rules - {Rule.ONCE} or rules
@@ -159,7 +159,9 @@ def is_unchanged(rows: Tensor, start: Tensor) -> bool:
 
 
 def _mean(rows: Tensor, shares: Tensor) -> Tensor:
-    """The weighted mean, for dtypes that can be averaged; otherwise the first row. Constants stay bitwise identical."""
+    """Return the weighted mean, for dtypes that can be averaged; otherwise the first row. Constants stay bitwise
+    identical.
+    """
     if not (rows.is_floating_point() or rows.is_complex()):
         return rows[0]
     wide = _wide(rows)

@@ -60,7 +60,7 @@ def load(
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:
-    """The attributes of a layer that describe a cache which is not saved, such as its length."""
+    """Return the attributes of a layer that describe a cache which is not saved, such as its length."""
     local = (places.get(module, name) for name in vars(module))
     names = {place.name for place in local if place and place.rule is Rule.LOCAL}
     has_saved_cache = any(places.get(module, name) for name, _ in buffer_table(module).items())

@@ -63,7 +63,7 @@ def _parsed(text: str) -> ast.Module:
 
 
 def function_of(thing: object) -> tuple[FunctionType | None, object]:
-    """The Python function behind a callable, without decorators, and the object that it is bound to."""
+    """Return the Python function behind a callable, without decorators, and the object that it is bound to."""
     if callable(thing) and not isinstance(thing, (nn.Module, type)) and not is_library(type(thing)):
         thing = thing.__call__
     bound = thing.__self__ if isinstance(thing, MethodType) else UNKNOWN

@@ -282,7 +282,7 @@ def _read_layers(layers: list[nn.Module]) -> Iterator[Findings]:
 
 
 def _hooks(owner: object, around: str) -> list[Any]:
-    """The user's hooks of a module or an optimizer."""
+    """Return the user's hooks of a module or an optimizer."""
     tables = (
         table
         for name, table in vars(owner).items()

@@ -257,7 +257,9 @@ def _report_loose(name: str, *, is_nested: bool) -> None:
 
 
 def is_recomputed(module: nn.Module, leaf: str) -> bool:
-    """Whether the attribute is one that the hooks of ``weight_norm``, ``spectral_norm`` or pruning set before each call."""
+    """Return whether the attribute is one that the hooks of ``weight_norm``, ``spectral_norm`` or pruning set before
+    each call.
+    """
     return any(f"{leaf}_{end}" in parameter_table(module) for end in ("v", "orig"))
 
 

@@ -91,7 +91,7 @@ class Origins(TorchFunctionMode):
             yield part, is_converted
 
     def alive(self) -> dict[UntypedStorage, Origin]:
-        """The storages that still exist."""
+        """Return the storages that still exist."""
         return dict(self._now)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

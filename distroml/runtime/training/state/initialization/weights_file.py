@@ -160,7 +160,7 @@ def _added_by_peft(outline: Outline) -> list[str]:
 
 
 def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
-    """The values in the file of a whole model or of its base, and the notes to log."""
+    """Return the values in the file of a whole model or of its base, and the notes to log."""
     placement, own = placed(outline, path), outline.own
     mapped = placement.values.copy()
     vars(mapped).update(vars(placement.values))
@@ -211,7 +211,7 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
 def _compared(
     outline: Outline, placement: Placed, loaded: Loaded
 ) -> tuple[dict[str, Any], Differences]:
-    """The values that the model gets, and where it differs from the file."""
+    """Return the values that the model gets, and where it differs from the file."""
     own = outline.own
     offered = {name: value for name, value in placement.values.items() if name in own}
     absent = loaded.missing | loaded.unseen
@@ -246,13 +246,13 @@ def _compared(
 
 
 def _missing(outline: Outline, values: Collection[str]) -> list[str]:
-    """The model's tensors that get no value; a file may have only one of several that are tied."""
+    """Return the model's tensors that get no value; a file may have only one of several that are tied."""
     present = {place_of(outline.own[name]) for name in values}
     return [name for name, value in outline.own.items() if place_of(value) not in present]
 
 
 def _not_tied(own: Mapping[str, Any], placement: Placed) -> Iterator[tuple[str, str]]:
-    """Pairs of names of one tensor of the model, for which the file has different values."""
+    """Yield pairs of names that the model ties but for which the file has different values."""
     firsts: dict[object, str] = {}
     for name in own:
         if not isinstance(value := placement.values.get(name), Tensor):
@@ -307,7 +307,7 @@ def _describe(
 
 
 def _listed(what: str, names: list[str]) -> list[str]:
-    """Lines of the log that name all of ``names``."""
+    """Format ``names`` as log lines that each start with ``what``."""
     return [
         f"{what}: {', '.join(names[at : at + NAMES_PER_LINE])}"
         for at in range(0, len(names), NAMES_PER_LINE)

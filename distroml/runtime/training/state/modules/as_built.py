@@ -90,8 +90,7 @@ class AsBuilt:
 
 
 def changes(model: nn.Module, built: AsBuilt, plain: Names) -> dict[str, Any]:
-    """The changes that make a freshly built model match ``model``, for ``apply_forms`` and
-    ``apply_flags``."""
+    """Return the changes that make a freshly built model match ``model``, for ``apply_forms`` and ``apply_flags``."""
     differences: dict[str, Any] = {
         "forms": {
             name: [form.dtype, list(form.shape), list(form.strides)]
@@ -106,7 +105,7 @@ def changes(model: nn.Module, built: AsBuilt, plain: Names) -> dict[str, Any]:
 
 
 def added(model: nn.Module, built: AsBuilt) -> list[str]:
-    """Names of tensors that ``build_model`` did not make: a worker that joins later cannot have them."""
+    """Return the names of tensors added since ``build_model``, which a worker that joins later would miss."""
     return sorted(_forms(model, plain_names(model)).keys() - built.forms.keys())
 
 
@@ -230,7 +229,7 @@ def _differing(now: dict[str, bool], built: dict[str, bool]) -> dict[str, bool]:
 
 
 def _unwrapped(model: nn.Module, plain: Names) -> dict[str, nn.Module]:
-    """The modules by name. Where a wrapper and its content have the same name, the content."""
+    """Return the modules by name. Where a wrapper and its content have the same name, the content."""
     return {plain(name): module for name, module in model.named_modules()}
 
 
@@ -275,5 +274,5 @@ def _set_attributes(module: nn.Module, wanted: dict[str, Any], caches: set[str])
 
 
 def _same(value: Any, other: Any) -> bool:
-    """Equality that holds for NaN, but not for 1 and True, nor for 0.0 and -0.0."""
+    """Compare strictly: NaN equals NaN, but 1 differs from True and 0.0 from -0.0."""
     return type(value) is type(other) and repr(value) == repr(other)

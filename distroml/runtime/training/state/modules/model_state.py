@@ -50,7 +50,7 @@ def dump(
 
 
 def contents(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The learned part of the values from ``dump``, without the training settings."""
+    """Return the learned part of the values from ``dump``, without the training settings."""
     return {what: value for what, value in values.items() if what != CHANGED}
 
 

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 def unwrapped(name: str) -> str:
-    """A name without the parts that only wrappers have: those of ``torch.compile`` and of activation checkpointing."""
+    """Strip the components that ``torch.compile`` and activation checkpointing add to a name."""
     name += "."  # a wrapped module's own name ends with the wrapper's
     if arithmetic_flags.strips_wrapper_names():  # names are part of a state's digest
         name = name.replace(CHECKPOINTED, "")

@@ -159,7 +159,7 @@ def is_plain(value: Any) -> bool:
 def from_plain(
     value: Any, tensors: dict[str, Tensor] | None = None, device: torch.device | None = None
 ) -> Any:
-    """Undo ``to_plain``. Most subclasses of dicts and lists come back as plain ones.
+    """Decode the output of ``to_plain``. Most dict and list subclasses become plain dicts and lists.
 
     Args:
         tensors: those that were put aside.
@@ -207,7 +207,7 @@ def _plain_dict(value: dict[Any, Any], name: str, aside: Aside) -> Any:
 
 
 def _described(tensor: Tensor, name: str) -> Any:
-    """The tensor's name, with the metadata that its bytes do not hold."""
+    """Return the tensor's name, with the metadata that its bytes do not hold."""
     encoded: dict[str, Any] = {}
     strides = kept_strides(tensor)
     if strides != usual_strides(tensor.shape):
@@ -256,7 +256,7 @@ def _dtype(encoded: Any) -> np.dtype[Any]:
 
 
 def _simpler(value: Any) -> Any:
-    """The closest builtin value for a type that cannot be restored; None if there is none."""
+    """Return the closest builtin value for a type that cannot be restored; None if there is none."""
     if isinstance(value, (tuple, list)):
         return tuple(value) if isinstance(value, tuple) else list(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

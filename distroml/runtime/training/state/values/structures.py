@@ -65,7 +65,7 @@ def _items_of(container: Any) -> list[Any]:
 
 
 def unflatten(structure: Any, tensors: dict[str, Tensor]) -> Any:
-    """Undo ``flatten``."""
+    """Rebuild a value from the structure and tensors that ``flatten`` returned."""
     match structure:
         case ["tensor", name]:
             return tensors[name]

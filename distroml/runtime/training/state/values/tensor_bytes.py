@@ -53,7 +53,7 @@ def dtype_name(dtype: torch.dtype) -> str:
 
 
 def dtype_of(name: str) -> torch.dtype:
-    """Undo ``dtype_name``."""
+    """Return the PyTorch dtype with the given safetensors name."""
     return _DTYPES[name]
 
 
@@ -91,7 +91,7 @@ def all_as_stored(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[s
 
 
 def all_from_stored(stored: dict[str, Tensor], dtypes: dict[str, str]) -> dict[str, Tensor]:
-    """Undo ``all_as_stored``."""
+    """Convert the real pairs that ``all_as_stored`` produced back into complex tensors."""
     return {
         name: torch.view_as_complex(tensor) if name in dtypes else tensor
         for name, tensor in stored.items()
@@ -118,7 +118,7 @@ def is_storable(tensor: Tensor) -> bool:
 
 
 def tensor_view(tensor: Tensor) -> memoryview:
-    """The bytes of a tensor, row by row; without a copy where it is contiguous and on the CPU."""
+    """Return the bytes of a tensor, row by row; without a copy where it is contiguous and on the CPU."""
     return memoryview(flat_bytes(tensor.detach().cpu()).numpy())
 
 
@@ -129,7 +129,7 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 
 def buffer_bytes(tensors: dict[str, Tensor]) -> int:
-    """Size of the buffer that ``copy_into`` needs for ``tensors``."""
+    """Return the buffer size that ``copy_into`` needs for ``tensors``."""
     return sum(_aligned(tensor.nbytes) for tensor in tensors.values())
 
 
@@ -169,7 +169,7 @@ def _copy(tensor: Tensor, place: memoryview) -> None:
 
 
 def as_tensor(source: TensorBytes) -> Tensor:
-    """A tensor over the bytes of ``source``, sharing their memory where its alignment allows."""
+    """Return a tensor that shares memory with the bytes of ``source``."""
     dtype = _DTYPES[source.dtype]
     if not source.data.nbytes:
         return torch.empty(source.shape, dtype=dtype)

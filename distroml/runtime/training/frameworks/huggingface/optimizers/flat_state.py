@@ -84,7 +84,7 @@ def unflatten(slots: Slots, library: str) -> None:
 
 
 def _contiguous(value: Any) -> Any:
-    """Give tensors the layout that they have after a restore, on which the rounding of a product depends."""
+    """Make tensors contiguous, as they are after a restore, since layout affects rounding."""
     if type(value) is list:
         return [_contiguous(item) for item in value]
     return value.contiguous() if isinstance(value, Tensor) else value

@@ -264,7 +264,7 @@ def _advising_a_job() -> Iterator[None]:
 
 
 def _for_a_job(advice: str) -> str:
-    """The advice for ``prepare``, with the job's fields in place of that command's flags."""
+    """Return the advice for ``prepare``, with the job's fields in place of that command's flags."""
     for flag, field in _FIELDS_FOR_FLAGS.items():
         advice = advice.replace(flag, field)
     return advice

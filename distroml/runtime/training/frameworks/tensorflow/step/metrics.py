@@ -41,7 +41,7 @@ class Metrics:
         return results
 
     def check_sums(self, once: np.ndarray, twice: np.ndarray) -> None:
-        """Raises InvalidSpec unless a second update with the same batch has doubled each variable of each metric."""
+        """Raise ``InvalidSpec`` unless a second update with the same batch doubled every metric variable."""
         self._model.reset_metrics()
         is_double = np.isclose(twice, 2 * once, rtol=1e-2, atol=0, equal_nan=True)
         verdicts = np.split(is_double, np.cumsum(self._sizes)[:-1])

@@ -39,7 +39,7 @@ def usual_shapes(model: keras.Model, example: Batch) -> Shapes:
 
 
 def signature_of(batch: Batch, usual: Shapes) -> Any:
-    """The specs for which ``batch`` is traced: a dimension is fixed where it has its usual size.
+    """Return the specs for which ``batch`` is traced: a dimension is fixed where it has its usual size.
 
     TensorFlow's own choice depends on the batches that a process has seen. Another graph may round differently, so a worker
     that replaces another must come to the same one from the batch alone.

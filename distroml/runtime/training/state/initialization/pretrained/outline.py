@@ -121,7 +121,7 @@ class Outline:
 
 
 def _wrapped(module: nn.Module) -> Iterator[str]:
-    """The children that stand for ``module`` itself in a model without wrappers."""
+    """Yield the names of the children that ``module`` wraps, if it is a known wrapper."""
     if isinstance(module, (DataParallel, DistributedDataParallel)):
         yield "module"
     yield from (leaf for kind, leaf in lora.WRAPPED.items() if is_instance(module, kind))

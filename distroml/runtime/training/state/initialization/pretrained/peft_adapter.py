@@ -34,7 +34,7 @@ class SavedAdapter:
     """A saved LoRA adapter, and the part of the model that it loads into."""
 
     def __init__(self, outline: Outline, file: Path) -> None:
-        """Raises InvalidSpec unless the model has one adapter to train, with the same settings."""
+        """Raise ``InvalidSpec`` unless the model has exactly one active LoRA adapter, with matching settings."""
         self._outline, self._file = outline, file
         self._config = read_json(file.parent / CONFIG, dict[str, Any])
         tuned = [

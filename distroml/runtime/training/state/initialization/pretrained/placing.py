@@ -111,7 +111,7 @@ def _unwrapped(name: str) -> str:
 
 
 def _roots(outline: Outline, names: Mapping[str, str]) -> Iterator[str]:
-    """The known prefixes of the modules that the file may be for."""
+    """Yield the known prefixes of the modules that the file may be for."""
     yield from dict.fromkeys([*outline.transformers, ""])
     firsts = {name.partition(".")[0] for name in names}
     inside = tuple(outline.transformers)
@@ -125,7 +125,7 @@ def _roots(outline: Outline, names: Mapping[str, str]) -> Iterator[str]:
 
 
 def _is_part(outline: Outline, root: str) -> bool:
-    """Whether a module may have a file of its own; any file might fit one layer or one block by chance."""
+    """Return whether a module may have a file of its own; any file might fit one layer or one block by chance."""
     own = outline.prefixes[root]
     if all(name.startswith(own) for name in outline.own):
         return True
@@ -194,7 +194,7 @@ def _encode(placement: Placed, outline: Outline) -> None:
 def _versions(
     model: nn.Module, origins: Mapping[str, str], saved: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The versions of the file's modules, by the paths of the model's."""
+    """Return the versions of the file's modules, by the paths of the model's."""
     versions = {_prefix(path): version for path, version in saved.items()}
     by_prefix: dict[str, Any] = {}
     for name, origin in origins.items():

@@ -54,7 +54,7 @@ class _Index(msgspec.Struct):
 
 
 def snapshot_of(path: Path) -> Path:
-    """The files of the main branch if ``path`` is a model's folder in the hub's cache, else ``path``."""
+    """Return the files of the main branch if ``path`` is a model's folder in the hub's cache, else ``path``."""
     try:
         return path / "snapshots" / (path / "refs" / "main").read_text().strip()
     except (OSError, ValueError):
@@ -62,7 +62,7 @@ def snapshot_of(path: Path) -> Path:
 
 
 def weights_in(folder: Path) -> Path | None:
-    """The file or index that has a folder's weights."""
+    """Return the file or index that has a folder's weights."""
     names = (
         IN_FOLDER if arithmetic_flags.loads_like_from_pretrained() else (IN_FOLDER[1], *IN_FOLDER)
     )

@@ -150,7 +150,7 @@ class Verdict:
         return part is not None or scope is not None
 
     def _part(self, name: str) -> str | None:
-        """The prefix of the largest module around a tensor that gets nothing from the file."""
+        """Return the prefix of the largest module around a tensor that gets nothing from the file."""
         return next((prefix for prefix in prefixes_of(name) if prefix not in self._reached), None)
 
     def _repeats(self, part: str) -> bool:

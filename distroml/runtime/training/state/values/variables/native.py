@@ -142,7 +142,7 @@ def generator_state(generator: Any) -> bytes:
 
 
 def set_generator_state(generator: Any, state: bytes) -> None:
-    """Undo ``generator_state``."""
+    """Restore a random generator from the bytes that ``generator_state`` returned."""
     base = info_of(type(generator)).base
     if base is torch.Generator:
         base.set_state(generator, torch.frombuffer(bytearray(state), dtype=torch.uint8))

@@ -79,7 +79,7 @@ class Apart:
         return None
 
     def find(self, key: str) -> object:
-        """Undo ``key_of``."""
+        """Return the object, or the detached view of it, for a key from ``key_of``."""
         found = self._objects[key.removeprefix("#")]()
         return found.detach() if key.startswith("#") else found
 
