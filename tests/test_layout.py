@@ -57,7 +57,7 @@ def test_no_import_runs_in_a_circle() -> None:
 
 def test_docstrings_and_variables_name_their_subject() -> None:
     """A docstring such as "Of one server." needs its context, and a variable ``one`` does not say what it holds."""
-    vague = re.compile(r'"""(?:It|Of|Those) .*|(?:for|lambda) one(?: in |:).*')
+    vague = re.compile(r'"""(?:It|Of|Those) .*|for one in .*|lambda one:.*')
     sources = {name_of(path): path.read_text() for path in PACKAGE.rglob("*.py")}
     assert not [(name, line) for name, text in sources.items() for line in vague.findall(text)]
 
